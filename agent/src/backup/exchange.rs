@@ -75,8 +75,7 @@ pub async fn fetch(
     mut to: File,
 ) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
-    let challenge =
-        challenge::challenge(http, &url, Duration::from_secs(10)).await.map_err(anyhow::Error::msg)?;
+    let challenge = challenge::challenge(http, &url, Duration::from_secs(10)).await?;
     let proof = format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id)));
     let (began, mut bytes, mut looked) = (clock::since_boot(), 0_u64, 0_u64);
     let mut write = |part: &[u8]| {

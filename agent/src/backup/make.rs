@@ -105,7 +105,7 @@ impl BackupMaker {
         let etcd = EtcdApi::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
-        etcd.snapshot(fs::create_new(&file)?).await.map_err(anyhow::Error::msg)?;
+        etcd.snapshot(fs::create_new(&file)?).await?;
         Ok(file)
     }
 

@@ -28,7 +28,7 @@ pub const RAISE: u64 = 1_000_000_000;
 const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
 
 /// Maps the backup's bootstrap entries to those that the restored cluster must have.
-pub type Rekey<'a> = &'a dyn Fn(Entries) -> Result<Entries, String>;
+pub type Rekey<'a> = &'a dyn Fn(Entries) -> anyhow::Result<Entries>;
 
 /// Why a snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -280,7 +280,8 @@ pub fn raised(
                     at[9..].copy_from_slice(&place.to_be_bytes());
                     at
                 };
-                let wanted = rekey(entries.clone()).map_err(SnapshotError::Passwords)?;
+                let wanted =
+                    rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
                 let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
                 going.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
                 let mut place = 0;
@@ -446,7 +447,7 @@ mod tests {
         prepare(&from, &to, &|_| false, &exchange).unwrap();
         assert_eq!(summary(&to, checked(&to).unwrap()).unwrap().tokens, ["ba9876543210".to_owned()].into());
         let is_new =
-            |entries: Entries| if entries == new { Ok(entries) } else { Err("another entry".to_owned()) };
+            |entries: Entries| if entries == new { Ok(entries) } else { anyhow::bail!("another entry") };
         prepare(&to, &again, &|_| false, &is_new).unwrap();
     }
 }

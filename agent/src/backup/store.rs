@@ -117,7 +117,7 @@ impl Store {
         };
         let read = |path: &Path| fs::read(path)?.with_context(|| format!("{} is not there", path.display()));
         let authority = wanted.authority.as_deref().map(read).transpose()?;
-        let web = Web::trusting(authority.as_deref()).map_err(anyhow::Error::msg)?;
+        let web = Web::trusting(authority.as_deref())?;
         let aws = settings.discovery.clouds.iter().find(|cloud| cloud.kind == CloudKind::Aws).cloned();
         Ok(Some(Self::build(wanted, web, &settings.cluster, &key, aws)))
     }

@@ -79,16 +79,10 @@ impl Servers {
 }
 
 /// The API servers of a cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Pool {
     servers: Mutex<Servers>,
     changed: watch::Sender<()>,
-}
-
-impl Default for Pool {
-    fn default() -> Self {
-        Self { servers: Mutex::default(), changed: watch::Sender::new(()) }
-    }
 }
 
 impl Pool {
@@ -106,7 +100,6 @@ impl Pool {
         self.servers().order()
     }
 
-    /// Records the result of a health check.
     pub fn record_check(&self, at: SocketAddr, look: CheckResult) {
         let mut servers = self.servers();
         let takes = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.takes());

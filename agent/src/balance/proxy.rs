@@ -35,7 +35,6 @@ const KEEPALIVE_SECONDS: u32 = 30;
 const MAX_CONNECTIONS: usize = 20_000;
 /// File descriptors that are reserved for the rest of this program.
 const RESERVED_FILES: u64 = 512;
-/// Size of a buffer.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
@@ -67,6 +66,13 @@ impl Talk {
         let last = Duration::from_millis(self.last.load(Ordering::Relaxed));
         self.waiting.load(Ordering::Relaxed) == 0
             && is_safe_to_close(clock::since_boot().saturating_sub(last))
+    }
+
+    async fn wait_until_quiet(&self, at_most: Duration) {
+        let until = clock::since_boot() + at_most;
+        while !self.is_quiet() && clock::since_boot() < until {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 }
 
@@ -132,7 +138,6 @@ impl Proxy {
         Ok(Self { at, talk, end: Some(end), task })
     }
 
-    /// The address that the proxy listens at.
     pub fn address(&self) -> SocketAddr {
         self.at
     }
@@ -140,10 +145,7 @@ impl Proxy {
     /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
     /// otherwise it may wait for half a minute.
     pub async fn end(mut self, patience: Duration) {
-        let until = clock::since_boot() + patience;
-        while !self.talk.is_quiet() && clock::since_boot() < until {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
+        self.talk.wait_until_quiet(patience).await;
         drop(self.end.take());
         let _ = (&mut self.task).await;
     }
@@ -242,10 +244,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 /// Completes when the connection should move to another server and no response is pending on it.
 async fn left(place: &ConnectionSlot, talk: &Talk) {
     place.left().await;
-    let until = clock::since_boot() + MOVE_TIMEOUT;
-    while !talk.is_quiet() && clock::since_boot() < until {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
+    talk.wait_until_quiet(MOVE_TIMEOUT).await;
 }
 
 /// Copies the bytes of one side to the other.

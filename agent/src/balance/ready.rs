@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::{Method, Request, Response, StatusCode};
 
 use crate::edge::clock;
-use crate::edge::http::serve::Body;
+use crate::edge::http::serve::{Body, response};
 use crate::types::lock;
 
 const PATH: &str = "/ready";
@@ -105,14 +105,11 @@ impl Ready {
             Some(LOOKS_ONLY) => {}
             _ => state.asked_by_others = Some(now),
         }
-        let (status, text) = if state.is_ready(now) {
-            (StatusCode::OK, "ready\n")
+        Some(if state.is_ready(now) {
+            response(StatusCode::OK, "ready\n")
         } else {
-            (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
-        };
-        let mut answer = Response::new(Body::from(text));
-        *answer.status_mut() = status;
-        Some(answer)
+            response(StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
+        })
     }
 }
 

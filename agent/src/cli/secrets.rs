@@ -101,7 +101,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::new(&settings.k3s.data_dir, state_dir);
-    let state = || encryption::state(&paths).yes().cloned();
+    let state = || key_file::state(&paths).yes().cloned();
     let from = match requests::read::<KeysRequest>(state_dir) {
         Ok(Some(begun)) => begun.from,
         _ => {
@@ -134,7 +134,7 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };
     let k3s = with_users_keys(&settings.k3s, paths).0;
     let is_first = key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&k3s, paths);
-    if is_first && encryption::state(paths).is_absent() {
+    if is_first && key_file::state(paths).is_absent() {
         bail!(
             "k3s was started without secrets-encryption. Nothing was changed. First, on each server: systemctl restart k3s"
         );

@@ -1,7 +1,8 @@
 //! A row that records the database's last backup. The operator's backup job writes it, and Muster warns when
 //! it is old.
 
-use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::session::{Session, within};
+use super::sql::SqlError;
 use super::{DatabaseAddress, DatabaseKind};
 use crate::types::Known;
 
@@ -19,11 +20,7 @@ pub async fn note_backup(place: &DatabaseAddress, at_unix: i64) -> Known<()> {
 async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result<(), SqlError> {
     let table = "CREATE TABLE IF NOT EXISTS muster_backup
         (one INTEGER PRIMARY KEY CHECK (one = 1), at_unix BIGINT NOT NULL)";
-    match session.change(table, &[]).await {
-        // PostgreSQL reports this when two clients create it concurrently.
-        Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
-        _ => {}
-    }
+    session.create(table).await?;
     let or = match kind {
         DatabaseKind::Postgres => "ON CONFLICT (one) DO UPDATE SET",
         DatabaseKind::Mysql => "ON DUPLICATE KEY UPDATE",
@@ -35,5 +32,5 @@ async fn note(session: &mut Session, kind: DatabaseKind, at_unix: i64) -> Result
 
 /// The time of the last recorded backup. It is only informational, so an unreadable table is not an error.
 pub(super) async fn noted(session: &mut Session) -> Option<i64> {
-    session.ask("SELECT at_unix FROM muster_backup", &[]).await.ok()?.first()?.number(0)
+    session.number("SELECT at_unix FROM muster_backup").await.ok()?
 }

@@ -43,14 +43,9 @@ impl DatabaseAddress {
             DatabaseTrust::Plain => None,
             DatabaseTrust::Authorities(Some(file)) => Some(file.clone()),
             // If none exists, name the first anyway. k3s then fails instead of connecting unencrypted.
-            DatabaseTrust::Authorities(None) => Some(
-                SYSTEM
-                    .map(Path::new)
-                    .into_iter()
-                    .find(|file| file.exists())
-                    .unwrap_or(Path::new(SYSTEM[0]))
-                    .into(),
-            ),
+            DatabaseTrust::Authorities(None) => {
+                Some(SYSTEM.into_iter().find(|file| Path::new(file).exists()).unwrap_or(SYSTEM[0]).into())
+            }
         }
     }
 

@@ -2,34 +2,13 @@
 //! many machines compete.
 
 use super::inspect::founder;
-use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::session::{Session, within};
+use super::sql::{SqlError, SqlErrorKind};
 use super::{DatabaseAddress, DatabaseKind, Founder};
 use crate::types::Known;
 
 /// How often a statement is retried after another client was faster.
 const MAX_ATTEMPTS: u32 = 20;
-
-/// The statements that differ between PostgreSQL and MySQL.
-struct Dialect {
-    table: &'static str,
-    insert: &'static str,
-}
-
-fn words(kind: DatabaseKind) -> Dialect {
-    match kind {
-        DatabaseKind::Postgres => Dialect {
-            table: "CREATE TABLE IF NOT EXISTS muster_founder
-                (one INTEGER PRIMARY KEY CHECK (one = 1), node TEXT NOT NULL, name TEXT NOT NULL)",
-            insert: "INSERT INTO muster_founder (one, node, name) VALUES (1, ?, ?) ON CONFLICT DO NOTHING",
-        },
-        DatabaseKind::Mysql => Dialect {
-            table: "CREATE TABLE IF NOT EXISTS muster_founder
-                (one INTEGER PRIMARY KEY CHECK (one = 1), node TEXT NOT NULL, name TEXT NOT NULL)
-                ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
-            insert: "INSERT IGNORE INTO muster_founder (one, node, name) VALUES (1, ?, ?)",
-        },
-    }
-}
 
 /// Claims the right to create the cluster, and returns its holder: this machine or a faster one. Creates a
 /// missing database first, if the user may.
@@ -61,25 +40,30 @@ pub async fn free(place: &DatabaseAddress, who: &Founder) -> Known<bool> {
 }
 
 async fn claim(session: &mut Session, kind: DatabaseKind, me: &Founder) -> Result<Founder, SqlError> {
-    let words = words(kind);
+    let table = "CREATE TABLE IF NOT EXISTS muster_founder
+        (one INTEGER PRIMARY KEY CHECK (one = 1), node TEXT NOT NULL, name TEXT NOT NULL)";
+    let (table, insert) = match kind {
+        DatabaseKind::Postgres => (
+            table.to_owned(),
+            "INSERT INTO muster_founder (one, node, name) VALUES (1, ?, ?) ON CONFLICT DO NOTHING",
+        ),
+        DatabaseKind::Mysql => (
+            format!("{table} ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"),
+            "INSERT IGNORE INTO muster_founder (one, node, name) VALUES (1, ?, ?)",
+        ),
+    };
     for _ in 0..MAX_ATTEMPTS {
-        match session.change(words.insert, &[&me.node, &me.name]).await {
+        match session.change(insert, &[&me.node, &me.name]).await {
             Ok(_) => match founder(session).await? {
                 Some(founder) => return Ok(founder),
                 // Another machine held the right and has just released it.
                 None => continue,
             },
-            Err(sql_error) if sql_error.why == SqlErrorKind::NoTable => {
-                match session.change(words.table, &[]).await {
-                    // PostgreSQL reports this when two clients create it concurrently.
-                    Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
-                    _ => {}
-                }
-            }
+            Err(sql_error) if sql_error.why == SqlErrorKind::NoTable => session.create(&table).await?,
             Err(sql_error) => return Err(sql_error),
         }
     }
-    Err("other machines keep taking the right to create the cluster".to_owned().into())
+    Err("other machines keep taking the right to create the cluster".into())
 }
 
 /// Connects, and creates a missing database as k3s would.
@@ -94,12 +78,9 @@ async fn open_or_make(place: &DatabaseAddress) -> Result<Session, SqlError> {
             DatabaseKind::Mysql => format!("`{}`", place.database.replace('`', "``")),
         };
         let mut session = Session::open_server(place).await?;
-        let made = session.change(&format!("CREATE DATABASE {name}"), &[]).await;
+        let made = session.create(&format!("CREATE DATABASE {name}")).await;
         session.close().await;
-        match made {
-            Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
-            _ => {}
-        }
+        made?;
     }
-    Err("it disappears each time it is made".to_owned().into())
+    Err("it disappears each time it is made".into())
 }

@@ -3,7 +3,8 @@
 use super::backup::noted;
 use super::keys;
 use super::revision::{highest, last_raised};
-use super::session::{ServerInfo, Session, SqlError, SqlErrorKind, within};
+use super::session::{Session, within};
+use super::sql::{ServerInfo, SqlError, SqlErrorKind};
 use super::{DatabaseAddress, DatabaseSeen, Fault, Founder, Keys, namespace};
 use crate::types::Known;
 
@@ -20,9 +21,6 @@ const KEYS: &str = "
 const NAMESPACE: &str = "
     SELECT deleted, value FROM kine
     WHERE name = '/registry/namespaces/kube-system' ORDER BY id DESC LIMIT 1";
-
-/// The founder's row.
-pub(super) const FOUNDER: &str = "SELECT node, name FROM muster_founder";
 
 /// Inspects the database for a k3s with this token. Changes nothing.
 ///
@@ -89,17 +87,15 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlErr
         raised = last_raised(session).await?;
         cluster = match session.ask(NAMESPACE, &[]).await?.first() {
             Some(row) if !row.is(0) => {
-                let unread =
-                    || "its namespace kube-system is stored in a form that Muster does not know".to_owned();
-                Some(row.bytes(1).and_then(namespace::uid).ok_or_else(unread)?)
+                let unread = "its namespace kube-system is stored in a form that Muster does not know";
+                Some(row.bytes(1).and_then(namespace::uid).ok_or(unread)?)
             }
             _ => None,
         };
     }
     let founder = if server.founder { founder(session).await? } else { None };
     let backed_up_unix = if server.backup { noted(session).await } else { None };
-    let keys =
-        keys::of(token, &rows).ok_or_else(|| "k3s refuses the form of the cluster token".to_owned())?;
+    let keys = keys::of(token, &rows).ok_or("k3s refuses the form of the cluster token")?;
     let ServerInfo { faults, release, .. } = server;
     Ok(DatabaseSeen {
         keys,
@@ -116,6 +112,6 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlErr
 
 /// The machine that may create the cluster here.
 pub(super) async fn founder(session: &mut Session) -> Result<Option<Founder>, SqlError> {
-    let rows = session.ask(FOUNDER, &[]).await?;
+    let rows = session.ask("SELECT node, name FROM muster_founder", &[]).await?;
     Ok(rows.first().map(|row| Founder { node: row.text(0), name: row.text(1) }))
 }

@@ -36,14 +36,11 @@ pub(super) fn of(token: &str, rows: &[BootstrapRow]) -> Option<Keys> {
     let own = row_of(normalised(token)?);
     // k3s re-encrypts keys from its early releases: those without a token, and those of the whole token.
     let early = [row_of(""), row_of(token)];
-    let mut there = rows.iter().filter(|row| !row.deleted && row.name.starts_with(PREFIX)).peekable();
-    if there.peek().is_none() {
-        return Some(Keys::None);
-    }
-    let there: Vec<_> = there.collect();
+    let there: Vec<_> = rows.iter().filter(|row| !row.deleted && row.name.starts_with(PREFIX)).collect();
     Some(match there.iter().find(|row| row.name == own) {
         Some(row) if row.filled => Keys::Saved,
         Some(_) => Keys::Begun,
+        None if there.is_empty() => Keys::None,
         None if there.iter().any(|row| row.filled && early.contains(&row.name)) => Keys::Saved,
         None => Keys::Foreign,
     })

@@ -20,6 +20,7 @@ mod namespace;
 mod postgres;
 mod revision;
 mod session;
+mod sql;
 mod tls;
 
 pub use address::DatabaseAddress;

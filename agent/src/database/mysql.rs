@@ -6,12 +6,10 @@ use std::net::SocketAddr;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ClientIdentity, Conn, DriverError, OptsBuilder, Params, SslOpts, Value};
 
-use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::sql::{self, Cell, NO_ROW, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::{DatabaseAddress, Fault, tls};
-
 use crate::types::first_cause;
 
-/// One connection.
 pub(super) struct MysqlSession {
     connection: DropOnThread<Conn>,
     place: DatabaseAddress,
@@ -32,7 +30,7 @@ impl<T: Send + 'static> Drop for DropOnThread<T> {
 
 impl<T: Send + 'static> DropOnThread<T> {
     fn there(&mut self) -> Result<&mut T, SqlError> {
-        self.0.as_mut().ok_or_else(|| "the connection is closed".to_owned().into())
+        self.0.as_mut().ok_or_else(|| "the connection is closed".into())
     }
 }
 
@@ -53,7 +51,7 @@ impl MysqlSession {
                 Some(options.with_client_identity(identity))
             }
         };
-        let addresses: Vec<_> = session::addresses(place).await?.iter().map(SocketAddr::ip).collect();
+        let addresses: Vec<_> = sql::addresses(place).await?.iter().map(SocketAddr::ip).collect();
         let options = OptsBuilder::default()
             .ip_or_hostname(&place.host)
             .tcp_port(place.port)
@@ -136,9 +134,9 @@ impl MysqlSession {
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(SERVER, &[]).await?;
-        let row = rows.first().ok_or_else(|| SqlError::from("it says nothing of itself".to_owned()))?;
+        let row = rows.first().ok_or(NO_ROW)?;
         let least = [row.number(1), row.number(2)].into_iter().flatten().filter(|most| *most > 0).min();
-        let mut faults = Vec::from_iter(session::too_few(least));
+        let mut faults = Vec::from_iter(sql::too_few(least));
         let mut settings = BTreeMap::new();
         for row in self.ask(SETTINGS, &[]).await? {
             settings.insert(row.text(0).to_ascii_lowercase(), row.text(1));
@@ -162,7 +160,7 @@ impl MysqlSession {
         if !self.may(&format!("CREATE TABLE `{name}`.muster_rights (id INTEGER)")).await? {
             faults.push(Fault::Rights(format!("create tables in the database {database}")));
         }
-        Ok(ServerInfo { release: release(&row.text(0)), kine: false, founder: false, backup: false, faults })
+        Ok(ServerInfo { release: release(&row.text(0)), faults, ..ServerInfo::default() })
     }
 }
 
@@ -216,7 +214,7 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
     let said = match error {
         mysql_async::Error::Server(said) => said,
         mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer) => {
-            return "the server does not encrypt connections".to_owned().into();
+            return "the server does not encrypt connections".into();
         }
         mysql_async::Error::Driver(DriverError::UnknownAuthPlugin { name }) => {
             return format!("it asks for the password in a way that Muster does not know: {name}").into();
@@ -231,7 +229,7 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
         1044 | 1142 | 1143 | 1227 | 1370 => SqlErrorKind::Denied,
         _ => SqlErrorKind::Other,
     };
-    let text = if said.code == 1045 { session::refused(place) } else { format!("it says: {}", said.message) };
+    let text = if said.code == 1045 { sql::refused(place) } else { format!("it says: {}", said.message) };
     SqlError { why, text }
 }
 

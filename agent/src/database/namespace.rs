@@ -1,5 +1,7 @@
 //! The UID of a Kubernetes object as it is stored: in protobuf, or in JSON.
 
+use crate::edge::protobuf::take_varint;
+
 /// The prefix that Kubernetes puts before an object in protobuf.
 const MAGIC: &[u8] = b"k8s\0";
 
@@ -20,42 +22,24 @@ pub(super) fn uid(stored: &[u8]) -> Option<String> {
 }
 
 /// The bytes of the last field with this number: in protobuf, the last occurrence wins.
-fn field(message: &[u8], number: u64) -> Option<&[u8]> {
-    let (mut rest, mut found) = (message, None);
-    while !rest.is_empty() {
-        let key = varint(&mut rest)?;
-        let long = match key & 7 {
-            0 => {
-                varint(&mut rest)?;
-                0
-            }
+fn field(mut message: &[u8], number: u64) -> Option<&[u8]> {
+    let mut found = None;
+    while !message.is_empty() {
+        let key = take_varint(&mut message)?;
+        let length = match key & 7 {
+            0 => take_varint(&mut message).and(Some(0))?,
             1 => 8,
-            2 => usize::try_from(varint(&mut rest)?).ok()?,
+            2 => usize::try_from(take_varint(&mut message)?).ok()?,
             5 => 4,
             // Groups, which are obsolete, and invalid wire types.
             _ => return None,
         };
-        let (value, after) = rest.split_at_checked(long)?;
+        let value = message.split_off(..length)?;
         if key == number << 3 | 2 {
             found = Some(value);
         }
-        rest = after;
     }
     found
-}
-
-/// A number of at most 64 bits, seven in each byte, the lowest first.
-fn varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut number = 0_u64;
-    for at in 0..10_u32 {
-        let (&byte, after) = rest.split_first()?;
-        *rest = after;
-        number |= u64::from(byte & 0x7f).checked_shl(7 * at)?;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

@@ -9,10 +9,9 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, Connection, Statement};
 
-use super::session::{self, Cell, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::sql::{self, Cell, NO_ROW, ServerInfo, SqlError, SqlErrorKind, SqlRow};
 use super::tls::{self, Connector, Encrypted};
 use super::{DatabaseAddress, Fault};
-
 use crate::types::first_cause;
 
 /// How long a second connection may take.
@@ -31,7 +30,7 @@ impl PostgresSession {
     /// Connects to the named database on this server.
     pub(super) async fn open(place: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
         let connector = Connector::new(place)?;
-        let addresses = session::addresses(place).await?;
+        let addresses = sql::addresses(place).await?;
         let refused = |error: std::io::Error| SqlError::from(format!("no connection: {error}"));
         let stream = TcpStream::connect(&*addresses).await.map_err(refused)?;
         let port = stream.local_addr().map_err(refused)?.port();
@@ -82,7 +81,7 @@ async fn moved<T>(
         answer = answer => answer,
         ended = connection => match ended {
             Err(error) => Err(error),
-            Ok(()) => return Err("the server ended the connection".to_owned().into()),
+            Ok(()) => return Err("the server ended the connection".into()),
         },
     };
     answer.map_err(|error| sql_error(place, &error))
@@ -116,17 +115,8 @@ impl<'a> FromSql<'a> for Cell {
     }
 
     fn accepts(of: &Type) -> bool {
-        matches!(
-            *of,
-            Type::BOOL
-                | Type::INT2
-                | Type::INT4
-                | Type::INT8
-                | Type::TEXT
-                | Type::VARCHAR
-                | Type::NAME
-                | Type::BYTEA
-        )
+        let numbers = [Type::BOOL, Type::INT2, Type::INT4, Type::INT8];
+        numbers.contains(of) || [Type::TEXT, Type::VARCHAR, Type::NAME, Type::BYTEA].contains(of)
     }
 }
 
@@ -136,37 +126,23 @@ fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError
         return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
     };
     let code = said.code();
-    let why = match code {
-        _ if *code == SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
-        _ if *code == SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
-        _ if [
-            SqlState::DUPLICATE_DATABASE,
-            SqlState::DUPLICATE_TABLE,
-            SqlState::DUPLICATE_OBJECT,
-            SqlState::UNIQUE_VIOLATION,
-        ]
-        .contains(code) =>
-        {
-            SqlErrorKind::Exists
-        }
-        _ if [
-            SqlState::T_R_SERIALIZATION_FAILURE,
-            SqlState::T_R_DEADLOCK_DETECTED,
-            SqlState::OBJECT_IN_USE,
-        ]
-        .contains(code) =>
-        {
+    let why = match *code {
+        SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
+        SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
+        SqlState::DUPLICATE_DATABASE
+        | SqlState::DUPLICATE_TABLE
+        | SqlState::DUPLICATE_OBJECT
+        | SqlState::UNIQUE_VIOLATION => SqlErrorKind::Exists,
+        SqlState::T_R_SERIALIZATION_FAILURE | SqlState::T_R_DEADLOCK_DETECTED | SqlState::OBJECT_IN_USE => {
             SqlErrorKind::Again
         }
-        _ if [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::INVALID_AUTHORIZATION_SPECIFICATION]
-            .contains(code) =>
-        {
+        SqlState::INSUFFICIENT_PRIVILEGE | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
             SqlErrorKind::Denied
         }
         _ => SqlErrorKind::Other,
     };
     let text = if *code == SqlState::INVALID_PASSWORD {
-        session::refused(place)
+        sql::refused(place)
     } else {
         format!("it says: {}", said.message())
     };
@@ -217,7 +193,7 @@ impl PostgresSession {
     /// The server's properties, and the faults that would cause failures later.
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let rows = self.ask(SERVER, &[]).await?;
-        let row = rows.first().ok_or_else(silent)?;
+        let row = rows.first().ok_or(NO_ROW)?;
         let mut faults = few(row);
         let schema = row.text(3);
         if row.is(2) {
@@ -234,29 +210,15 @@ impl PostgresSession {
         faults.extend(
             [7, 8].map(|at| row.text(at)).into_iter().filter(|name| !name.is_empty()).map(Fault::Case),
         );
-        let server = ServerInfo {
-            release: release(row),
-            kine: row.is(5),
-            founder: row.is(10),
-            backup: row.is(11),
-            faults,
-        };
-        let port = row.number(9);
-        self.traps(server, port).await
-    }
-
-    /// Adds the faults that need their own queries.
-    async fn traps(&mut self, mut server: ServerInfo, port: Option<i64>) -> Result<ServerInfo, SqlError> {
-        if server.kine {
-            let rows = self.ask(SORTED, &[]).await?;
-            server
-                .faults
-                .extend(rows.first().filter(|row| !row.is(0)).map(|row| Fault::Collation(row.text(1))));
+        let (kine, founder, backup) = (row.is(5), row.is(10), row.is(11));
+        if kine {
+            let sorted = self.ask(SORTED, &[]).await?;
+            faults.extend(sorted.first().filter(|row| !row.is(0)).map(|row| Fault::Collation(row.text(1))));
         }
-        if port != Some(self.port.into()) && self.forgets_statements().await {
-            server.faults.push(Fault::Pooled);
+        if row.number(9) != Some(self.port.into()) && self.forgets_statements().await {
+            faults.push(Fault::Pooled);
         }
-        Ok(server)
+        Ok(ServerInfo { release: release(row), kine, founder, backup, faults })
     }
 
     /// Whether a pooler loses prepared statements between transactions. k3s prepares each statement once per
@@ -292,7 +254,7 @@ impl PostgresSession {
 
     async fn run_once(&mut self) -> Result<String, SqlError> {
         let rows = self.ask(PROCESS, &[]).await?;
-        rows.first().map(|row| row.text(0)).ok_or_else(silent)
+        Ok(rows.first().ok_or(NO_ROW)?.text(0))
     }
 
     async fn simple(&mut self, statement: &str) -> Result<(), SqlError> {
@@ -303,19 +265,14 @@ impl PostgresSession {
     pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
         let database = self.place.database.clone();
         let rows = self.ask(WITHOUT, &[&database]).await?;
-        let row = rows.first().ok_or_else(silent)?;
+        let row = rows.first().ok_or(NO_ROW)?;
         let mut faults = few(row);
         if !row.is(2) {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
         faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::Case));
-        Ok(ServerInfo { release: release(row), kine: false, founder: false, backup: false, faults })
+        Ok(ServerInfo { release: release(row), faults, ..ServerInfo::default() })
     }
-}
-
-/// The error for an answer without a row.
-fn silent() -> SqlError {
-    "it says nothing of itself".to_owned().into()
 }
 
 /// The release in the first column.
@@ -325,7 +282,7 @@ fn release(row: &SqlRow) -> String {
 
 /// The fault of a server whose connection limit, in the second column, is too low.
 fn few(row: &SqlRow) -> Vec<Fault> {
-    Vec::from_iter(session::too_few(row.number(1)))
+    Vec::from_iter(sql::too_few(row.number(1)))
 }
 
 #[cfg(test)]

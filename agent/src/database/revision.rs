@@ -2,7 +2,8 @@
 //! is lower than the one that API clients have seen, so they would miss every change until it catches up.
 //! Muster raises it above every revision that was seen, as it does in a snapshot of etcd.
 
-use super::session::{Session, SqlError, SqlErrorKind, within};
+use super::session::{Session, within};
+use super::sql::{SqlError, SqlErrorKind};
 use super::{DatabaseAddress, DatabaseKind};
 use crate::types::Known;
 
@@ -41,15 +42,13 @@ pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
 
 /// The revision; 0 in an empty table.
 pub(super) async fn highest(session: &mut Session) -> Result<i64, SqlError> {
-    let rows = session.ask("SELECT max(id) FROM kine", &[]).await?;
-    Ok(rows.first().and_then(|row| row.number(0)).unwrap_or_default())
+    Ok(session.number("SELECT max(id) FROM kine").await?.unwrap_or_default())
 }
 
 /// The revision of the last raise, or 0 if there was none. The table's index of names covers the range.
 pub(super) async fn last_raised(session: &mut Session) -> Result<i64, SqlError> {
     let marks = "SELECT max(id) FROM kine WHERE name >= 'gap-' AND name < 'gap.' AND deleted = 0";
-    let rows = session.ask(marks, &[]).await?;
-    Ok(rows.first().and_then(|row| row.number(0)).unwrap_or_default())
+    Ok(session.number(marks).await?.unwrap_or_default())
 }
 
 async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(), SqlError> {
@@ -72,11 +71,7 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
         "INSERT INTO kine (id, name, created, deleted, create_revision, prev_revision, lease)
          SELECT {to}, 'gap-{to}', 0, 0, 0, 0, 0 FROM (SELECT max(id) AS top FROM kine) AS rows_there WHERE top < {known}"
     );
-    match session.change(&row, &[]).await {
-        // Another server was faster.
-        Err(sql_error) if sql_error.why != SqlErrorKind::Exists => return Err(sql_error),
-        _ => {}
-    }
+    session.create(&row).await?;
     // Make older watches restart. k3s starts at the last row, which must not count as compacted.
     let compacted = "UPDATE kine SET prev_revision = (SELECT one_before FROM (SELECT max(id) - 1 AS one_before FROM kine) AS newest)
                      WHERE name = 'compact_rev_key'";

@@ -1,121 +1,16 @@
 //! One connection to the database, whichever kind it is.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{DatabaseAddress, DatabaseKind, Fault, mysql, postgres};
+use super::sql::{ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::{DatabaseAddress, DatabaseKind, mysql, postgres};
 use crate::types::Known;
 
 /// How long a whole call may take.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// The lowest acceptable connection limit: 50 for each of two servers.
-const MIN_CONNECTIONS: u64 = 100;
-
 /// How often a statement is tried after conflicts.
 const MAX_ATTEMPTS: u32 = 10;
-
-/// The kinds of failure that are handled differently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SqlErrorKind {
-    /// There is no such database.
-    NoDatabase,
-    /// There is no such table.
-    NoTable,
-    /// Another client has just created the same object.
-    Exists,
-    /// The server rolled the statement back after a conflict.
-    Again,
-    /// The user may not do this.
-    Denied,
-    /// Anything else.
-    Other,
-}
-
-/// A failed statement. Its text never contains the password.
-#[derive(Debug)]
-pub(super) struct SqlError {
-    pub why: SqlErrorKind,
-    pub text: String,
-}
-
-impl From<String> for SqlError {
-    fn from(text: String) -> Self {
-        Self { why: SqlErrorKind::Other, text }
-    }
-}
-
-/// One value of a row.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Cell {
-    Null,
-    /// A number, or 0 and 1 for a boolean.
-    Number(i64),
-    /// A text or bytes.
-    Bytes(Vec<u8>),
-}
-
-/// One row of an answer.
-#[derive(Debug)]
-pub(super) struct SqlRow(pub Vec<Cell>);
-
-impl SqlRow {
-    /// The bytes of this column; none where it has no value.
-    pub(super) fn bytes(&self, at: usize) -> Option<&[u8]> {
-        match self.0.get(at) {
-            Some(Cell::Bytes(bytes)) => Some(bytes),
-            _ => None,
-        }
-    }
-
-    /// The text of this column, empty where it has no value.
-    pub(super) fn text(&self, at: usize) -> String {
-        String::from_utf8_lossy(self.bytes(at).unwrap_or_default()).into_owned()
-    }
-
-    /// The number in this column.
-    pub(super) fn number(&self, at: usize) -> Option<i64> {
-        match self.0.get(at) {
-            Some(Cell::Number(number)) => Some(*number),
-            _ => None,
-        }
-    }
-
-    /// Whether this column is true.
-    pub(super) fn is(&self, at: usize) -> bool {
-        self.number(at).is_some_and(|number| number != 0)
-    }
-}
-
-/// The properties of a database server.
-#[derive(Debug)]
-pub(super) struct ServerInfo {
-    pub release: String,
-    /// The database has kine's table.
-    pub kine: bool,
-    /// The database has the table of the founder.
-    pub founder: bool,
-    /// The database has the table in which its last backup is noted.
-    pub backup: bool,
-    /// The faults that would cause failures later.
-    pub faults: Vec<Fault>,
-}
-
-/// The fault of a server with this connection limit, if it is too low.
-pub(super) fn too_few(takes: Option<i64>) -> Option<Fault> {
-    let takes = u64::try_from(takes?).ok()?;
-    (takes < MIN_CONNECTIONS).then_some(Fault::Connections { takes })
-}
-
-/// The message for a user that the server refuses.
-pub(super) fn refused(place: &DatabaseAddress) -> String {
-    let cause = if crate::config::is_variable(place.password.expose()) {
-        "the password file holds a variable that was not replaced. Write the password there"
-    } else {
-        "the password is wrong, or there is no such user"
-    };
-    format!("it refuses the user {}: {cause}", place.user)
-}
 
 /// One connection.
 pub(super) enum Session {
@@ -171,6 +66,20 @@ impl Session {
         }
     }
 
+    /// Runs a statement that creates something. It is no error if another client was faster: PostgreSQL
+    /// reports that even with `IF NOT EXISTS`.
+    pub(super) async fn create(&mut self, statement: &str) -> Result<(), SqlError> {
+        match self.change(statement, &[]).await {
+            Err(sql_error) if sql_error.why != SqlErrorKind::Exists => Err(sql_error),
+            _ => Ok(()),
+        }
+    }
+
+    /// The number that a query returns, if it returns one.
+    pub(super) async fn number(&mut self, query: &str) -> Result<Option<i64>, SqlError> {
+        Ok(self.ask(query, &[]).await?.first().and_then(|row| row.number(0)))
+    }
+
     /// The server's properties, and the faults that would cause failures later.
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         match self {
@@ -193,16 +102,6 @@ impl Session {
             Session::Mysql(session) => session.close().await,
         }
     }
-}
-
-/// The addresses of the database's host.
-pub(super) async fn addresses(place: &DatabaseAddress) -> Result<Vec<SocketAddr>, SqlError> {
-    let unknown = |why: String| SqlError::from(format!("the name {} is unknown: {why}", place.host));
-    let found: Vec<_> = tokio::net::lookup_host((place.host.as_str(), place.port))
-        .await
-        .map_err(|error| unknown(error.to_string()))?
-        .collect();
-    if found.is_empty() { Err(unknown("it has no address".to_owned())) } else { Ok(found) }
 }
 
 /// The result of a whole call, within its deadline.

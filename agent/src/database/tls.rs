@@ -17,20 +17,17 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::DatabaseAddress;
+use super::sql::SqlError;
 use crate::edge::fs;
 
-/// The content of a file, or why there is none.
-pub(super) fn file(path: &Path) -> Result<Vec<u8>, String> {
-    match fs::read(path) {
-        Ok(Some(bytes)) => Ok(bytes),
-        Ok(None) => Err(format!("{} does not exist", path.display())),
-        Err(error) => Err(error.to_string()),
-    }
+pub(super) fn file(path: &Path) -> Result<Vec<u8>, SqlError> {
+    let bytes = fs::read(path).map_err(|error| error.to_string())?;
+    Ok(bytes.ok_or_else(|| format!("{} does not exist", path.display()))?)
 }
 
 /// The CAs that may sign the database's certificate, or `None` for an unencrypted connection. Some systems
 /// trust certificates in forms that cannot be checked. Those are left out.
-pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<CertificateDer<'static>>>, SqlError> {
     let Some(path) = place.ca_file() else { return Ok(None) };
     let bytes = file(&path)?;
     let mut scratch = RootCertStore::empty();
@@ -39,7 +36,7 @@ pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<Certific
         .filter(|certificate| scratch.add(certificate.clone()).is_ok())
         .collect::<Vec<_>>();
     if usable.is_empty() {
-        return Err(format!("{} holds no certificate of an authority", path.display()));
+        return Err(format!("{} holds no certificate of an authority", path.display()).into());
     }
     Ok(Some(usable))
 }
@@ -48,7 +45,7 @@ pub(super) fn authorities(place: &DatabaseAddress) -> Result<Option<Vec<Certific
 pub(super) struct Connector(Option<(TlsConnector, ServerName<'static>)>);
 
 impl Connector {
-    pub(super) fn new(place: &DatabaseAddress) -> Result<Self, String> {
+    pub(super) fn new(place: &DatabaseAddress) -> Result<Self, SqlError> {
         let Some(authorities) = authorities(place)? else { return Ok(Self(None)) };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities);

@@ -11,15 +11,10 @@ use tokio::process::Command;
 pub enum ExecError {
     /// The command could not be started, so nothing changed.
     #[error("cannot start `{command}`")]
-    Start {
-        command: String,
-        #[source]
-        source: std::io::Error,
-    },
+    Start { command: String, source: std::io::Error },
     /// The command ran too long and was killed. Its effects are unknown.
     #[error("`{command}` did not end within {seconds} s and was killed")]
     Deadline { command: String, seconds: u64 },
-    /// The command ended with a status other than zero.
     #[error("`{command}` ended with {status}: {stderr}")]
     Status {
         command: String,
@@ -30,7 +25,6 @@ pub enum ExecError {
     },
 }
 
-/// The output of a command.
 #[derive(Debug, Clone)]
 pub struct Output {
     /// Exit code; `None` when a signal ended it.
@@ -40,9 +34,6 @@ pub struct Output {
 }
 
 /// Runs a program to its end and returns its output, whatever its exit code.
-///
-/// # Errors
-/// When it cannot be started, or is still running at the deadline (it is then killed).
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
     let command = || [&[program], args].concat().join(" ");
@@ -70,9 +61,6 @@ pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<
 }
 
 /// Runs a program and requires exit code zero.
-///
-/// # Errors
-/// As [`output`], and when the exit code is not zero.
 pub async fn run(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
     let out = output(program, args, deadline).await?;
     if out.code == Some(0) {
@@ -103,13 +91,11 @@ pub enum BoundedError {
     /// It was still running, and was killed with everything that it had started.
     #[error("it did not end within {} ms and was killed", .0.as_millis())]
     Deadline(Duration),
-    /// It printed more than the limit.
     #[error("it printed more than {0} bytes and was killed")]
     TooLong(usize),
     /// The program ended with this status. The text includes the beginning of its standard error.
     #[error("it ended with {0}")]
     Status(String),
-    /// Its output is not text.
     #[error("it printed something that is no text")]
     NotText,
 }

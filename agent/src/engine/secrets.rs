@@ -70,9 +70,7 @@ impl Real {
         let shown =
             shown.yes().filter(|shown| shown.hash() == ca || kept.is_some_and(|kept| kept.has(shown.hash())));
         let shown = shown.with_context(|| format!("{base} does not show the cluster's CA"))?;
-        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent)
-            .await
-            .map_err(anyhow::Error::msg)?;
+        let flags = encryption::of_server(&self.http, &base, shown, &self.k3s.passwords.agent).await?;
         self.k3s.join_with(flags.held);
         Ok(Some(flags.encrypts))
     }

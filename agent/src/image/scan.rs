@@ -9,7 +9,7 @@ use crate::config::sources::adopted;
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
 use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
-use crate::k3s::config::{own::MARK, permanent};
+use crate::k3s::config::{config_file::MARK, permanent};
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;

@@ -27,18 +27,10 @@ const MOST_CHECKS: u32 = 100;
 pub enum CaError {
     /// No certificate in it: an error page, or a file cut short.
     #[error("no certificate in the {length} bytes of a CA bundle")]
-    Empty {
-        /// The length of the input.
-        length: usize,
-    },
-    /// A PEM block that is not a valid certificate.
+    Empty { length: usize },
+    /// `index` counts from 1.
     #[error("certificate {index} of a CA bundle cannot be read: {cause}")]
-    Broken {
-        /// The index of the block, from 1.
-        index: usize,
-        /// The parser's message.
-        cause: String,
-    },
+    Broken { index: usize, cause: String },
 }
 
 /// A CA bundle with its hash.

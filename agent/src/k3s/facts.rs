@@ -20,8 +20,6 @@ use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
 pub struct InstalledBinary {
     /// Version, such as `v1.33.1+k3s1`.
     pub version: Known<String>,
-    /// The whole first line of `k3s --version`. A stand-in identifies itself there.
-    pub version_line: Known<String>,
     /// SHA-256 of the file.
     pub sha256: Known<String>,
 }
@@ -82,7 +80,6 @@ pub struct ListedMember {
     /// `<node name>-<8 hex>`; empty for a member that was added and has not started.
     #[serde(default)]
     pub name: String,
-    /// Peer addresses.
     #[serde(rename = "peerURLs", default)]
     pub peer_urls: Vec<String>,
     /// Not a voter yet.
@@ -198,11 +195,7 @@ pub struct K3sFacts {
 impl K3sFacts {
     /// The role whose unit is up. If both are up, neither counts.
     pub fn running(&self) -> Known<K3sRole> {
-        let up = |unit: &Known<UnitState>| match unit {
-            Known::Yes(state) => Known::Yes(state.is_up()),
-            Known::Absent => Known::Yes(false),
-            Known::Unknown(unread) => Known::Unknown(unread.clone()),
-        };
+        let up = |unit: &Known<UnitState>| unit.as_ref().map(UnitState::is_up);
         match (up(&self.server_unit), up(&self.agent_unit)) {
             (Known::Yes(true), Known::Yes(true)) => {
                 Known::unknown("the role of k3s", "the server's and the agent's unit are both up")
@@ -214,7 +207,6 @@ impl K3sFacts {
         }
     }
 
-    /// The unit of a role.
     pub fn unit(&self, role: K3sRole) -> &Known<UnitState> {
         match role {
             K3sRole::Server => &self.server_unit,

@@ -14,13 +14,13 @@ mod ca;
 pub mod facts;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-#[cfg(test)]
-mod gate_tests;
 pub mod passwords;
 pub mod probe;
 pub mod supervisor;
 #[cfg(test)]
 pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
 
 pub mod config;
 pub mod data;
@@ -32,7 +32,7 @@ pub mod service;
 pub mod upgrade;
 pub mod vitals;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -50,6 +50,12 @@ pub fn loopback(service_cidr: &str) -> IpAddr {
     if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
 }
 
+/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]`
+/// alone.
+fn loopbacks(port: u16) -> [SocketAddr; 2] {
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(|ip| SocketAddr::new(ip, port))
+}
+
 /// The paths on this host. All are under one root, so that a test can have its own host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
@@ -57,7 +63,6 @@ pub struct Paths {
     pub root: PathBuf,
     /// k3s's data directory.
     pub data_dir: PathBuf,
-    /// The k3s binary.
     pub binary: PathBuf,
     /// The muster binary, as units call it.
     pub muster: PathBuf,

@@ -15,6 +15,11 @@ pub struct PasswordHistory {
 }
 
 impl Passwords {
+    /// The passwords that k3s uses on this machine.
+    pub fn of(settings: &Settings) -> Self {
+        PasswordHistory::of(settings).in_use(&Paths::of(settings)).clone()
+    }
+
     /// k3s's name for the server password. It reveals nothing of a password that Muster derived.
     pub fn id(&self) -> String {
         TokenFile::parse(self.server.expose()).password_hash12

@@ -3,13 +3,13 @@
 //! It is cheap when nothing runs. Endpoints are probed only while a unit is up, and the journal is read only
 //! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::ca::CaBundle;
+use super::config::extra_files::{extra_config_files, text_for_k3s};
 use super::config::permanent::Permanent;
 use super::config::render::is_musters_service;
 use super::data::{data_mounts, discard};
@@ -25,7 +25,7 @@ use super::service::foreign_service;
 use super::service::logtext::{self, JournalFinding};
 use super::service::permit;
 use super::supervisor::{DEADLINE, SupervisorApi};
-use super::{ConfigFile, K3sRole, Paths, TokenFile};
+use super::{ConfigFile, K3sRole, Paths, TokenFile, loopbacks};
 use crate::decide::Learner;
 use crate::edge::http::{Http, HttpError, HttpRequest};
 use crate::edge::systemd::{Init, UnitState};
@@ -107,12 +107,6 @@ impl Probe {
         node.clone_into(&mut self.node_name);
     }
 
-    /// The same probe with other ports.
-    pub fn with_ports(mut self, ports: Ports) -> Self {
-        self.ports = ports;
-        self
-    }
-
     /// Takes at most a few seconds, even if nothing answers.
     pub async fn read(&self) -> K3sFacts {
         let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
@@ -167,14 +161,11 @@ impl Probe {
             Ok(None) => return Known::Absent,
             Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
         };
-        let version_line = Known::of_result(
-            format!("the version of {}", path.display()),
-            self.version.version_line(path).await,
-        );
-        let version = version_line.as_ref().and_then(|line| {
-            parse_version(line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
+        let line = self.version.version_line(path).await;
+        let version = Known::of_result(format!("the version of {}", path.display()), line).and_then(|line| {
+            parse_version(&line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
         });
-        let binary = InstalledBinary { version, version_line, sha256 };
+        let binary = InstalledBinary { version, sha256 };
         // The next tick retries after a failure.
         if !binary.version.is_unknown() && !binary.sha256.is_unknown() {
             *lock(&self.binary) = Some((identity, binary.clone()));
@@ -333,18 +324,10 @@ fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) 
         let told = !ready || state.sub == "auto-restart";
         return if told { Known::Yes(role) } else { Known::Absent };
     }
-    if let Some(Known::Unknown(unread)) =
-        units.iter().map(|(_, state)| state).find(|state| state.is_unknown())
-    {
+    if let (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) = (server, agent) {
         return Known::Unknown(unread.clone());
     }
     known().find(|(_, state)| state.active == "failed").map_or(Known::Absent, |(role, _)| Known::Yes(role))
-}
-
-/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]`
-/// alone.
-fn loopbacks(port: u16) -> [SocketAddr; 2] {
-    [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(|ip| SocketAddr::new(ip, port))
 }
 
 fn identity(path: &Path) -> Known<FileIdentity> {
@@ -402,55 +385,18 @@ pub fn disk(paths: &Paths) -> DiskFacts {
 /// Whether a path exists. Unknown if a link on the way is dangling, because a disk that is not mounted is not
 /// an empty one.
 fn there(path: &Path) -> Known<()> {
-    match fs::known_there(path) {
-        Known::Absent => match discard::leads_nowhere(path) {
-            Some(link) => Known::unknown(
-                path.display().to_string(),
-                format!("{} leads nowhere: is its disk mounted?", link.display()),
-            ),
-            None => Known::Absent,
-        },
-        known => known,
-    }
+    fs::known_there(path).or_else(|| {
+        let Some(link) = discard::leads_nowhere(path) else { return Known::Absent };
+        let cause = format!("{} leads nowhere: is its disk mounted?", link.display());
+        Known::unknown(path.display().to_string(), cause)
+    })
 }
 
 /// The CA of the servers, as stored on a server's disk.
 pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
-    ca_bundle(&paths.data_dir.join("server/tls/server-ca.crt"))
-}
-
-fn ca_bundle(path: &Path) -> Known<CaBundle> {
-    fs::known_bytes(path)
+    let path = paths.data_dir.join("server/tls/server-ca.crt");
+    fs::known_bytes(&path)
         .and_then(|pem| Known::of_result(path.display().to_string(), CaBundle::from_pem(pem)))
-}
-
-/// The files other than `config.yaml` that k3s or its service reads, in k3s's order.
-pub(super) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
-    let etc = paths.root.join("etc");
-    let mut files: Vec<(ForeignKind, PathBuf)> = Vec::new();
-    let mut directories = vec![(ForeignKind::ConfigDropIn, paths.config_dir().join("config.yaml.d"))];
-    for role in [K3sRole::Server, K3sRole::Agent] {
-        let service = role.service();
-        for place in ["default", "sysconfig"] {
-            files.push((ForeignKind::Environment, etc.join(place).join(service)));
-        }
-        let units = etc.join("systemd/system");
-        files.push((ForeignKind::Environment, units.join(format!("{service}.service.env"))));
-        directories.push((ForeignKind::UnitDropIn, units.join(format!("{service}.service.d"))));
-    }
-    for (kind, directory) in directories {
-        let names = try_known!(fs::known_names(&directory)).unwrap_or_default();
-        // k3s ignores the case of file extensions; systemd does not.
-        let ends = |name: &String| match kind {
-            ForeignKind::ConfigDropIn => {
-                let name = name.to_ascii_lowercase();
-                name.ends_with(".yaml") || name.ends_with(".yml")
-            }
-            ForeignKind::Environment | ForeignKind::UnitDropIn => name.ends_with(".conf"),
-        };
-        files.extend(names.into_iter().filter(ends).map(|name| (kind, directory.join(name))));
-    }
-    Known::Yes(files)
 }
 
 /// Files that are not ours and affect which cluster k3s is in. Absent when there are none.
@@ -468,26 +414,6 @@ pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
         }
     }
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
-}
-
-/// The text of a file as k3s reads it.
-pub(super) fn text_for_k3s(path: &Path) -> Known<String> {
-    fs::known_bytes(path).map(|bytes| as_k3s_reads(&bytes))
-}
-
-/// Decodes a text as k3s's YAML library does: also UTF-16, with or without a BOM, and with any line endings.
-/// Invalid bytes hide no key.
-fn as_k3s_reads(bytes: &[u8]) -> String {
-    let units = |from: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| from([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [_, 0, ..] => units(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, _, ..] => units(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// Everything that the gate needs except the ledger. Reads only local files.

@@ -450,7 +450,7 @@ mod tests {
                 restores: false,
             };
             let key = BackupKey::derive("lab", &Secret::new(token.to_owned()));
-            Store::of(wanted, Web::with(None).unwrap(), "lab", &key)
+            Store::of(wanted, Web::new().unwrap(), "lab", &key)
         }
 
         async fn keep(&self, store: &Store, about: &About, size: usize) -> Result<Vec<u8>, StoreError> {
@@ -549,7 +549,7 @@ mod tests {
             restores: false,
         };
         let key = BackupKey::derive("lab", &Secret::new("correct-horse-battery-staple".to_owned()));
-        let store = Store::of(wanted.clone(), Web::with(None).unwrap(), "lab", &key);
+        let store = Store::of(wanted.clone(), Web::new().unwrap(), "lab", &key);
         let (old, new) = (about(60 * DAY, Reason::Schedule), about(0, Reason::Schedule));
         place.keep(&store, &old, 10).await.unwrap();
         let bytes = place.keep(&store, &new, 33 << 20).await.unwrap();
@@ -574,7 +574,7 @@ mod tests {
         assert_eq!(claim("b", &["a"]).await, ClaimResult::Ours);
         assert_eq!(store.seal("0011", &one("b")).await.unwrap(), ClaimResult::Ours);
         let strange = StoreSettings { credentials: Some(place.room.path().join("keys")), ..wanted };
-        let strange = Store::of(strange, Web::with(None).unwrap(), "lab", &key);
+        let strange = Store::of(strange, Web::new().unwrap(), "lab", &key);
         assert!(strange.list().await.is_err(), "a key that nobody knows is taken");
     }
 

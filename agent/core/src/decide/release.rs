@@ -276,7 +276,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
         Some(reason) => {
             let next =
                 "k3s stays as it is; name that release in k3s.version, or run muster upgrade k3s with it";
-            Aim::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason, next)))
+            Aim::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
         None if scene.wanted == Some(wanted) => Aim::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.

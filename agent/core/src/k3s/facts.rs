@@ -88,8 +88,6 @@ pub struct ConfigFile {
     pub server: Option<String>,
     /// `token-file`, when it is not empty.
     pub token_file: Option<PathBuf>,
-    /// `agent-token-file`, when it is not empty.
-    pub agent_token_file: Option<PathBuf>,
     /// A token is in the file itself. Muster never writes that.
     pub inline_token: bool,
     /// A `cluster-reset` key is set.

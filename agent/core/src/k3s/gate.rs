@@ -24,7 +24,6 @@ pub struct GateLedger {
 }
 
 impl GateLedger {
-    /// Extracts these facts from a record.
     pub fn of(record: &Record) -> Self {
         let role = match &record.data {
             Data::Provisional { .. } => Some(K3sRole::Server),

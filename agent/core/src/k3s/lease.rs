@@ -73,7 +73,6 @@ pub enum LeaseAction {
     Take(LeaseSeen),
     /// It is this node's: renew it.
     Renew(LeaseSeen),
-    /// Do nothing now.
     Wait,
 }
 
@@ -84,7 +83,6 @@ impl Default for LeaseTracker {
 }
 
 impl LeaseTracker {
-    /// Creates a tracker for a Lease with these times.
     pub fn of(times: Times) -> Self {
         Self { times, last: None, renewed: None }
     }

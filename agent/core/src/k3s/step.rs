@@ -76,51 +76,55 @@ impl Release {
     }
 }
 
-/// Whether one release may open another's data; the error names the upgrade path. Unofficial releases are the
-/// operator's responsibility.
-pub fn step(from: &str, to: &str) -> Result<(), String> {
+/// Why one release must not follow another. The text names the upgrade path.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct StepError(String);
+
+/// Whether one release may open another's data. Unofficial releases are the operator's responsibility.
+pub fn step(from: &str, to: &str) -> Result<(), StepError> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor < old.minor {
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} is older than {from}, and k3s cannot open the data of a newer minor release; choose {from} or later"
-        ));
+        )));
     }
     if old.has_etcd_36() && !new.has_etcd_36() {
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} has etcd 3.5, which cannot open the data of {from} with etcd 3.6; choose {FIRST_WITH_ETCD_36} or later"
-        ));
+        )));
     }
     if new.has_etcd_36() && !old.leads_to_etcd_36() {
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} has etcd 3.6, which must not follow the etcd of {from}: members that were removed would come back; upgrade \
              to {LAST_WITH_ETCD_35} first, and continue when all servers run it"
-        ));
+        )));
     }
     if new.minor > old.minor + 1 {
         let next = old.minor + 1;
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it"
-        ));
+        )));
     }
     Ok(())
 }
 
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without
 /// losing fixes.
-pub fn upgrades(from: &str, to: &str) -> Result<(), String> {
+pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
     step(from, to)?;
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor > 36 && Some(old) < Release::parse(FIRST_BEFORE_ETCD_37) {
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} has etcd 3.7, which must not follow the etcd of {from}; upgrade to {FIRST_BEFORE_ETCD_37} or a later v1.36 first, and \
              continue when all servers run it"
-        ));
+        )));
     }
     if new.minor > old.minor && new.patch < old.as_late() {
         let (minor, patch) = (new.minor, old.as_late());
-        return Err(format!(
+        return Err(StepError(format!(
             "{to} was built before {from} and lacks fixes that run now; choose v1.{minor}.{patch}+k3s1 or later"
-        ));
+        )));
     }
     Ok(())
 }
@@ -141,8 +145,8 @@ pub fn may_go_back(
 }
 
 /// Whether new machines with this release can restore a backup.
-pub fn restores(backup: &str, here: &str) -> Result<(), String> {
-    step(backup, here).map_err(|cause| format!("{cause}. Set k3s.version = \"{backup}\" on all new machines, and run systemctl restart muster on each"))
+pub fn restores(backup: &str, here: &str) -> Result<(), StepError> {
+    step(backup, here).map_err(|cause| StepError(format!("{cause}. Set k3s.version = \"{backup}\" on all new machines, and run systemctl restart muster on each")))
 }
 
 #[cfg(test)]
@@ -181,7 +185,7 @@ mod tests {
         for (from, to, reason) in cases {
             match upgrades(from, to) {
                 Ok(()) => assert_eq!(reason, "", "{from} to {to}"),
-                Err(said) => assert!(!reason.is_empty() && said.contains(reason), "{from} to {to}: {said}"),
+                Err(said) => assert!(!reason.is_empty() && said.0.contains(reason), "{from} to {to}: {said}"),
             }
         }
     }

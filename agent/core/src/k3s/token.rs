@@ -23,9 +23,6 @@ pub enum PasswordError {
 }
 
 /// Checks that k3s reads a password literally.
-///
-/// # Errors
-/// Fails if k3s would read it in another way, or as nothing.
 pub fn check_password(password: &Secret) -> Result<(), PasswordError> {
     let text = password.expose();
     if text.is_empty() {

@@ -30,7 +30,7 @@ fn settings(kind: CloudKind, find: Find, server: &Server) -> CloudSettings {
 }
 
 fn cloud(settings: CloudSettings) -> Cloud {
-    Cloud::new(settings, 7846, Web::with(None).map(Arc::new).map_err(Failure::new), Arc::new(|| NOW))
+    Cloud::new(settings, 7846, Web::new().map(Arc::new).map_err(Failure::new), Arc::new(|| NOW))
 }
 
 fn context() -> LookupContext {

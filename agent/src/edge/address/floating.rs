@@ -1,5 +1,6 @@
 //! An address that the kernel removes by itself: it is added for a few seconds at a time.
 
+use std::io::ErrorKind::{Interrupted, WouldBlock};
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -20,6 +21,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::neighbour::{self, Hardware};
 use crate::edge::clock;
+use crate::edge::net::netif;
 
 /// How many probes are sent on the LAN, and how long to wait for an answer after the last one.
 const PROBE_COUNT: u32 = 3;
@@ -47,24 +49,15 @@ impl NetworkCard {
     pub fn of(address: IpAddr, node: IpAddr) -> io::Result<Self> {
         let interfaces = if_addrs::get_if_addrs()?;
         let others = || interfaces.iter().filter(|one| one.ip() != address && !one.is_loopback());
-        let near = others().find(|one| match (&one.addr, address) {
-            (if_addrs::IfAddr::V4(own), IpAddr::V4(address)) => {
-                let mask = u32::from(own.netmask);
-                mask != u32::MAX && u32::from(own.ip) & mask == u32::from(address) & mask
-            }
-            (if_addrs::IfAddr::V6(own), IpAddr::V6(address)) => {
-                let mask = u128::from(own.netmask);
-                mask != u128::MAX && u128::from(own.ip) & mask == u128::from(address) & mask
-            }
-            _ => false,
-        });
+        // A full-length prefix matches no other address.
+        let near = others().find(|one| netif::shares(address, one.ip(), netif::prefix_of(one)));
         let found = near.or_else(|| others().find(|one| one.ip() == node));
         let name = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?.name.clone();
         let links = nix::ifaddrs::getifaddrs()?.filter(|one| one.interface_name == name);
         let link = links.filter_map(|one| one.address?.as_link_addr().copied()).next();
-        let link = link.ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
-        let hardware = link.addr().filter(|hardware| *hardware != Hardware::default());
-        let hardware = hardware.ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
+        let hardware = link.and_then(|link| link.addr()).filter(|hardware| *hardware != Hardware::default());
+        let (link, hardware) =
+            link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
         Ok(Self { name, link, hardware })
     }
 
@@ -108,9 +101,6 @@ impl NetworkCard {
 
     /// Probes the LAN for the address, and returns the hardware address of another machine that has it. Waits
     /// a third of a second for an answer.
-    ///
-    /// # Errors
-    /// As [`NetworkCard::announce`].
     pub fn holder(&self, address: IpAddr) -> io::Result<Option<Hardware>> {
         let mut socket = self.frames(address)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(20))?;
@@ -119,17 +109,12 @@ impl NetworkCard {
             socket.write_all(&neighbour::question(self.hardware, address))?;
             let until = clock::since_boot() + PROBE_INTERVAL;
             while clock::since_boot() < until {
-                match socket.read(&mut frame) {
-                    Ok(length) => {
-                        let found = neighbour::holder(&frame[..length], self.hardware, address);
-                        if found.is_some() {
-                            return Ok(found);
-                        }
-                    }
-                    Err(error)
-                        if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
-                    }
-                    Err(error) => return Err(error),
+                let length = match socket.read(&mut frame) {
+                    Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => continue,
+                    read => read?,
+                };
+                if let Some(holder) = neighbour::holder(&frame[..length], self.hardware, address) {
+                    return Ok(Some(holder));
                 }
             }
         }

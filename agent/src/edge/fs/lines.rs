@@ -24,22 +24,15 @@ pub struct LineFile {
 impl LineFile {
     /// Opens the file, or makes an empty one with this mode; a new one's directory is synced.
     pub fn open(path: &Path, mode: u32) -> Result<Self, FsError> {
-        let fail = |doing| move |source| FsError::Change { path: path.to_owned(), doing, source };
+        let fail = |doing| FsError::changing(path, doing);
         let fresh = fs::known_there(path).is_absent();
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .read(true)
-            .write(true)
-            .mode(mode)
-            .open(path)
-            .map_err(fail("open"))?;
+        let file =
+            OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(mode).open(path);
+        let file = file.map_err(fail("open"))?;
         if fresh {
             // The mode of a new file passes through the umask.
             file.set_permissions(Permissions::from_mode(mode)).map_err(fail("set the mode of"))?;
-            let directory = path.parent().unwrap_or_else(|| Path::new("/"));
-            let synced = File::open(directory).and_then(|directory| directory.sync_all());
-            synced.map_err(fail("sync the directory of"))?;
+            fs::sync_directory(fs::directory_of(path)).map_err(fail("sync the directory of"))?;
         }
         let length = file.metadata().map_err(fail("look at"))?.len();
         Ok(Self { path: path.to_owned(), file, length, mode, dirty: false })
@@ -110,22 +103,17 @@ impl LineFile {
         }
     }
 
-    fn fail(&self, doing: &'static str) -> impl FnOnce(std::io::Error) -> FsError + use<> {
-        let path = self.path.clone();
-        move |source| FsError::Change { path, doing, source }
+    fn fail(&self, doing: &'static str) -> impl Fn(std::io::Error) -> FsError {
+        FsError::changing(&self.path, doing)
     }
 }
 
 /// Reads a file together with the older one that its writer may rename it to at any moment. The older one
 /// comes first. `None` stands for a missing file.
 pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsError> {
-    let fail = |source| FsError::Read { path: newer.to_owned(), source };
+    let fail = FsError::reading(newer);
     for _ in 0..3 {
-        let mut file = match File::open(newer) {
-            Ok(file) => Some(file),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(fail(error)),
-        };
+        let mut file = fs::if_found(File::open(newer)).map_err(fail)?;
         let mut bytes = Vec::new();
         if let Some(file) = &mut file {
             file.read_to_end(&mut bytes).map_err(fail)?;

@@ -10,60 +10,57 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::types::Known;
+use crate::types::{Known, try_yes};
 
 /// A file operation that failed. Each variant documents the state that the file is left in.
 #[derive(Debug, thiserror::Error)]
 pub enum FsError {
     /// The file is there, or may be, and could not be read.
     #[error("cannot read {}", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Read { path: PathBuf, source: std::io::Error },
     /// The new content is not in place; the old content, if any, is untouched.
     #[error("cannot write {} while {doing}; its old content is untouched", path.display())]
-    Write {
-        path: PathBuf,
-        /// The part of the write that failed.
-        doing: &'static str,
-        #[source]
-        source: std::io::Error,
-    },
+    Write { path: PathBuf, doing: &'static str, source: std::io::Error },
     /// The file or directory is where it was.
     #[error("cannot {doing} {}", path.display())]
-    Change {
-        path: PathBuf,
-        doing: &'static str,
-        #[source]
-        source: std::io::Error,
-    },
+    Change { path: PathBuf, doing: &'static str, source: std::io::Error },
 }
 
 impl FsError {
-    /// The underlying I/O error.
+    /// Makes a [`FsError::Read`] of an I/O error, for `map_err`.
+    pub fn reading(path: &Path) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |source| Self::Read { path: path.to_owned(), source }
+    }
+
+    /// Makes a [`FsError::Change`] of an I/O error, for `map_err`.
+    pub fn changing(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |source| Self::Change { path: path.to_owned(), doing, source }
+    }
+
     pub fn io(&self) -> &std::io::Error {
-        match self {
-            FsError::Read { source, .. } | FsError::Write { source, .. } | FsError::Change { source, .. } => {
-                source
-            }
-        }
+        let (Self::Read { source, .. } | Self::Write { source, .. } | Self::Change { source, .. }) = self;
+        source
     }
 }
 
+/// Turns "no such file" into `None`.
+pub fn if_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("/"))
+}
+
 /// Reads a whole file; `None` when it is not there.
-///
-/// # Errors
-/// When it cannot be read, or when it is unknown whether it exists.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FsError> {
-    let fail = |source| FsError::Read { path: path.to_owned(), source };
+    let fail = FsError::reading(path);
     // Opening a named pipe would wait for a writer.
-    let mut file = match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path) {
-        Ok(file) => file,
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound) => return Ok(None),
-        Err(error) => return Err(fail(error)),
-    };
+    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let Some(mut file) = if_found(opened).map_err(fail)? else { return Ok(None) };
     if std::os::unix::fs::FileTypeExt::is_fifo(&file.metadata().map_err(fail)?.file_type()) {
         return Err(fail(std::io::Error::other("it is not a regular file")));
     }
@@ -73,15 +70,16 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FsError> {
 }
 
 /// Reads a whole text file; `None` when it is not there.
-///
-/// # Errors
-/// As [`read`], and when it is not UTF-8.
 pub fn read_text(path: &Path) -> Result<Option<String>, FsError> {
     let Some(bytes) = read(path)? else { return Ok(None) };
-    String::from_utf8(bytes).map(Some).map_err(|error| FsError::Read {
-        path: path.to_owned(),
-        source: std::io::Error::new(ErrorKind::InvalidData, error.utf8_error().to_string()),
-    })
+    let text = String::from_utf8(bytes)
+        .map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error.utf8_error()));
+    text.map(Some).map_err(FsError::reading(path))
+}
+
+/// Reads a JSON file; `None` when it is missing, unreadable or of another form.
+pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_str(&read_text(path).ok()??).ok()
 }
 
 /// Reads a file into the three-valued answer.
@@ -120,18 +118,13 @@ pub fn known_there(path: &Path) -> Known<()> {
 
 /// The names in a directory, sorted; absent when there is no such directory.
 pub fn known_names(path: &Path) -> Known<Vec<String>> {
-    let entries = match std::fs::read_dir(path) {
-        Ok(entries) => entries,
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound) => return Known::Absent,
-        Err(error) => return Known::unknown(path.display().to_string(), error.to_string()),
+    let names = |entries: std::fs::ReadDir| {
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     };
-    let mut names = Vec::new();
-    for entry in entries {
-        match entry {
-            Ok(entry) => names.push(entry.file_name().to_string_lossy().into_owned()),
-            Err(error) => return Known::unknown(path.display().to_string(), error.to_string()),
-        }
-    }
+    let mut names: Vec<String> = match std::fs::read_dir(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Known::Absent,
+        entries => try_yes!(Known::of_result(path.display().to_string(), entries.and_then(names))),
+    };
     names.sort();
     Known::Yes(names)
 }
@@ -148,9 +141,6 @@ pub fn is_temporary(name: &str) -> bool {
 /// Replaces a file so that after a crash either the old or the new content is there, complete: a temporary
 /// file next to the target, its mode set before the rename, the file synced, renamed, and the directory
 /// synced.
-///
-/// # Errors
-/// When any part fails; the old content is then untouched.
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
     replace(path, content, mode, None, Durability::Synced)
 }
@@ -170,7 +160,7 @@ fn replace(
     durability: Durability,
 ) -> Result<(), FsError> {
     let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
-    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    let directory = directory_of(path);
     let mut temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
         .permissions(Permissions::from_mode(0o600))
@@ -198,9 +188,6 @@ fn replace(
 
 /// Writes a file that is needed only until the next boot, such as the status. A reader sees all of it or
 /// nothing, but it is not synced.
-///
-/// # Errors
-/// When any part fails; the old content is then untouched.
 pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsError> {
     replace(path, content, mode, None, Durability::Volatile)
 }
@@ -210,10 +197,8 @@ pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsEr
 /// False if the content does not fit, or there is no file.
 pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> {
     let fail = |source| FsError::Write { path: path.to_owned(), doing: "writing over it", source };
-    let mut file = match OpenOptions::new().write(true).open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(fail(error)),
+    let Some(mut file) = if_found(OpenOptions::new().write(true).open(path)).map_err(fail)? else {
+        return Ok(false);
     };
     let length = usize::try_from(file.metadata().map_err(fail)?.len()).unwrap_or(0);
     if content.len() > length {
@@ -226,46 +211,26 @@ pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> 
 }
 
 /// Deletes a directory with everything in it, without following links. Use it only if a person asked for it.
-///
-/// # Errors
-/// When a part of it remains.
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn remove_tree(path: &Path) -> Result<(), FsError> {
-    match std::fs::remove_dir_all(path) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(source) => Err(FsError::Change { path: path.to_owned(), doing: "delete", source }),
-    }
+    if_found(std::fs::remove_dir_all(path)).map(drop).map_err(FsError::changing(path, "delete"))
 }
 
 /// Makes a directory and its missing parents with this mode. Existing ones keep their mode.
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
-    std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(|source| FsError::Change {
-        path: path.to_owned(),
-        doing: "make the directory",
-        source,
-    })
+    let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    made.map_err(FsError::changing(path, "make the directory"))
 }
 
 /// Removes a file. It is no error if there is none.
-///
-/// # Errors
-/// When the file remains.
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn remove(path: &Path) -> Result<(), FsError> {
-    match std::fs::remove_file(path) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(source) => Err(FsError::Change { path: path.to_owned(), doing: "remove", source }),
-    }
+    if_found(std::fs::remove_file(path)).map(drop).map_err(FsError::changing(path, "remove"))
 }
 
 /// Removes an empty directory and syncs its parent. It is no error if there is none.
-///
-/// # Errors
-/// When it remains, for example because it is not empty.
 pub fn remove_directory(path: &Path) -> Result<(), FsError> {
-    let fail = |source| FsError::Change { path: path.to_owned(), doing: "remove the directory", source };
+    let fail = FsError::changing(path, "remove the directory");
     match std::fs::remove_dir(path) {
         Ok(()) => path.parent().map_or(Ok(()), sync_directory).map_err(fail),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -274,12 +239,9 @@ pub fn remove_directory(path: &Path) -> Result<(), FsError> {
 }
 
 /// Moves a path to another place on the same file system and syncs both directories.
-///
-/// # Errors
-/// When it stays where it was.
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
-    let fail = |source| FsError::Change { path: from.to_owned(), doing: "move aside", source };
+    let fail = FsError::changing(from, "move aside");
     std::fs::rename(from, to).map_err(fail)?;
     for directory in [from.parent(), to.parent()].into_iter().flatten() {
         sync_directory(directory).map_err(fail)?;
@@ -289,17 +251,14 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
 
 /// Copies a file to a path that does not exist yet: completely and synced, or not at all. False if the source
 /// is not a regular file.
-///
-/// # Errors
-/// When it cannot be read or written. Then there is no target file.
 pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
-    let unread = |source| FsError::Read { path: from.to_owned(), source };
+    let unread = FsError::reading(from);
     let fail = |doing| move |source| FsError::Write { path: to.to_owned(), doing, source };
     let mut source = File::open(from).map_err(unread)?;
     if !source.metadata().map_err(unread)?.is_file() {
         return Ok(false);
     }
-    let directory = to.parent().unwrap_or_else(|| Path::new("/"));
+    let directory = directory_of(to);
     let mut temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
         .tempfile_in(directory)
@@ -323,28 +282,17 @@ pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
 
 /// Makes a new file that only its owner can read and write.
 pub fn create_new(path: &Path) -> Result<File, FsError> {
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-        .map_err(|source| FsError::Change { path: path.to_owned(), doing: "create", source })
+    let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
+    file.map_err(FsError::changing(path, "create"))
 }
 
 /// Opens a file for appending lines, made with this mode if it is new.
 pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
-    OpenOptions::new().create(true).append(true).mode(mode).open(path).map_err(|source| FsError::Change {
-        path: path.to_owned(),
-        doing: "open for appending",
-        source,
-    })
+    let file = OpenOptions::new().create(true).append(true).mode(mode).open(path);
+    file.map_err(FsError::changing(path, "open for appending"))
 }
 
 /// As [`write_atomic`], for a file of a given owner and group, set before the rename.
-///
-/// # Errors
-/// When any part fails; the old content is then untouched.
 pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u32)) -> Result<(), FsError> {
     replace(path, content, mode, Some(owner), Durability::Synced)
 }
@@ -366,12 +314,9 @@ pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> boo
 }
 
 /// Replaces a file or link with a symbolic link, atomically and synced.
-///
-/// # Errors
-/// When any part fails; the old file or link is then untouched.
 pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
     let fail = |doing| move |source| FsError::Write { path: link.to_owned(), doing, source };
-    let directory = link.parent().unwrap_or_else(|| Path::new("/"));
+    let directory = directory_of(link);
     let temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
         .make_in(directory, |name| std::os::unix::fs::symlink(target, name))
@@ -381,18 +326,10 @@ pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
 }
 
 /// Removes a file and syncs its directory. It is no error if there is none.
-///
-/// # Errors
-/// When it stays, or the directory cannot be synced.
 pub fn remove_synced(path: &Path) -> Result<(), FsError> {
     remove(path)?;
-    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
-    match sync_directory(directory) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(FsError::Change { path: path.to_owned(), doing: "sync the directory of", source: error })
-        }
-        _ => Ok(()),
-    }
+    let synced = if_found(sync_directory(directory_of(path)));
+    synced.map(drop).map_err(FsError::changing(path, "sync the directory of"))
 }
 
 /// Appends to a file of this mode, made if needed, and syncs it; a new file's directory is synced too.
@@ -400,7 +337,7 @@ pub fn remove_synced(path: &Path) -> Result<(), FsError> {
 /// # Errors
 /// When any part fails; a part of the bytes may then be in the file.
 pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
-    let fail = |doing| move |source| FsError::Change { path: path.to_owned(), doing, source };
+    let fail = |doing| FsError::changing(path, doing);
     let fresh = known_there(path).is_absent();
     let mut file = open_append(path, mode)?;
     if fresh {
@@ -410,8 +347,7 @@ pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError
     file.write_all(bytes).map_err(fail("append to"))?;
     file.sync_data().map_err(fail("sync"))?;
     if fresh {
-        sync_directory(path.parent().unwrap_or_else(|| Path::new("/")))
-            .map_err(fail("sync the directory of"))?;
+        sync_directory(directory_of(path)).map_err(fail("sync the directory of"))?;
     }
     Ok(())
 }
@@ -421,8 +357,7 @@ pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError
 /// # Errors
 /// When any part fails; a part of the bytes may then be in the file.
 pub fn append_volatile(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
-    let fail = |source| FsError::Change { path: path.to_owned(), doing: "append to", source };
-    open_append(path, mode)?.write_all(bytes).map_err(fail)
+    open_append(path, mode)?.write_all(bytes).map_err(FsError::changing(path, "append to"))
 }
 
 fn sync_directory(path: &Path) -> std::io::Result<()> {

@@ -126,11 +126,8 @@ pub fn read_beginning(path: &Path, most: usize) -> Result<Option<(String, bool)>
 
 fn start(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<(Vec<u8>, bool)>> {
     // Without O_NONBLOCK a pipe in the place of the file would block the reader.
-    let file = match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let Some(file) = super::if_found(opened)? else { return Ok(None) };
     let at = file.metadata()?;
     let is_null = at.file_type().is_char_device() && at.rdev() == libc::makedev(1, 3);
     if at.is_dir() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, StatusCode};
 
-use super::serve::Body;
+use super::serve::{Body, response};
 use super::{Http, HttpRequest};
 use crate::edge::clock;
 use crate::types::lock;
@@ -39,13 +39,8 @@ impl Challenges {
 
     /// The answer to a request without a valid proof: a new challenge.
     pub fn issue(&self) -> Response<Body> {
-        let answer = |status: StatusCode, body: Body| {
-            let mut answer = Response::new(body);
-            *answer.status_mut() = status;
-            answer
-        };
         let Ok(chance) = clock::random::<16>() else {
-            return answer(StatusCode::SERVICE_UNAVAILABLE, Body::from("no random bytes\n"));
+            return response(StatusCode::SERVICE_UNAVAILABLE, "no random bytes\n");
         };
         let challenge = hex::encode(chance);
         let mut open = lock(&self.0);
@@ -53,16 +48,16 @@ impl Challenges {
             open.pop_front();
         }
         open.push_back((clock::since_boot(), challenge.clone()));
-        answer(StatusCode::UNAUTHORIZED, Body::from(challenge))
+        response(StatusCode::UNAUTHORIZED, challenge)
     }
 }
 
 /// Requests a challenge.
-pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> Result<String, String> {
+pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> anyhow::Result<String> {
     let ask = HttpRequest::anonymous(url, deadline, 4_096);
-    let first = http.get(&ask).await.map_err(|error| error.to_string())?;
+    let first = http.get(&ask).await?;
     match (first.status, String::from_utf8(first.body)) {
         (401, Ok(text)) if text.len() == 32 => Ok(text),
-        (status, _) => Err(format!("{url} answers {status}")),
+        (status, _) => anyhow::bail!("{url} answers {status}"),
     }
 }

@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::sync::{Mutex, Once};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use reqwest::header::HeaderMap;
@@ -127,7 +127,6 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// A header as text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -156,7 +155,6 @@ pub enum HttpError {
     /// Nothing listens there: the machine itself refused the connection.
     #[error("nothing listens at {url}")]
     Refused { url: String },
-    /// No complete response arrived in time.
     #[error("no answer from {url} within {} ms", deadline.as_millis())]
     Deadline { url: String, deadline: Duration },
     /// The server's certificate is not trusted, or the server rejected ours.
@@ -165,7 +163,6 @@ pub enum HttpError {
     /// The certificate, key or authority given to this call cannot be used.
     #[error("cannot prepare a request to {url}: {cause}")]
     Prepare { url: String, cause: String },
-    /// The body is longer than the limit.
     #[error("the answer of {url} is longer than {most_bytes} bytes")]
     TooLong { url: String, most_bytes: usize },
     /// Any other network error.
@@ -183,14 +180,7 @@ impl HttpError {
     /// machine that is merely reachable is not, because its processes may be stopped. Nor is a connection
     /// that ended before the certificate, because that can be anyone.
     pub fn shows_life(&self) -> bool {
-        match self {
-            HttpError::Other { connected, .. } => *connected,
-            HttpError::TooLong { .. } => true,
-            HttpError::Refused { .. }
-            | HttpError::Deadline { .. }
-            | HttpError::Tls { .. }
-            | HttpError::Prepare { .. } => false,
-        }
+        matches!(self, HttpError::Other { connected: true, .. } | HttpError::TooLong { .. })
     }
 }
 
@@ -211,7 +201,7 @@ impl Http {
     /// # Errors
     /// When there is no complete response. A response with any status is not an error.
     pub async fn get(&self, request: &HttpRequest<'_>) -> Result<HttpResponse, HttpError> {
-        self.send(Method::GET, request, None).await
+        self.send(Method::GET, request, None, None).await
     }
 
     /// POST or PUT with a JSON body, or PATCH with a merge patch.
@@ -230,7 +220,7 @@ impl Http {
             WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
             WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
         };
-        self.send(method, request, Some((kind, body))).await
+        self.send(method, request, Some((kind, body)), None).await
     }
 
     /// Sends a DELETE with a JSON body.
@@ -238,13 +228,10 @@ impl Http {
     /// # Errors
     /// As [`Http::get`]; whether the object was deleted is then unknown.
     pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
-        self.send(Method::DELETE, request, Some((JSON, body))).await
+        self.send(Method::DELETE, request, Some((JSON, body)), None).await
     }
 
     /// GET, or POST if there is a JSON body, for an answer of any length: with status 200, each part goes to `sink`.
-    ///
-    /// # Errors
-    /// As [`Http::get`], and when `sink` fails.
     pub async fn stream(
         &self,
         request: &HttpRequest<'_>,
@@ -252,8 +239,7 @@ impl Http {
         sink: BodySink<'_>,
     ) -> Result<HttpResponse, HttpError> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
-        let sent = self.request(method, request, body.map(|body| (JSON, body)))?;
-        exchange(sent, request.url, request.deadline, request.most_bytes, Some(sink)).await
+        self.send(method, request, body.map(|body| (JSON, body)), Some(sink)).await
     }
 
     async fn send(
@@ -261,17 +247,8 @@ impl Http {
         method: Method,
         request: &HttpRequest<'_>,
         body: Option<(&'static str, Vec<u8>)>,
+        sink: Option<BodySink<'_>>,
     ) -> Result<HttpResponse, HttpError> {
-        let sent = self.request(method, request, body)?;
-        exchange(sent, request.url, request.deadline, request.most_bytes, None).await
-    }
-
-    fn request(
-        &self,
-        method: Method,
-        request: &HttpRequest<'_>,
-        body: Option<(&'static str, Vec<u8>)>,
-    ) -> Result<RequestBuilder, HttpError> {
         let mut sent = self.client(request)?.request(method, request.url);
         match request.credentials {
             Credentials::Password { user, password } => {
@@ -283,7 +260,7 @@ impl Http {
         if let Some((kind, body)) = body {
             sent = sent.header("content-type", kind).body(body);
         }
-        Ok(sent)
+        exchange(sent, request.url, request.deadline, request.most_bytes, sink).await
     }
 
     fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {
@@ -300,7 +277,9 @@ impl Http {
             plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
-            Trust::Only(pem) => builder.tls_certs_only(authorities(pem).map_err(prepare)?),
+            Trust::Only(pem) => {
+                builder.tls_certs_only(authorities(pem).map_err(|error| prepare(error.to_string()))?)
+            }
         };
         if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
             let identity =
@@ -362,18 +341,16 @@ pub(crate) async fn read_body(
 }
 
 /// The certificates in a PEM text. There must be at least one.
-fn authorities(pem: &[u8]) -> Result<Vec<Certificate>, String> {
-    let roots = Certificate::from_pem_bundle(pem).map_err(|error| first_cause(&error))?;
-    if roots.is_empty() { Err("the authority's file holds no certificate".to_owned()) } else { Ok(roots) }
+fn authorities(pem: &[u8]) -> anyhow::Result<Vec<Certificate>> {
+    let roots = Certificate::from_pem_bundle(pem).map_err(|error| anyhow::anyhow!(first_cause(&error)))?;
+    anyhow::ensure!(!roots.is_empty(), "the authority's file holds no certificate");
+    Ok(roots)
 }
 
 /// A client builder with the TLS provider installed: reqwest is built without one.
 fn plain_builder() -> ClientBuilder {
-    static PROVIDER: Once = Once::new();
-    PROVIDER.call_once(|| {
-        // An error means that one is installed already, which is fine.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    });
+    // An error means that one is installed already, which is fine.
+    let _ = rustls::crypto::ring::default_provider().install_default();
     Client::builder().connect_timeout(Duration::from_secs(10))
 }
 

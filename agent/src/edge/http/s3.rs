@@ -26,13 +26,11 @@ const AGAIN: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::
 /// The most pages of one list, with 1,000 names each. A store whose list never ends is broken.
 const MOST_PAGES: usize = 10_000;
 
-/// Why the request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The credentials do not permit it.
     #[error("{0}")]
     Denied(String),
-    /// Anything else.
     #[error("{0}")]
     Failed(String),
 }
@@ -56,14 +54,12 @@ pub struct AccessKey {
 /// Gives the access key, which may change, for each request.
 #[async_trait]
 pub trait KeyProvider: Send + Sync {
-    /// The current key.
     async fn keys(&self) -> Result<AccessKey, StoreError>;
 }
 
 /// The condition for writing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteIf<'a> {
-    /// No condition.
     Always,
     /// Only if the object does not exist.
     Absent,
@@ -74,7 +70,6 @@ pub enum WriteIf<'a> {
 /// The result of writing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PutResult {
-    /// The object was written.
     Done,
     /// The condition is false, and nothing was written.
     Unmet,
@@ -94,7 +89,6 @@ pub struct Bucket {
     pub endpoint: Option<String>,
     /// The region, if one is configured.
     pub region: Option<String>,
-    /// The source of the access key.
     pub access: Box<dyn KeyProvider>,
     pub web: Arc<Web>,
 }
@@ -203,17 +197,11 @@ impl Bucket {
     }
 
     /// Reads a small object whole. An empty object has no part to request.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn get_whole(&self, key: &str) -> Result<Option<HttpResponse>, StoreError> {
         found(self.send(Method::GET, Some(key), &[], &[], &[]).await?)
     }
 
     /// Fetches an object of this length into a file. The caller checks whether it is complete.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn fetch(&self, key: &str, bytes: u64, to: &mut File) -> Result<(), StoreError> {
         let mut at = 0;
         while at < bytes {
@@ -227,10 +215,6 @@ impl Bucket {
         to.sync_all().map_err(failed)
     }
 
-    /// Writes an object.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn put(&self, key: &str, body: &[u8], when: WriteIf<'_>) -> Result<PutResult, StoreError> {
         let condition = match when {
             WriteIf::Always => None,
@@ -250,9 +234,6 @@ impl Bucket {
     }
 
     /// Writes a file, in parts if it is large.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn upload(&self, key: &str, mut file: File) -> Result<(), StoreError> {
         let length = file.metadata().map_err(failed)?.len();
         if length <= PART_BYTES as u64 {
@@ -293,9 +274,6 @@ impl Bucket {
     }
 
     /// Lists the objects with this key prefix, in the order of their keys.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
         let (mut found, mut token): (Vec<Object>, Option<String>) = (Vec::new(), None);
         for _ in 0..MOST_PAGES {
@@ -305,12 +283,8 @@ impl Bucket {
             let text = answer(&reply)?.unwrap_or_default();
             let document = Document::parse(&text).map_err(|_| failed("the store's list is no XML"))?;
             for object in document.descendants().filter(|node| node.tag_name().name() == "Contents") {
-                let field = |name: &str| {
-                    object
-                        .children()
-                        .find(|child| child.tag_name().name() == name)
-                        .and_then(|child| child.text())
-                };
+                let field =
+                    |name: &str| object.children().find(|child| child.tag_name().name() == name)?.text();
                 let bytes = field("Size").and_then(|size| size.parse().ok()).unwrap_or_default();
                 found.extend(field("Key").map(|key| Object { key: key.to_owned(), bytes }));
             }
@@ -322,10 +296,6 @@ impl Bucket {
         Err(failed("the store's list does not end"))
     }
 
-    /// Deletes an object.
-    ///
-    /// # Errors
-    /// As [`Bucket::get`].
     pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
         answer(&self.send(Method::DELETE, Some(key), &[], &[], &[]).await?).map(drop)
     }

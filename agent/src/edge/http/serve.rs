@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 pub use reqwest::Body;
 use tokio::net::{TcpListener, TcpStream};
@@ -41,6 +41,12 @@ pub fn now(answer: Response<Body>) -> PendingResponse {
     Box::pin(std::future::ready(answer))
 }
 
+pub fn response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response
+}
+
 /// Serves until it is dropped.
 #[derive(Debug)]
 pub struct HttpServer {
@@ -60,13 +66,13 @@ impl HttpServer {
             loop {
                 let error = match TcpListener::bind(listen).await {
                     Ok(listener) => {
-                        set(&said, None);
+                        *lock(&said) = None;
                         at.send_replace(listener.local_addr().ok());
                         accept(&listener, &handler, at_most).await
                     }
                     Err(error) => error,
                 };
-                set(&said, Some(format!("{listen}: {error}")));
+                *lock(&said) = Some(format!("{listen}: {error}"));
                 tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         });
@@ -76,9 +82,7 @@ impl HttpServer {
     /// A server that serves nothing and reports this cause.
     pub fn failed(cause: String) -> Self {
         let (at, address) = watch::channel(None);
-        let task = spawn(async move {
-            at.closed().await;
-        });
+        let task = spawn(async move { at.closed().await });
         Self { failure: Arc::new(Mutex::new(Some(cause))), address, task }
     }
 
@@ -102,10 +106,6 @@ impl Drop for HttpServer {
     fn drop(&mut self) {
         self.task.abort();
     }
-}
-
-fn set(place: &Mutex<Option<String>>, value: Option<String>) {
-    *lock(place) = value;
 }
 
 /// Serves connections until the listener fails.

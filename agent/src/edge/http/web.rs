@@ -28,38 +28,24 @@ pub struct WebRequest<'a> {
 /// Two clients: a direct one, and one that uses the environment's proxies.
 pub struct Web {
     direct: Client,
-    proxied: Result<Client, String>,
+    proxied: reqwest::Result<Client>,
 }
 
 impl Web {
     /// Clients that use the proxies of the environment (`HTTPS_PROXY`, `NO_PROXY` and so on), except for
-    /// link-local addresses.
-    ///
-    /// # Errors
-    /// When no client can be made. On a machine without certificate authorities, the client reaches only
-    /// link-local addresses.
-    pub fn new() -> Result<Self, String> {
+    /// link-local addresses. On a machine without certificate authorities, they reach only those.
+    pub fn new() -> anyhow::Result<Self> {
         Self::build(None, None)
     }
 
     /// Like [`Web::new`], for a service whose certificate may be signed by these CAs (PEM), in addition to
     /// those of the machine.
-    ///
-    /// # Errors
-    /// As [`Web::new`], and when the text holds no certificate.
-    pub fn trusting(authorities: Option<&[u8]>) -> Result<Self, String> {
+    pub fn trusting(authorities: Option<&[u8]>) -> anyhow::Result<Self> {
         Self::build(None, authorities)
     }
 
-    /// Clients that use this proxy, regardless of the environment.
-    ///
-    /// # Errors
-    /// As [`Web::new`], and when the URL is invalid.
-    pub fn with(proxy: Option<&str>) -> Result<Self, String> {
-        Self::build(proxy, None)
-    }
-
-    fn build(proxy: Option<&str>, authorities: Option<&[u8]>) -> Result<Self, String> {
+    /// A `proxy` replaces those of the environment.
+    fn build(proxy: Option<&str>, authorities: Option<&[u8]>) -> anyhow::Result<Self> {
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
         let more = authorities.map(super::authorities).transpose()?.unwrap_or_default();
         // Metadata services speak plain HTTP: a machine without certificate authorities must reach them, too.
@@ -67,12 +53,9 @@ impl Web {
         let direct = builder().no_proxy().tls_certs_only(no_authority).build();
         let proxied = match proxy {
             None => builder().tls_certs_merge(more),
-            Some(url) => builder().proxy(Proxy::all(url).map_err(|error| error.to_string())?),
+            Some(url) => builder().proxy(Proxy::all(url)?),
         };
-        Ok(Self {
-            direct: direct.map_err(|error| error.to_string())?,
-            proxied: proxied.build().map_err(|error| error.to_string()),
-        })
+        Ok(Self { direct: direct?, proxied: proxied.build() })
     }
 
     /// Sends a request.
@@ -82,20 +65,18 @@ impl Web {
     pub async fn call(&self, call: &WebRequest<'_>) -> Result<HttpResponse, HttpError> {
         let prepare = |cause: &str| HttpError::Prepare { url: call.url.to_owned(), cause: cause.to_owned() };
         let mut headers = HeaderMap::new();
-        for (name, value) in call.headers {
+        let shown = call.headers.iter().map(|(name, value)| (name, *value, false));
+        let secret = call.secrets.iter().map(|(name, value)| (name, value.expose(), true));
+        for (name, value, is_secret) in shown.chain(secret) {
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| prepare("a header's name"))?;
-            headers.append(name, HeaderValue::from_str(value).map_err(|_| prepare("a header's value"))?);
-        }
-        for (name, value) in call.secrets {
-            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| prepare("a header's name"))?;
-            let mut value = HeaderValue::from_str(value.expose()).map_err(|_| prepare("a header's value"))?;
-            value.set_sensitive(true);
+            let mut value = HeaderValue::from_str(value).map_err(|_| prepare("a header's value"))?;
+            value.set_sensitive(is_secret);
             headers.append(name, value);
         }
         let client = match (&self.proxied, is_on_link(call.url)) {
             (_, true) => &self.direct,
             (Ok(proxied), false) => proxied,
-            (Err(cause), false) => return Err(prepare(cause)),
+            (Err(error), false) => return Err(prepare(&error.to_string())),
         };
         // hyper sends no length if there is no body, and S3 answers 411 to such a PUT or POST.
         if matches!(call.method, Method::PUT | Method::POST) && call.body.as_ref().is_none_or(Vec::is_empty) {
@@ -111,14 +92,8 @@ impl Web {
 
 /// Begins a GET that follows no redirect and uses no proxy.
 pub async fn get_direct(url: &str, deadline: Duration) -> reqwest::Result<reqwest::Response> {
-    plain_builder()
-        .no_proxy()
-        .redirect(redirect::Policy::none())
-        .timeout(deadline)
-        .build()?
-        .get(url)
-        .send()
-        .await
+    let client = plain_builder().no_proxy().redirect(redirect::Policy::none()).timeout(deadline).build()?;
+    client.get(url).send().await
 }
 
 /// Begins a download at byte `from`. It follows redirects, though none from HTTPS to HTTP, and uses the proxies of
@@ -174,7 +149,7 @@ mod tests {
     async fn a_proxy_is_asked_for_what_is_far_and_never_for_what_is_on_the_link() {
         let proxy = Server::start(None, |_| reply(200, "by proxy")).await;
         let near = Server::start(None, |_| reply(200, "direct")).await;
-        let web = Web::with(Some(&format!("http://{}", proxy.at))).unwrap();
+        let web = Web::build(Some(&format!("http://{}", proxy.at)), None).unwrap();
         let far = web.call(&call("http://api.example.test/v1", &[])).await.unwrap();
         assert_eq!(far.body, b"by proxy");
         let link = web.call(&call(&format!("http://{}/latest", near.at), &[])).await.unwrap();
@@ -265,8 +240,7 @@ mod tests {
                 ..reply(429, "")
             })
             .await;
-            let said =
-                Web::with(None).unwrap().call(&call(&format!("http://{}/", server.at), &[])).await.unwrap();
+            let said = Web::new().unwrap().call(&call(&format!("http://{}/", server.at), &[])).await.unwrap();
             assert_eq!(said.retry_after().map(|wait| wait.as_secs()), wanted, "{headers}");
         }
     }
@@ -286,6 +260,6 @@ mod tests {
     }
 
     async fn web_error(call: &WebRequest<'_>) -> HttpError {
-        Web::with(None).unwrap().call(call).await.err().expect("an error")
+        Web::new().unwrap().call(call).await.err().expect("an error")
     }
 }

@@ -6,9 +6,11 @@ pub mod routes;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
+use anyhow::Context;
+use ipnet::IpNet;
+
 use super::link::{LinkKind, kind_of};
 use crate::edge::fs;
-use crate::types::Known;
 use routes::{RouteTable, default_interface};
 
 /// An address of an interface of this machine.
@@ -86,39 +88,25 @@ impl std::fmt::Display for Choice {
 /// No address could be chosen. Without one, the node cannot announce or serve anything.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// `node-ip` is not on this machine.
     #[error("node-ip {0} is not an address of this machine, which has {1}")]
     NotHere(IpAddr, String),
-    /// `interface` has no usable address.
     #[error("interface {0:?} has no address that other machines can reach")]
     Interface(String),
-    /// Pods have both families, and the node's interface has one.
     #[error(
         "pods have networks of both families, and {interface} has no {family} address that other machines can reach: give it one, \
          or k3s.cluster-cidr and k3s.service-cidr one family"
     )]
-    OneFamily {
-        /// The interface of the first address.
-        interface: String,
-        /// `IPv4` or `IPv6`.
-        family: &'static str,
-    },
-    /// There is no default route.
+    OneFamily { interface: String, family: &'static str },
     #[error("this machine has no default route: without one it reaches no service address")]
     NoRoute,
     /// The seeds are names that do not resolve yet, and several interfaces could lead to them.
     #[error(
         "this machine has addresses on {interfaces}, and no seed ({names}) resolves yet: which of them the peers reach is not known"
     )]
-    Unresolved {
-        interfaces: String,
-        /// The names of the seeds.
-        names: String,
-    },
+    Unresolved { interfaces: String, names: String },
     /// The machine has just booted, and the interface with the node's address is not up yet.
     #[error("{0}: the interface may not be up yet")]
     Late(String),
-    /// The system did not list its addresses.
     #[error("the addresses of this machine cannot be read: {0}")]
     Unreadable(String),
 }
@@ -243,30 +231,18 @@ fn score(
     facts: AddressFacts<'_>,
     settings: AddressSettings<'_>,
 ) -> (u32, Vec<&'static str>) {
-    let mut points = 0;
-    let mut because = Vec::new();
-    for (holds, worth, word) in [
-        (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, ""),
-        (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, "the way to the peers"),
-        (is_private(address.ip), PRIVATE_ADDRESS_POINTS, "a private address"),
-        (
-            is_private(address.ip) && !has_public_neighbour(address, facts.addresses),
-            PRIVATE_INTERFACE_POINTS,
-            "",
-        ),
-        (
-            facts.route == Some(address.interface.as_str()),
-            DEFAULT_ROUTE_POINTS,
-            "the default route's interface",
-        ),
-        (!has_no_network(address), SUBNET_POINTS, ""),
-    ] {
-        if holds {
-            points += worth;
-            because.extend((!word.is_empty()).then_some(word));
-        }
-    }
-    (points, because)
+    let is_hidden = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
+    let has_route = facts.route == Some(address.interface.as_str());
+    let criteria = [
+        (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, None),
+        (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, Some("the way to the peers")),
+        (is_private(address.ip), PRIVATE_ADDRESS_POINTS, Some("a private address")),
+        (is_hidden, PRIVATE_INTERFACE_POINTS, None),
+        (has_route, DEFAULT_ROUTE_POINTS, Some("the default route's interface")),
+        (!has_no_network(address), SUBNET_POINTS, None),
+    ];
+    let met = || criteria.iter().filter(|(holds, ..)| *holds);
+    (met().map(|(_, points, _)| points).sum(), met().filter_map(|(.., reason)| *reason).collect())
 }
 
 /// The main reason against an address that was not chosen.
@@ -308,27 +284,24 @@ fn has_no_network(address: &Address) -> bool {
 fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_private(),
-        // fc00::/7, unique local addresses.
-        IpAddr::V6(ip) => ip.segments()[0] & 0xfe00 == 0xfc00,
+        IpAddr::V6(ip) => ip.is_unique_local(),
     }
 }
 
 fn is_usable(ip: IpAddr) -> bool {
-    let link_local = |ip: Ipv6Addr| ip.segments()[0] & 0xffc0 == 0xfe80;
-    !ip.is_loopback()
-        && !ip.is_unspecified()
-        && !ip.is_multicast()
-        && !matches!(ip, IpAddr::V6(ip) if link_local(ip))
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || is_link_local)
+}
+
+fn unreadable(error: impl std::error::Error) -> AddressError {
+    AddressError::Unreadable(error.to_string())
 }
 
 /// The interface of this machine's default route. IPv4 is preferred.
 fn default_route() -> Result<Option<String>, AddressError> {
     for table in [RouteTable::V4, RouteTable::V6] {
-        let routes = match fs::known_text(Path::new(table.path())) {
-            Known::Yes(text) => table.parse(&text).map_err(AddressError::Unreadable)?,
-            Known::Absent => continue,
-            Known::Unknown(unread) => return Err(AddressError::Unreadable(unread.to_string())),
-        };
+        let text = fs::known_text(Path::new(table.path())).into_result().map_err(unreadable)?;
+        let routes = table.parse(&text.unwrap_or_default()).map_err(unreadable)?;
         if let Some(interface) = default_interface(&routes) {
             return Ok(Some(interface.to_owned()));
         }
@@ -351,9 +324,6 @@ pub struct PeerHints {
 
 /// Reads the machine's addresses and chooses one. It sends nothing, and only queries the kernel for the route
 /// to the peers. `booting` means that the network may still be coming up.
-///
-/// # Errors
-/// As [`choose`], when the addresses cannot be read, and when the choice could change a little later.
 pub fn node_address(
     settings: AddressSettings<'_>,
     peers: &PeerHints,
@@ -368,10 +338,7 @@ pub fn node_address(
         return Err(late);
     }
     let choice = choose(facts, settings)?;
-    match undecided(peers, facts, settings) {
-        Some(error) => Err(error),
-        None => Ok(choice),
-    }
+    undecided(peers, facts, settings).map_or(Ok(choice), Err)
 }
 
 /// The address that is missing while the machine boots: the address that k3s is set up with, or one of the
@@ -442,13 +409,8 @@ fn toward(
 }
 
 /// Whether two addresses agree in their first `prefix` bits.
-fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
-    let bits = |ip: IpAddr| match ip {
-        IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
-        IpAddr::V6(ip) => u128::from(ip),
-    };
-    let differ = bits(one) ^ bits(other);
-    one.is_ipv4() == other.is_ipv4() && differ.leading_zeros() >= u32::from(prefix)
+pub fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
+    IpNet::new(other, prefix).is_ok_and(|network| network.contains(&one))
 }
 
 /// The choice would change once the names resolve. It must not depend on how soon after the boot that
@@ -478,13 +440,15 @@ fn undecided(
 
 /// Every address of this machine.
 pub fn addresses() -> Result<Vec<Address>, AddressError> {
-    let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Unreadable(error.to_string()))?;
-    let prefix = |interface: &if_addrs::Interface| match &interface.addr {
+    let address = |i: if_addrs::Interface| Address { ip: i.ip(), prefix: prefix_of(&i), interface: i.name };
+    Ok(if_addrs::get_if_addrs().map_err(unreadable)?.into_iter().map(address).collect())
+}
+
+pub fn prefix_of(interface: &if_addrs::Interface) -> u8 {
+    match &interface.addr {
         if_addrs::IfAddr::V4(v4) => v4.prefixlen,
         if_addrs::IfAddr::V6(v6) => v6.prefixlen,
-    };
-    let address = |i: if_addrs::Interface| Address { ip: i.ip(), prefix: prefix(&i), interface: i.name };
-    Ok(interfaces.into_iter().map(address).collect())
+    }
 }
 
 /// The interface that has an address; none when this machine does not have it.
@@ -498,16 +462,10 @@ pub fn lacks(ip: IpAddr) -> bool {
 }
 
 /// The prefix length of this address's network, and the index of its interface.
-pub fn network_of(own: IpAddr) -> Result<(u8, u32), String> {
-    let interfaces = if_addrs::get_if_addrs().map_err(|error| error.to_string())?;
-    let found = interfaces.iter().find(|interface| interface.ip() == own);
-    let found = found.ok_or_else(|| format!("{own} is not an address of this machine"))?;
-    let prefix = match &found.addr {
-        if_addrs::IfAddr::V4(v4) => v4.prefixlen,
-        if_addrs::IfAddr::V6(v6) => v6.prefixlen,
-    };
-    let index = found.index.ok_or_else(|| format!("interface {} has no number", found.name))?;
-    Ok((prefix, index))
+pub fn network_of(own: IpAddr) -> anyhow::Result<(u8, u32)> {
+    let found = if_addrs::get_if_addrs()?.into_iter().find(|interface| interface.ip() == own);
+    let found = found.with_context(|| format!("{own} is not an address of this machine"))?;
+    Ok((prefix_of(&found), found.index.with_context(|| format!("interface {} has no number", found.name))?))
 }
 
 /// The address that the kernel would send from; none if there is no route. A connected UDP socket sends

@@ -27,6 +27,7 @@ const USUAL_SIZES: [u32; 17] = [
 const TRIES: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
 /// No new size is tried after this time.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+const INT_BYTES: libc::socklen_t = size_of::<libc::c_int>() as libc::socklen_t;
 
 /// The result for one machine.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -84,8 +85,9 @@ fn find(probe: &mut impl PathProbe, small: u32) -> PathMtu {
 }
 
 fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<PathMtu> {
+    let unknown = |cause: &'static str| Ok(PathMtu::unknown(Some(own), cause));
     if probe.send(small.min(own))? != ProbeResult::Arrived {
-        return Ok(PathMtu::unknown(Some(own), "the machine does not say when a datagram arrives"));
+        return unknown("the machine does not say when a datagram arrives");
     }
     let known = |bytes, silent| PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent };
     // If a router reports a size, it is used at once: each report lowers the kernel's assumption.
@@ -95,12 +97,7 @@ fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<P
             ProbeResult::Arrived => return Ok(known(most, false)),
             ProbeResult::TooLarge => match probe.kernel_mtu()? {
                 less if less < most => most = less,
-                _ => {
-                    return Ok(PathMtu::unknown(
-                        Some(own),
-                        "the kernel refuses packets of the size it names",
-                    ));
-                }
+                _ => return unknown("the kernel refuses packets of the size it names"),
             },
             ProbeResult::Silence => break,
         }
@@ -139,13 +136,7 @@ impl Socket {
         // SAFETY: the pointer is to an int that outlives the call, and the length is its own.
         #[expect(unsafe_code, reason = "no safe wrapper of this option exists")]
         let set = unsafe {
-            libc::setsockopt(
-                socket.as_raw_fd(),
-                level,
-                option,
-                (&raw const whole).cast(),
-                size_of::<libc::c_int>() as libc::socklen_t,
-            )
+            libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const whole).cast(), INT_BYTES)
         };
         if set < 0 {
             return Err(std::io::Error::last_os_error());
@@ -159,11 +150,15 @@ impl Socket {
     }
 }
 
+fn too_large_or(error: std::io::Error) -> std::io::Result<ProbeResult> {
+    if error.raw_os_error() == Some(libc::EMSGSIZE) { Ok(ProbeResult::TooLarge) } else { Err(error) }
+}
+
 impl PathProbe for Socket {
     fn kernel_mtu(&mut self) -> std::io::Result<u32> {
         let (level, option) = Self::names(self.v6, libc::IP_MTU, libc::IPV6_MTU);
         let mut mtu: libc::c_int = 0;
-        let mut length = size_of::<libc::c_int>() as libc::socklen_t;
+        let mut length = INT_BYTES;
         // SAFETY: both pointers are to values that outlive the call; the kernel writes no more than the given
         // length.
         #[expect(unsafe_code, reason = "no safe wrapper of this option exists for both families")]
@@ -186,24 +181,14 @@ impl PathProbe for Socket {
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => self.socket.send(&payload),
                 sent => sent,
             };
-            match sent {
-                Ok(_) => {}
-                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
-                    return Ok(ProbeResult::TooLarge);
-                }
-                Err(error) => return Err(error),
+            if let Err(error) = sent {
+                return too_large_or(error);
             }
             self.socket.set_read_timeout(Some(wait))?;
             match self.socket.recv(&mut answer) {
-                Ok(_) => return Ok(ProbeResult::Arrived),
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                    return Ok(ProbeResult::Arrived);
-                }
-                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
-                    return Ok(ProbeResult::TooLarge);
-                }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-                Err(error) => return Err(error),
+                Err(error) if error.kind() != ErrorKind::ConnectionRefused => return too_large_or(error),
+                _ => return Ok(ProbeResult::Arrived),
             }
             if self.is_late() {
                 break;

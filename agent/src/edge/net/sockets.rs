@@ -20,7 +20,6 @@ pub struct ListeningSocket {
     /// The address it is bound to.
     pub address: IpAddr,
     pub port: u16,
-    /// The socket's inode.
     pub inode: u64,
 }
 
@@ -57,14 +56,8 @@ fn ask(socket: &Socket, request: InetRequest, tcp: bool, all: &mut Vec<Listening
             let message = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
             match message.payload {
                 NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => {
-                    let at = &one.header.socket_id;
-                    let inode = u64::from(one.header.inode);
-                    all.push(ListeningSocket {
-                        tcp,
-                        address: at.source_address,
-                        port: at.source_port,
-                        inode,
-                    });
+                    let SocketId { source_address: address, source_port: port, .. } = one.header.socket_id;
+                    all.push(ListeningSocket { tcp, address, port, inode: one.header.inode.into() });
                 }
                 NetlinkPayload::Done(_) => return Ok(()),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),

@@ -31,17 +31,13 @@ pub enum InitKind {
     OpenRc,
 }
 
-/// A command to the init system that failed.
+/// A command to the init system that failed. Read the unit's state again.
 #[derive(Debug, thiserror::Error)]
-pub enum InitError {
-    /// The command failed. Read the unit's state again.
-    #[error("cannot {doing} {service}")]
-    Command {
-        doing: &'static str,
-        service: String,
-        #[source]
-        source: ExecError,
-    },
+#[error("cannot {doing} {service}")]
+pub struct InitError {
+    doing: &'static str,
+    service: String,
+    source: ExecError,
 }
 
 /// The state of a unit, in systemd's terms. OpenRC's states are translated into them.
@@ -101,11 +97,8 @@ fn unread<T>(cause: &'static str) -> Known<T> {
 
 fn parse_block(block: &str) -> Known<UnitState> {
     let value = |key: &str| {
-        block
-            .lines()
-            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-            .map(str::trim)
-            .unwrap_or_default()
+        let value = block.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        value.unwrap_or_default().trim()
     };
     match value("LoadState") {
         "" => return unread("no LoadState"),
@@ -142,9 +135,6 @@ pub trait Init: Send + Sync {
     /// Starts the service without waiting for it.
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
-    ///
-    /// # Errors
-    /// When it is not known to be stopped within the bound.
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
     /// Makes the service reload its own files without a restart.
     async fn reread(&self, service: &str) -> Result<(), InitError>;
@@ -179,10 +169,11 @@ pub struct Systemd;
 impl Systemd {
     async fn order(&self, doing: &'static str, args: &[&str], within: Duration) -> Result<(), InitError> {
         let service = args.last().copied().unwrap_or("systemd").to_owned();
-        match exec::run("systemctl", args, within).await {
-            Ok(_) => Ok(()),
-            Err(source) => Err(InitError::Command { doing, service, source }),
-        }
+        exec::run("systemctl", args, within).await.map(drop).map_err(|source| InitError {
+            doing,
+            service,
+            source,
+        })
     }
 }
 

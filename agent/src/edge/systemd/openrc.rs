@@ -49,29 +49,23 @@ impl OpenRc {
         within: Duration,
     ) -> Result<(), InitError> {
         let service = args.iter().find(|arg| arg.starts_with("k3s")).copied().unwrap_or(program).to_owned();
-        match exec::run(program, args, within).await {
-            Ok(_) => Ok(()),
-            Err(source) => Err(InitError::Command { doing, service, source }),
-        }
+        exec::run(program, args, within).await.map(drop).map_err(|source| InitError {
+            doing,
+            service,
+            source,
+        })
     }
 
     async fn state(&self, service: &str) -> Known<UnitState> {
         try_yes!(fs::known_there(&self.scripts.join(service)));
         let enabled = fs::known_there(&self.runlevel.join(service)).yes().is_some();
-        match exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await {
-            Err(error) => Known::unknown(format!("service {service}"), error.to_string()),
-            Ok(out) => match rc_status(out.code) {
-                Some((active, sub)) => Known::Yes(UnitState {
-                    active: active.to_owned(),
-                    sub: sub.to_owned(),
-                    enabled,
-                    ..UnitState::default()
-                }),
-                None => {
-                    Known::unknown(format!("service {service}"), format!("rc-service status: {:?}", out.code))
-                }
-            },
-        }
+        let what = format!("service {service}");
+        let out = exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await;
+        let code = try_yes!(Known::of_result(what.clone(), out)).code;
+        let Some((active, sub)) = rc_status(code) else {
+            return Known::unknown(what, format!("rc-service status: {code:?}"));
+        };
+        Known::Yes(UnitState { active: active.into(), sub: sub.into(), enabled, ..UnitState::default() })
     }
 }
 
@@ -161,12 +155,9 @@ fn read_end(path: &Path) -> std::io::Result<String> {
     file.seek(SeekFrom::Start(skipped))?;
     let mut bytes = Vec::new();
     file.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes).into_owned();
-    Ok(if skipped == 0 {
-        text
-    } else {
-        text.split_once('\n').map_or(String::new(), |(_, rest)| rest.to_owned())
-    })
+    let text = String::from_utf8_lossy(&bytes);
+    let whole = if skipped == 0 { &*text } else { text.split_once('\n').unwrap_or_default().1 };
+    Ok(whole.to_owned())
 }
 
 #[cfg(test)]

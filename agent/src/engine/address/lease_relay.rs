@@ -362,7 +362,7 @@ impl RelayClient {
         let chance = clock::random::<16>()?;
         let question = question(&self.of, intent, &hex::encode(chance));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
-        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let said = statement(&challenge, &question);
         let signed = self.signer.sign(&self.cluster, &said, "");
         let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&said));

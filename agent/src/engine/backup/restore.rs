@@ -186,7 +186,7 @@ impl RestoreJob {
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        crate::k3s::step::restores(&about.k3s, &self.k3s).map_err(anyhow::Error::msg)?;
+        crate::k3s::step::restores(&about.k3s, &self.k3s)?;
         // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);

@@ -170,7 +170,7 @@ impl ClusterOps for Real {
         let removed = match EtcdApi::local(&self.http, &self.k3s.paths)
             .required("this server has no certificates for etcd")
         {
-            Ok(etcd) => etcd.remove_member(member.id).await.map_err(anyhow::Error::msg),
+            Ok(etcd) => etcd.remove_member(member.id).await,
             Err(missing) => Err(missing.into()),
         };
         self.k3s.forget();

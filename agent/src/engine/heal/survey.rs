@@ -18,7 +18,7 @@ use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::heal::holds_reboot;
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
-use crate::k3s::secrets::encryption;
+use crate::k3s::secrets::key_file;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
 use crate::types::{KeyState, Known, Secret, chain, try_known, try_yes};
@@ -500,7 +500,7 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         server: node.roles.iter().any(|role| role == "etcd"),
         deleting: node.deleting,
         addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
-        keys: node.annotations.get(encryption::ANNOTATION).cloned().map(KeyState),
+        keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
         held: Held {
             volumes: node.volumes,
             destroyed: node.labels.contains_key(DESTROYED),

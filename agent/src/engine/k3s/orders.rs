@@ -161,7 +161,7 @@ impl K3s {
             loopback,
             password: &self.history.in_use(&self.paths).server,
         };
-        let outcome = api.run_step(step).await.map_or_else(Outcome::Failed, |()| Outcome::Done);
+        let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
         self.key_step = Some((clock::since_boot(), outcome.clone()));
         self.forget();
         outcome
@@ -197,7 +197,7 @@ impl K3s {
                 tracing::info!(number, moved, "data and settings of the old cluster were moved aside");
                 Outcome::Done
             }
-            Err(cause) => Outcome::Failed(cause),
+            Err(error) => Outcome::failed(error),
         }
     }
 

@@ -94,6 +94,6 @@ impl K3s {
                 _ => Ok(Outcome::AlreadySo),
             }
         };
-        changed.await.unwrap_or_else(Outcome::Failed)
+        changed.await.unwrap_or_else(Outcome::failed)
     }
 }

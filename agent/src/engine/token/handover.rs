@@ -145,7 +145,7 @@ impl TokenClient {
         let public = own.compute_public_key().ok().context("no key could be made")?;
         let question = question(self.signer.node_id(), public.as_ref());
         let url = format!("http://{at}{question}");
-        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
+        let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
         let said = statement(&challenge, &question);
         let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &said, ""));
         let credentials = Credentials::Proof(&proof);

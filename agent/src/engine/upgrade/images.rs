@@ -81,7 +81,7 @@ impl Images {
                 fetch::install(&wanted, &RunBinary, &progress).await?;
             }
             let sum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
-            archive::stage(&settings, arch, &sum, &data_dir, &runs).await.map_err(anyhow::Error::msg)
+            archive::stage(&settings, arch, &sum, &data_dir, &runs).await
         });
     }
 

@@ -1,16 +1,41 @@
 //! The keys of a k3s configuration file that affect creating or joining a cluster.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
 pub(crate) use muster_core::k3s::facts::{ConfigFile, digest_of};
 use serde_json::Value;
 
-use super::own::is_musters;
 use crate::config::{deciding_argument, plain_key};
+use crate::edge::fs;
+use crate::k3s::Paths;
 use crate::types::{Datastore, lock};
+
+/// The start of every configuration that any release of Muster writes.
+pub(crate) const MARK: &str = "# Written by muster";
+/// The start of the last line of Muster's file.
+const CHECKSUM: &str = "# Checksum: ";
+
+/// Muster's configuration with the line that reveals an edit.
+pub(crate) fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
+}
+
+/// Older versions wrote no checksum.
+pub(super) fn is_edited(text: &str) -> bool {
+    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
+}
+
+/// Whether a text is a configuration that Muster wrote.
+pub(crate) fn is_musters(text: &str) -> bool {
+    text.starts_with(MARK)
+}
+
+/// The keys of `config.yaml`. `None` if it is unreadable or not Muster's.
+pub(crate) fn musters_keys(paths: &Paths) -> Option<BTreeMap<String, Value>> {
+    read_mapping(fs::known_text(&paths.config()).yes().filter(|text| is_musters(text))?).ok()
+}
 
 /// A configuration file that k3s could not read either: half-written, or not a mapping.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +56,6 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, ConfigFileError> {
         cluster_init: set("cluster-init"),
         server: text_of("server").or_else(|| text_of("s")),
         token_file: text_of("token-file").map(PathBuf::from),
-        agent_token_file: text_of("agent-token-file").map(PathBuf::from),
         inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
         cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
         argument: map.iter().find_map(|(key, value)| deciding(key, value)),
@@ -85,15 +109,8 @@ fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError>
         })?;
     let mut plain: BTreeMap<String, Value> = BTreeMap::new();
     for (key, value) in map {
-        match plain.entry(plain_key(&key).to_owned()) {
-            Entry::Vacant(free) => {
-                free.insert(value);
-            }
-            Entry::Occupied(mut other) => {
-                let both = items(other.get()).chain(items(&value)).cloned().collect();
-                other.insert(both);
-            }
-        }
+        let merge = |other: &mut Value| *other = items(other).chain(items(&value)).cloned().collect();
+        plain.entry(plain_key(&key).to_owned()).and_modify(merge).or_insert(value);
     }
     Ok(plain)
 }
@@ -124,16 +141,9 @@ fn scalar(value: &Value) -> String {
 }
 
 fn list(value: &Value) -> Vec<String> {
-    let texts = match value {
-        Value::Array(items) => items.iter().map(scalar).collect(),
-        other => vec![scalar(other)],
-    };
-    texts
-        .iter()
-        .flat_map(|text| text.split(','))
-        .map(|text| text.trim().to_owned())
-        .filter(|t| !t.is_empty())
-        .collect()
+    let texts: Vec<String> = items(value).map(scalar).collect();
+    let parts = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
+    parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 /// Whether Go's flag parser reads the value as false. Anything else counts as set, which is the safe choice.

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::config_file::{is_false, items, read_mapping};
-use super::own::{OperatorsFile, drop_ins, is_musters};
+use super::config_file::{is_false, items, musters_keys};
+use super::own::{OperatorsFile, drop_ins};
 use crate::config::{K3sSettings, Procedure, argument_name, is_for_agents, plain_key, procedures};
-use crate::edge::fs;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{Rule, Why};
 
@@ -83,9 +82,7 @@ fn set(keys: &mut Keys, one: &Procedure, values: &[String]) {
 
 /// The values in k3s's files. `None` unless Muster has written `config.yaml`.
 pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
-    let text = fs::known_text(&paths.config());
-    let keys = read_mapping(text.yes().filter(|text| is_musters(text))?).ok()?;
-    let drop_ins = drop_ins(paths);
+    let (keys, drop_ins) = (musters_keys(paths)?, drop_ins(paths));
     Some(of_role(role).map(|one| (one.name().to_owned(), effective(&keys, &drop_ins, &one))).collect())
 }
 
@@ -148,7 +145,7 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
 mod tests {
     use serde_json::json;
 
-    use super::super::own::MARK;
+    use super::super::config_file::MARK;
     use super::super::own::tests::{host, write};
     use super::*;
     use crate::k3s::testing::settings;

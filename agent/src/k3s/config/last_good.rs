@@ -13,7 +13,7 @@ use crate::config::is_for_operators;
 use crate::decide::heal::{SettingsSeen, SettingsVerdict, Untried};
 use crate::edge::fs;
 use crate::k3s::Paths;
-use crate::k3s::secrets::encryption;
+use crate::k3s::secrets::key_file;
 use crate::types::chain;
 
 const GOOD_FILE: &str = "k3s-good-settings.json";
@@ -35,7 +35,7 @@ struct Failed {
 
 /// Encryption follows the cluster, and flannel's interface follows the machine's address.
 fn can_go_back(key: &str) -> bool {
-    is_for_operators(key) && key != encryption::FLAG && key != "flannel-iface"
+    is_for_operators(key) && key != key_file::FLAG && key != "flannel-iface"
 }
 
 impl Flags {
@@ -64,10 +64,9 @@ pub struct LastGood {
 
 impl LastGood {
     pub fn load(paths: &Paths) -> Self {
-        let text = fs::known_text(&paths.state_dir.join(GOOD_FILE));
         Self {
             paths: paths.clone(),
-            good: text.yes().and_then(|text| serde_json::from_str(text).ok()),
+            good: fs::read_json(&paths.state_dir.join(GOOD_FILE)),
             written: None,
             version: 0,
             failed: None,
@@ -109,8 +108,7 @@ impl LastGood {
 
     /// Whether k3s was started with the files as they are.
     fn runs_written(&self) -> bool {
-        let both = Started::read(&self.paths).zip(Started::now(&self.paths));
-        both.is_some_and(|(started, now)| started.changed(&now).is_empty())
+        Started::is_current(&self.paths) == Some(true)
     }
 
     pub fn untried(&self) -> Option<Untried> {

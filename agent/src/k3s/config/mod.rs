@@ -1,6 +1,7 @@
 //! k3s's configuration: the wanted and the current one, and the changes that must wait.
 
 pub(crate) mod config_file;
+pub(crate) mod extra_files;
 pub mod held;
 pub mod last_good;
 pub mod own;

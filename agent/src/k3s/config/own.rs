@@ -6,40 +6,20 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::config_file::{ConfigFile, digest_of, items, read_mapping};
+use super::config_file::{ConfigFile, MARK, is_edited, is_musters, items, musters_keys, read_mapping};
+use super::extra_files::{extra_config_files, text_for_k3s, variables};
 use crate::config::{
     K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
 };
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
-use crate::k3s::probe::{extra_config_files, text_for_k3s};
 use crate::types::{Known, Rule, Why, brief};
 
-/// The start of every configuration that any release of Muster writes.
-pub(crate) const MARK: &str = "# Written by muster";
 /// The name of the kept file, next to `config.yaml`. k3s does not read it.
 const KEPT: &str = "config.user.yaml";
-
 /// The name of the copy of Muster's own file that somebody edited.
 const EDITED: &str = "config.edited.yaml";
-/// The start of the last line of Muster's file.
-const CHECKSUM: &str = "# Checksum: ";
-
-/// Muster's configuration with the line that reveals an edit.
-pub(crate) fn with_checksum(text: &str) -> String {
-    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
-}
-
-/// Older versions wrote no checksum.
-fn is_edited(text: &str) -> bool {
-    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
-}
-
-/// Whether a text is a configuration that Muster wrote.
-pub(crate) fn is_musters(text: &str) -> bool {
-    text.starts_with(MARK)
-}
 
 /// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
 /// wins for the same key or list argument. A key that ends in `+` appends.
@@ -60,8 +40,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
 
 /// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
 fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
-    let text = fs::known_text(&paths.config());
-    let written = text.yes().filter(|text| is_musters(text)).and_then(|text| read_mapping(text).ok());
+    let written = musters_keys(paths);
     let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
     let own = [written("node-ip"), written("node-name")].concat();
@@ -256,7 +235,7 @@ pub(crate) fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
     let environment = environment.filter_map(|(_, path)| {
         let text = text_for_k3s(path).yes()?.clone();
         // k3s has a variable for no other cluster-wide flag that Muster can take over.
-        let mut keys = super::unsettled::variables(&text);
+        let mut keys = variables(&text);
         keys.retain(|key, _| key == "data-dir");
         Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
     });
@@ -305,9 +284,6 @@ pub(crate) fn keep(config: &Path) -> Result<(), FsError> {
 
 /// Removes the configuration, so that an accidental start neither creates nor joins a cluster. An operator's
 /// file is kept.
-///
-/// # Errors
-/// When the file remains.
 pub fn disarm(paths: &Paths) -> Result<(), FsError> {
     keep(&paths.config())?;
     fs::remove(&paths.config())
@@ -317,6 +293,7 @@ pub fn disarm(paths: &Paths) -> Result<(), FsError> {
 pub(crate) mod tests {
     use serde_json::json;
 
+    use super::super::config_file::with_checksum;
     use super::super::place;
     use super::super::render::WantedFile;
     use super::*;

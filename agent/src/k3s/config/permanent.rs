@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::config_file::{items, read_mapping};
+use super::config_file::{items, musters_keys};
 use super::held::{self, FlagValues};
-use super::own::{drop_ins, is_musters};
+use super::own::drop_ins;
 use super::started::Started;
 use crate::config::{Cidr, K3sSettings, is_kept_for_life};
 use crate::edge::fs::{self, FsError};
@@ -44,9 +44,7 @@ pub struct Permanent {
 impl Permanent {
     /// Reads the values of the cluster with this CA from the state directory.
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
-        let text = fs::known_text(&state_dir.join(FILE));
-        let kept = text.yes().and_then(|text| serde_json::from_str::<Self>(text).ok());
-        let kept = kept.filter(|kept| kept.certificate == *certificate);
+        let kept = fs::read_json::<Self>(&state_dir.join(FILE)).filter(|kept| kept.is_of(certificate));
         kept.unwrap_or_else(|| Self {
             certificate: certificate.clone(),
             keys: None,
@@ -55,10 +53,6 @@ impl Permanent {
         })
     }
 
-    /// Saves the values.
-    ///
-    /// # Errors
-    /// When the file cannot be written. The old one stays.
     pub fn write(&self, state_dir: &Path) -> Result<(), FsError> {
         let text = serde_json::to_vec(self).unwrap_or_default();
         fs::write_atomic(&state_dir.join(FILE), &text, 0o600)
@@ -102,12 +96,8 @@ impl Permanent {
             return false;
         }
         let Some(keys) = written(paths) else { return false };
-        let networks: Vec<Cidr> = keys
-            .get("cluster-cidr")
-            .into_iter()
-            .flat_map(|text| text.split(','))
-            .filter_map(Cidr::containing)
-            .collect();
+        let networks = keys.get("cluster-cidr").into_iter().flat_map(|text| text.split(','));
+        let networks: Vec<Cidr> = networks.filter_map(Cidr::containing).collect();
         let within = |pods: &String| {
             let first = pods.split('/').next().and_then(|text| text.parse().ok());
             first.is_some_and(|first| networks.iter().any(|network| network.contains(first)))
@@ -129,9 +119,8 @@ impl Permanent {
         let Some(written) = held::written(paths, role).filter(|written| *written != self.flags) else {
             return false;
         };
-        let both = Started::read(paths).zip(Started::now(paths));
         // Without a record of the start, the files are all that is known.
-        let runs = both.map_or(self.flags.is_empty(), |(started, now)| started.changed(&now).is_empty());
+        let runs = Started::is_current(paths).unwrap_or(self.flags.is_empty());
         if runs {
             self.flags = written;
         }
@@ -207,8 +196,7 @@ impl Permanent {
 /// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not
 /// Muster's.
 fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
-    let text = fs::known_text(&paths.config()).yes().filter(|text| is_musters(text))?.clone();
-    let all = read_mapping(&text).ok()?;
+    let all = musters_keys(paths)?;
     let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
     let mut keys = permanent_keys(all);
     keys.extend(outside);

@@ -24,7 +24,7 @@ fn stands(file: &WantedFile) -> bool {
 pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     let mut written = Vec::new();
     for file in files {
-        let directory = file.path.parent().unwrap_or(Path::new("/"));
+        let directory = fs::directory_of(&file.path);
         let mut changed = !stands(file);
         if changed {
             fs::create_directory(directory, 0o755)?;

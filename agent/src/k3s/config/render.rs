@@ -1,14 +1,14 @@
 //! Renders files from values: config.yaml, token files, the systemd unit and the OpenRC script.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
 
+use super::config_file::with_checksum;
 use super::spec::K3sSpec;
 use crate::edge::systemd::InitKind;
-use crate::k3s::secrets::encryption;
+use crate::k3s::secrets::key_file;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::Secret;
 
@@ -17,27 +17,24 @@ use crate::types::Secret;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedFile {
     pub path: PathBuf,
-    /// The whole content.
     pub content: Secret,
-    /// Permission bits.
     pub mode: u32,
 }
 
 /// The files of a specification in the order in which they must be written: secrets first, config.yaml last,
 /// so that a configuration never names a token that is not there.
 pub fn files(spec: &K3sSpec, paths: &Paths) -> Vec<WantedFile> {
-    let file = |name: &str, content: Secret| WantedFile {
-        path: paths.config_dir().join(name),
-        content,
-        mode: 0o600,
-    };
-    let mut files: Vec<WantedFile> = spec
+    with_secrets(spec, paths, paths.config(), with_checksum(&config_text(spec)))
+}
+
+/// The secret files of a specification, followed by a configuration.
+pub(crate) fn with_secrets(spec: &K3sSpec, paths: &Paths, config: PathBuf, text: String) -> Vec<WantedFile> {
+    let secrets = spec
         .secrets
         .iter()
-        .map(|(name, secret)| file(name, Secret::new(format!("{}\n", secret.expose()))))
-        .collect();
-    files.push(file("config.yaml", Secret::new(super::own::with_checksum(&config_text(spec)))));
-    files
+        .map(|(name, secret)| (paths.config_dir().join(name), format!("{}\n", secret.expose())));
+    let file = |(path, text)| WantedFile { path, content: Secret::new(text), mode: 0o600 };
+    secrets.chain([(config, text)]).map(file).collect()
 }
 
 /// The service of a role for an init system.
@@ -59,7 +56,7 @@ pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths) -> WantedFile
 /// before a restart cannot change them.
 fn fixed_flags(spec: &K3sSpec) -> String {
     match spec.role {
-        K3sRole::Server => format!(" --{}={}", encryption::FLAG, spec.encrypts()),
+        K3sRole::Server => format!(" --{}={}", key_file::FLAG, spec.encrypts()),
         K3sRole::Agent => String::new(),
     }
 }
@@ -90,20 +87,12 @@ pub fn config_text(spec: &K3sSpec) -> String {
         spec.role, spec.role
     );
     for (key, value) in &spec.keys {
-        match value {
-            Value::Array(items) if items.is_empty() => {
-                let _ = writeln!(text, "{key}: []");
-            }
-            Value::Array(items) => {
-                let _ = writeln!(text, "{key}:");
-                for item in items {
-                    let _ = writeln!(text, "  - {}", scalar(item));
-                }
-            }
-            other => {
-                let _ = writeln!(text, "{key}: {}", scalar(other));
-            }
-        }
+        let value = match value {
+            Value::Array(items) if items.is_empty() => " []".to_owned(),
+            Value::Array(items) => items.iter().map(|item| format!("\n  - {}", scalar(item))).collect(),
+            other => format!(" {}", scalar(other)),
+        };
+        text.push_str(&format!("{key}:{value}\n"));
     }
     text
 }
@@ -122,29 +111,16 @@ fn scalar(value: &Value) -> String {
 
 /// A YAML double-quoted scalar in plain ASCII. Anything but printable ASCII is escaped.
 fn quoted(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
-    for c in text.chars() {
-        let code = u32::from(c);
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\t' => out.push_str("\\t"),
-            ' '..='~' => out.push(c),
-            _ if code <= 0xff => {
-                let _ = write!(out, "\\x{code:02x}");
-            }
-            _ if code <= 0xffff => {
-                let _ = write!(out, "\\u{code:04x}");
-            }
-            _ => {
-                let _ = write!(out, "\\U{code:08x}");
-            }
-        }
-    }
-    out.push('"');
-    out
+    let escaped = |c: char| match (c, u32::from(c)) {
+        ('"' | '\\', _) => format!("\\{c}"),
+        ('\n', _) => "\\n".to_owned(),
+        ('\t', _) => "\\t".to_owned(),
+        (' '..='~', _) => c.to_string(),
+        (_, code @ ..=0xff) => format!("\\x{code:02x}"),
+        (_, code @ ..=0xffff) => format!("\\u{code:04x}"),
+        (_, code) => format!("\\U{code:08x}"),
+    };
+    format!("\"{}\"", text.chars().map(escaped).collect::<String>())
 }
 
 /// Variables of k3s that would contradict Muster's decisions: cluster, token, name, ports and the

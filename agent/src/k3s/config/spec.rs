@@ -10,11 +10,9 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::config_file::is_false;
-use crate::config::Settings;
 use crate::config::{K3sSettings, key_of, node_name, plain_key, refused_k3s_keys};
 use crate::database::DatabaseAddress;
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::secrets::encryption;
+use crate::k3s::secrets::key_file;
 use crate::k3s::token::{PasswordError, check_password, full_agent_token, full_server_token};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{CaHash, Secret};
@@ -46,25 +44,6 @@ pub struct Passwords {
     pub agent: Secret,
 }
 
-impl Passwords {
-    /// The passwords that k3s uses on this machine.
-    pub fn of(settings: &Settings) -> Self {
-        PasswordHistory::of(settings).in_use(&Paths::of(settings)).clone()
-    }
-}
-
-/// How a server gets its datastore.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
-    /// Creates a new cluster. The ledger allows this once.
-    Found,
-    /// Joins through this server, or, once it is a member, reconciles with it.
-    Join(IpAddr),
-    /// A member that knows no other server: neither key is written and the data on disk decide. Without data
-    /// the gate does not let it start.
-    Disarmed,
-}
-
 /// Why no configuration can be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
@@ -78,14 +57,8 @@ pub enum SpecError {
         /// The reason, and where to set it instead.
         reason: String,
     },
-    /// A password that k3s would misread.
     #[error("the {whose} password cannot be used")]
-    Password {
-        /// `server` or `agent`.
-        whose: &'static str,
-        #[source]
-        source: PasswordError,
-    },
+    Password { whose: &'static str, source: PasswordError },
     /// A node name that k3s or Kubernetes would refuse or mistake.
     #[error("{name:?} cannot be a node name: {reason}")]
     NodeName { name: String, reason: String },
@@ -117,11 +90,14 @@ impl K3sSpec {
         paths: &Paths,
         passwords: &Passwords,
     ) -> Result<Self, SpecError> {
-        server(node, settings, paths, passwords, &Start::Found, None)
+        let mut spec = server(node, settings, paths, passwords, None)?;
+        spec.keys.insert("cluster-init".into(), json!(true));
+        Ok(spec)
     }
 
     /// A server that is a member: never `cluster-init`, and another server's address when one is known, so
-    /// that a wiped disk can only join.
+    /// that a wiped disk can only join. Without one the data on disk decide, and without data the gate
+    /// does not let it start.
     pub fn disarmed_server(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -130,8 +106,9 @@ impl K3sSpec {
         ca: &CaHash,
         peer: Option<IpAddr>,
     ) -> Result<Self, SpecError> {
-        let start = peer.map_or(Start::Disarmed, Start::Join);
-        server(node, settings, paths, passwords, &start, Some(ca))
+        let mut spec = server(node, settings, paths, passwords, Some(ca))?;
+        spec.keys.extend(peer.map(|peer| ("server".into(), json!(server_url(peer)))));
+        Ok(spec)
     }
 
     /// An agent. k3s agent exits on unknown keys, so it gets only its own few.
@@ -153,19 +130,17 @@ impl K3sSpec {
         let secrets = vec![(file_name(&file), full_agent_token(ca, password))];
         Ok(Self { role: K3sRole::Agent, keys, secrets })
     }
-}
 
-impl K3sSpec {
     /// Whether k3s runs with `secrets-encryption`.
     pub fn encrypts(&self) -> bool {
-        self.keys.get(encryption::FLAG).is_some_and(|value| !is_false(value))
+        self.keys.get(key_file::FLAG).is_some_and(|value| !is_false(value))
     }
 
     /// The same server with or without `secrets-encryption`, regardless of the settings.
     pub fn with_encryption(mut self, encrypts: bool) -> Self {
         match (self.encrypts(), encrypts) {
-            (false, true) => self.keys.insert(encryption::FLAG.to_owned(), json!(true)),
-            (true, false) => self.keys.remove(encryption::FLAG),
+            (false, true) => self.keys.insert(key_file::FLAG.to_owned(), json!(true)),
+            (true, false) => self.keys.remove(key_file::FLAG),
             _ => None,
         };
         self
@@ -178,30 +153,26 @@ impl K3sSpec {
             self.keys.remove(key);
         }
         self.keys.insert("datastore-endpoint".into(), json!(place.endpoint().expose()));
-        let mut file = |key: &str, path: Option<&std::path::Path>| {
-            if let Some(path) = path {
-                self.keys.insert(key.to_owned(), json!(path.display().to_string()));
-            }
-        };
-        file("datastore-cafile", place.ca_file().as_deref());
-        file("datastore-certfile", place.client.as_ref().map(|(certificate, _)| certificate.as_path()));
-        file("datastore-keyfile", place.client.as_ref().map(|(_, key)| key.as_path()));
+        let (certificate, key) = place.client.clone().unzip();
+        for (name, path) in [("cafile", place.ca_file()), ("certfile", certificate), ("keyfile", key)] {
+            self.keys
+                .extend(path.map(|path| (format!("datastore-{name}"), json!(path.display().to_string()))));
+        }
         self
     }
 }
 
 impl NodeNames {
-    /// The addresses as k3s takes them, its own first.
-    fn addresses(&self) -> String {
-        let all = std::iter::once(self.address).chain(self.second);
-        all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
+    /// Its addresses, in the order in which k3s takes them.
+    fn addresses(&self) -> Vec<String> {
+        std::iter::once(self.address).chain(self.second).map(|address| address.to_string()).collect()
     }
 }
 
 fn common(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<String, Value> {
     let mut keys = BTreeMap::from([
         ("data-dir".to_owned(), json!(paths.data_dir.display().to_string())),
-        ("node-ip".to_owned(), json!(node.addresses())),
+        ("node-ip".to_owned(), json!(node.addresses().join(","))),
         ("node-name".to_owned(), json!(node.name)),
     ]);
     if let Some(interface) = node.interface.as_ref().filter(|_| settings.flannel_backend != "none") {
@@ -216,7 +187,6 @@ fn server(
     settings: &K3sSettings,
     paths: &Paths,
     passwords: &Passwords,
-    start: &Start,
     ca: Option<&CaHash>,
 ) -> Result<K3sSpec, SpecError> {
     check_node_name(&node.name)?;
@@ -240,15 +210,6 @@ fn server(
         disable.dedup();
         put("disable", json!(disable));
     }
-    match start {
-        Start::Found => {
-            put("cluster-init", json!(true));
-        }
-        Start::Join(through) => {
-            put("server", json!(server_url(*through)));
-        }
-        Start::Disarmed => {}
-    }
     let token_file = paths.token_file(K3sRole::Server);
     let agent_file = paths.agent_password_file();
     put("token-file", json!(token_file.display().to_string()));
@@ -266,10 +227,7 @@ fn file_name(path: &std::path::Path) -> String {
 
 fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    let mut own = vec![node.address.to_string()];
-    own.extend(node.second.map(|second| second.to_string()));
-    own.push(node.name.clone());
-    for name in own.iter().chain(&node.api_names).chain(&settings.tls_san) {
+    for name in node.addresses().iter().chain([&node.name]).chain(&node.api_names).chain(&settings.tls_san) {
         if !names.contains(name) {
             names.push(name.clone());
         }

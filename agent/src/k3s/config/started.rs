@@ -11,11 +11,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::config_file::{items, read_mapping};
+use super::extra_files::extra_config_files;
+use super::own::drop_ins;
 use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
-use crate::k3s::probe::extra_config_files;
-use crate::types::{KeyState, Known, chain};
+use crate::k3s::secrets::key_file;
+use crate::types::{KeyState, chain};
 
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 const NOT_SETTINGS: [&str; 7] =
@@ -45,37 +47,22 @@ impl Started {
             }
         }
         // Muster repeats a drop-in's value in config.yaml. That is no change.
-        if super::own::drop_ins(paths)
-            .iter()
-            .any(|file| file.keys.contains_key(crate::k3s::secrets::encryption::FLAG))
-        {
-            parts.remove(crate::k3s::secrets::encryption::FLAG);
+        if drop_ins(paths).iter().any(|file| file.keys.contains_key(key_file::FLAG)) {
+            parts.remove(key_file::FLAG);
         }
-        let extra = match extra_config_files(paths) {
-            Known::Yes(files) => files,
-            Known::Absent => Vec::new(),
-            Known::Unknown(_) => return None,
-        };
+        let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
-            match fs::known_text(&path) {
-                Known::Yes(text) => {
-                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                    parts.insert(name, short(text.as_bytes()));
-                }
-                Known::Absent => {}
-                Known::Unknown(_) => return None,
+            if let Some(text) = fs::read_text(&path).ok()? {
+                let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                parts.insert(name, short(text.as_bytes()));
             }
         }
         let binary = std::fs::metadata(&paths.binary).ok()?;
         let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         parts.insert(BINARY.to_owned(), which);
-        parts.extend(
-            crate::k3s::secrets::encryption::state(paths)
-                .yes()
-                .map(|state| (KEYS.to_owned(), state.0.clone())),
-        );
+        parts.extend(key_file::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
         Some(Self(parts))
     }
 
@@ -89,7 +76,12 @@ impl Started {
 
     /// The settings that k3s was started with. `None` if they were not recorded.
     pub fn read(paths: &Paths) -> Option<Self> {
-        serde_json::from_str(fs::known_text(&Self::path(paths)).yes()?).ok()
+        fs::read_json(&Self::path(paths))
+    }
+
+    /// Whether k3s was started with the files as they are. `None` if either is unknown.
+    pub fn is_current(paths: &Paths) -> Option<bool> {
+        Some(Self::read(paths)?.changed(&Self::now(paths)?).is_empty())
     }
 
     /// Records that k3s starts now. If the write fails, the outdated record is deleted.
@@ -146,8 +138,7 @@ fn releases_path(paths: &Paths) -> PathBuf {
 
 /// The releases of the running binary and of the installed one, by their files.
 fn releases(paths: &Paths) -> BTreeMap<String, String> {
-    let text = fs::known_text(&releases_path(paths));
-    text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    fs::read_json(&releases_path(paths)).unwrap_or_default()
 }
 
 /// A digest that is just long enough to detect a change.

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::config_file::{items, read_mapping};
+use super::extra_files::{extra_config_files, text_for_k3s, variables};
 use super::own::users_file;
 use super::render::is_musters_service;
 use crate::config::{K3sSettings, Unsettled, is_permanent, plain_key, refused_k3s_keys, unsettled};
 use crate::k3s::facts::{ForeignKind, critical_keys_of};
-use crate::k3s::probe::{extra_config_files, text_for_k3s};
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Rule, Why, url_host};
@@ -88,18 +88,14 @@ pub fn blocks_founding(
         elsewhere.push((unit, lost, "Muster rewrites that file"));
     }
     elsewhere.retain(|(_, keys, _)| !keys.is_empty());
-    let mut sets: Vec<(&Path, &str)> =
-        found.iter().map(|(path, one)| (path.as_path(), one.key.as_str())).collect();
-    sets.extend(
-        elsewhere.iter().flat_map(|(path, keys, _)| keys.iter().map(|key| (path.as_path(), key.as_str()))),
-    );
     removed.retain(|(_, keys)| !keys.is_empty());
-    sets.extend(
-        removed.iter().flat_map(|(path, keys)| keys.iter().map(|key| (path.as_path(), key.as_str()))),
-    );
     let mut by_file: BTreeMap<&Path, BTreeSet<&str>> = BTreeMap::new();
-    for (path, key) in sets {
-        by_file.entry(path).or_default().insert(key);
+    for (path, one) in &found {
+        by_file.entry(path).or_default().insert(&one.key);
+    }
+    let moved = elsewhere.iter().map(|(path, keys, _)| (path, keys));
+    for (path, keys) in moved.chain(removed.iter().map(|(path, keys)| (path, keys))) {
+        by_file.entry(path).or_default().extend(keys.iter().map(String::as_str));
     }
     if by_file.is_empty() {
         return None;
@@ -154,22 +150,6 @@ fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) 
     let reason = "with it this machine would join the cluster of that server. Muster cannot join a cluster that it did not create, and finds \
                   the servers of its own group by itself";
     (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
-}
-
-/// The variables of an environment file, as k3s's keys.
-pub(crate) fn variables(text: &str) -> BTreeMap<String, Value> {
-    let of = |line: &str| {
-        let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
-        let key = match name.trim() {
-            "K3S_URL" => "K3S_URL".to_owned(),
-            name => name.strip_prefix("K3S_")?.to_ascii_lowercase().replace('_', "-"),
-        };
-        let value = value.trim();
-        // Anything after the closing quote is a comment.
-        let quoted = value.strip_prefix(['"', '\'']).and_then(|rest| rest.split(&value[..1]).next());
-        Some((key, Value::from(quoted.unwrap_or(value))))
-    };
-    text.lines().filter_map(of).collect()
 }
 
 /// The flags with which another installer's service starts k3s, as keys.

@@ -62,8 +62,7 @@ fn without_links(path: &Path) -> PathBuf {
 }
 
 fn recorded(paths: &Paths) -> BTreeSet<PathBuf> {
-    let text = fs::known_text(&paths.state_dir.join(FILE));
-    text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    fs::read_json(&paths.state_dir.join(FILE)).unwrap_or_default()
 }
 
 /// The mount points that k3s sees. Muster's own sandbox has more.

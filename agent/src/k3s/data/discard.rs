@@ -35,15 +35,14 @@ pub struct Rename {
 #[derive(Debug, thiserror::Error)]
 pub enum DiscardError {
     /// A directory could not be read. Nothing is moved on incomplete knowledge.
-    #[error("{0}")]
-    Unread(Unread),
+    #[error(transparent)]
+    Unread(#[from] Unread),
     /// A link whose disk is not there, or was never mounted.
     #[error("{} is a link that leads nowhere; nothing was moved. Mount its disk, or remove the link", .0.display())]
     Nowhere(PathBuf),
     /// etcd replaces this directory as a whole when it starts again, with whatever is in it.
     #[error("{} is a mount of its own, where etcd cannot begin a new log; nothing was moved. Unmount it", .0.display())]
     Log(PathBuf),
-    /// A rename was refused.
     #[error(transparent)]
     Move(#[from] FsError),
 }
@@ -80,8 +79,8 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError>
         }
     }
     let password = paths.node_password();
-    if is_there(&password)? {
-        let directory = password.parent().unwrap_or(Path::new("/"));
+    if fs::known_there(&password).into_result()?.is_some() {
+        let directory = fs::directory_of(&password);
         let number = next_number(&names(directory)?, "password-discarded-");
         let to = directory.join(format!("password-discarded-{number}"));
         moves.push(Rename { from: password, to });
@@ -242,11 +241,7 @@ fn unread(path: &Path, error: &std::io::Error) -> DiscardError {
 }
 
 fn names(path: &Path) -> Result<Vec<String>, DiscardError> {
-    Ok(fs::known_names(path).into_result().map_err(DiscardError::Unread)?.unwrap_or_default())
-}
-
-fn is_there(path: &Path) -> Result<bool, DiscardError> {
-    Ok(fs::known_there(path).into_result().map_err(DiscardError::Unread)?.is_some())
+    Ok(fs::known_names(path).into_result()?.unwrap_or_default())
 }
 
 /// One more than the highest number that names with this prefix carry; 1 when there is none.
@@ -266,7 +261,7 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
         if fs::known_there(&step.from).is_absent() {
             continue;
         }
-        let directory = step.to.parent().unwrap_or(Path::new("/"));
+        let directory = fs::directory_of(&step.to);
         let new = || directory.ancestors().take_while(|at| fs::known_there(at).is_absent());
         let made: Vec<PathBuf> = new().map(Path::to_owned).collect();
         let done = fs::create_directory(directory, 0o700).and_then(|()| fs::rename(&step.from, &step.to));
@@ -304,10 +299,7 @@ impl Discarder {
     }
 
     /// Moves aside everything that ties this machine to a cluster, and returns the number of moves.
-    ///
-    /// # Errors
-    /// With the cause. Earlier moves are not undone.
-    pub fn run(&mut self, paths: &Paths, now: Duration) -> Result<usize, String> {
+    pub fn run(&mut self, paths: &Paths, now: Duration) -> anyhow::Result<usize> {
         let result = match Mounts::now() {
             Known::Yes(mounts) => {
                 plan(paths, &mounts).and_then(|moves| perform(&moves).map_err(DiscardError::from))
@@ -315,18 +307,17 @@ impl Discarder {
             Known::Absent => Ok(0),
             Known::Unknown(unread) => Err(DiscardError::Unread(unread)),
         };
-        self.note(result.map_err(|error| cause(&error)), now)
+        self.note(result.map_err(|error| anyhow::anyhow!(cause(&error))), now)
     }
 
-    fn note(&mut self, result: Result<usize, String>, now: Duration) -> Result<usize, String> {
+    fn note(&mut self, result: anyhow::Result<usize>, now: Duration) -> anyhow::Result<usize> {
         let last = self.failed.take();
-        if let Err(cause) = &result {
-            let known = last.as_ref().is_some_and(|last| last.cause == *cause);
-            if !known {
+        if let Some(cause) = result.as_ref().err().map(ToString::to_string) {
+            if last.as_ref().is_none_or(|last| last.cause != cause) {
                 tracing::error!(%cause, "data could not be moved aside");
             }
             let pause = last.map_or(AGAIN.0, |last| last.pause.saturating_mul(2).min(AGAIN.1));
-            self.failed = Some(Failed { cause: cause.clone(), pause, again: now + pause });
+            self.failed = Some(Failed { cause, pause, again: now + pause });
         }
         result
     }

@@ -9,7 +9,7 @@ use super::discard;
 use crate::edge::fs::{self, FsError};
 use crate::edge::systemd::InitKind;
 use crate::k3s::Paths;
-use crate::k3s::config::render::{UNSET, WantedFile, config_text, unit_path};
+use crate::k3s::config::render::{UNSET, WantedFile, config_text, shell_word, unit_path, with_secrets};
 use crate::k3s::config::spec::K3sSpec;
 use crate::types::{Known, Secret};
 
@@ -47,20 +47,7 @@ pub fn files(
     restores: Option<&Path>,
     kind: InitKind,
 ) -> Vec<WantedFile> {
-    let mut written: Vec<WantedFile> = spec
-        .secrets
-        .iter()
-        .map(|(name, secret)| WantedFile {
-            path: paths.config_dir().join(name),
-            content: Secret::new(format!("{}\n", secret.expose())),
-            mode: 0o600,
-        })
-        .collect();
-    written.push(WantedFile {
-        path: files.config.clone(),
-        content: Secret::new(config_text(spec)),
-        mode: 0o600,
-    });
+    let mut written = with_secrets(spec, paths, files.config.clone(), config_text(spec));
     let (path, text, mode) = match kind {
         // The unit disappears at the next boot, so a reset never runs there by accident.
         InitKind::Systemd => (
@@ -111,12 +98,8 @@ TimeoutStopSec=20
 }
 
 fn script(paths: &Paths, files: &ResetFiles, restores: Option<&Path>) -> String {
-    let from = restore_option(restores.map(crate::k3s::config::render::shell_word));
-    let (k3s, config, log) = (
-        crate::k3s::config::render::shell_word(&paths.binary),
-        crate::k3s::config::render::shell_word(&files.config),
-        files.log.display(),
-    );
+    let from = restore_option(restores.map(shell_word));
+    let (k3s, config, log) = (shell_word(&paths.binary), shell_word(&files.config), files.log.display());
     format!(
         r#"#!/sbin/openrc-run
 # Written by muster for one recovery.
@@ -172,7 +155,7 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
         return data.join(format!("recovery-{number}/snapshots"));
     }
     let name = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    data.parent().unwrap_or(Path::new("/")).join(format!("{name}-recovery-{number}")).join("snapshots")
+    fs::directory_of(data).join(format!("{name}-recovery-{number}")).join("snapshots")
 }
 
 /// Preserves the snapshots on their own disk, each atomically, and returns how many are new. Snapshots never
@@ -182,14 +165,8 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
 /// At the first that cannot be copied; nothing of k3s's was changed.
 pub fn keep_snapshots(paths: &Paths, number: u64) -> Result<usize, FsError> {
     let from = paths.data_dir.join("server/db/snapshots");
-    let names = match fs::known_names(&from) {
-        Known::Yes(names) => names,
-        Known::Absent => return Ok(0),
-        Known::Unknown(unread) => {
-            let source = std::io::Error::other(unread.cause);
-            return Err(FsError::Read { path: from, source });
-        }
-    };
+    let names = fs::known_names(&from).into_result().map_err(|unread| std::io::Error::other(unread.cause));
+    let Some(names) = names.map_err(FsError::reading(&from))? else { return Ok(0) };
     // A link leads to another disk, which has the room.
     let data = std::fs::canonicalize(&paths.data_dir).unwrap_or_else(|_| paths.data_dir.clone());
     let to = kept_snapshots(&data, number, discard::is_mount(&data));

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
+use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -30,18 +31,18 @@ pub fn entry_for(
     wanted: &Passwords,
     entries: &Entries,
     history: &PasswordHistory,
-) -> Result<Vec<u8>, String> {
+) -> anyhow::Result<Vec<u8>> {
     let (old, sealed) = history
         .all()
         .find_map(|one| Some((one, entries.get(&one.id())?)))
-        .ok_or("k3s's keys are stored under a password that this token does not have")?;
+        .context("k3s's keys are stored under a password that this token does not have")?;
     let damaged = "k3s's keys cannot be decrypted with the password that they are stored under";
     let mut files: Value =
-        open(&old.server, sealed).and_then(|text| serde_json::from_slice(&text).ok()).ok_or(damaged)?;
+        open(&old.server, sealed).and_then(|text| serde_json::from_slice(&text).ok()).context(damaged)?;
     let passwd = files
         .get_mut("PasswdFile")
         .filter(|file| file.is_object())
-        .ok_or("k3s's keys have no password file")?;
+        .context("k3s's keys have no password file")?;
     let (server, agent) = (wanted.server.expose(), wanted.agent.expose());
     let content = format!("{},node,node,k3s:agent\n{},server,server,k3s:server\n", csv(agent), csv(server));
     passwd["Content"] = json!(STANDARD.encode(content));
@@ -70,14 +71,14 @@ fn open(password: &Secret, value: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     ))
 }
 
-pub(crate) fn seal(password: &Secret, mut text: Vec<u8>) -> Result<Vec<u8>, String> {
-    let salt = hex::encode(clock::random::<8>().map_err(|error| error.to_string())?);
-    let nonce = clock::random::<NONCE_LEN>().map_err(|error| error.to_string())?;
+pub(crate) fn seal(password: &Secret, mut text: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    let salt = hex::encode(clock::random::<8>()?);
+    let nonce = clock::random::<NONCE_LEN>()?;
     cipher(password, salt.as_bytes())
         .and_then(|key| {
             key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text).ok()
         })
-        .ok_or("k3s's keys cannot be encrypted")?;
+        .context("k3s's keys cannot be encrypted")?;
     Ok(format!("{salt}:{}", STANDARD.encode([&nonce[..], &text].concat())).into_bytes())
 }
 
@@ -87,7 +88,7 @@ pub fn for_restore(
     entries: Entries,
     wanted: &[&Passwords],
     history: &PasswordHistory,
-) -> Result<Entries, String> {
+) -> anyhow::Result<Entries> {
     if !history.has_changed() || entries.is_empty() {
         return Ok(entries);
     }

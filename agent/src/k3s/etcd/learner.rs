@@ -6,6 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use anyhow::Context;
 use serde_json::Value;
 
 use super::{DEADLINE, EtcdApi, Http, Paths};
@@ -46,18 +47,13 @@ fn learner_at(members: &[u8], is_own: impl Fn(IpAddr) -> bool) -> Option<u64> {
 ///
 /// # Errors
 /// etcd does not answer, or refuses, as it does while the member lags.
-pub async fn promote(http: &Http, paths: &Paths, member: u64) -> Result<(), String> {
+pub async fn promote(http: &Http, paths: &Paths, member: u64) -> anyhow::Result<()> {
     promote_at(http, paths, &LOOPBACKS, member).await
 }
 
-async fn promote_at(http: &Http, paths: &Paths, at: &[SocketAddr], member: u64) -> Result<(), String> {
-    match peer(http, paths, at) {
-        Known::Yes(peer) => {
-            peer.send(&format!("members/promote/{member}"), &serde_json::json!({}), None).await.map(drop)
-        }
-        Known::Absent => Err("this server has no certificates for etcd".to_owned()),
-        Known::Unknown(unread) => Err(unread.to_string()),
-    }
+async fn promote_at(http: &Http, paths: &Paths, at: &[SocketAddr], member: u64) -> anyhow::Result<()> {
+    let peer = peer(http, paths, at).into_result()?.context("this server has no certificates for etcd")?;
+    peer.send(&format!("members/promote/{member}"), &serde_json::json!({}), None).await.map(drop)
 }
 
 #[cfg(test)]
@@ -92,7 +88,9 @@ mod tests {
             if request.path == "/members/promote/7" { reply(200, "[]") } else { reply(412, lags) }
         })
         .await;
-        assert_eq!(promote_at(&Http::new(), &paths, &[server.at], 7).await, Ok(()));
-        assert!(promote_at(&Http::new(), &paths, &[server.at], 8).await.unwrap_err().contains(lags));
+        promote_at(&Http::new(), &paths, &[server.at], 7).await.unwrap();
+        assert!(
+            promote_at(&Http::new(), &paths, &[server.at], 8).await.unwrap_err().to_string().contains(lags)
+        );
     }
 }

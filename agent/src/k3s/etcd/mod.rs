@@ -4,15 +4,16 @@ pub mod bootstrap;
 pub mod learner;
 pub(super) mod parts;
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::{Context, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::Paths;
 use super::vitals::EtcdState;
+use super::{Paths, loopbacks};
 use crate::edge::http::{BodySink, Http, HttpError, HttpResponse, MutualTls, WriteMode};
 use crate::types::{Known, brief};
 use bootstrap::Entries;
@@ -36,13 +37,7 @@ pub struct EtcdApi<'a> {
 impl<'a> EtcdApi<'a> {
     /// The local etcd, with the certificates that k3s made for it.
     pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
-        let loopback = |port| {
-            [
-                SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port),
-                SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port),
-            ]
-        };
-        Self::at(http, paths, PORTS.into_iter().flat_map(loopback).collect())
+        Self::at(http, paths, PORTS.into_iter().flat_map(loopbacks).collect())
     }
 
     fn at(http: &'a Http, paths: &Paths, at: Vec<SocketAddr>) -> Known<Self> {
@@ -63,42 +58,39 @@ impl<'a> EtcdApi<'a> {
     }
 
     /// The cluster's revision, as this member knows it.
-    pub async fn revision(&self) -> Result<u64, String> {
+    pub async fn revision(&self) -> anyhow::Result<u64> {
         let revision = |body: &[u8]| {
-            let value: serde_json::Value = serde_json::from_slice(body).ok()?;
+            let value: Value = serde_json::from_slice(body).ok()?;
             value["header"]["revision"].as_str()?.parse().ok()
         };
         self.status(revision).await
     }
 
     /// Its leader and its alarms, as this member knows them.
-    pub async fn state(&self) -> Result<EtcdState, String> {
+    pub async fn state(&self) -> anyhow::Result<EtcdState> {
         self.status(EtcdState::parse).await
     }
 
-    async fn status<T>(&self, read: impl Fn(&[u8]) -> Option<T>) -> Result<T, String> {
-        let mut failed = "no address of etcd is known".to_owned();
+    async fn status<T>(&self, read: impl Fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
+        let mut failed = anyhow!("no address of etcd is known");
         for at in &self.at {
             let url = format!("https://{at}/v3/maintenance/status");
             let ask = self.tls.request(&url, DEADLINE, 64 * 1024);
             let answer = self.http.write(WriteMode::Create, &ask, b"{}".to_vec()).await;
             match answer.ok().and_then(|answer| read(&answer.body)) {
                 Some(found) => return Ok(found),
-                None => failed = format!("etcd at {at} does not report its status"),
+                None => failed = anyhow!("etcd at {at} does not report its status"),
             }
         }
         Err(failed)
     }
 
     /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
-    ///
-    /// # Errors
-    /// etcd does not answer, or ends too early; or the disk fails.
-    pub async fn snapshot(&self, to: std::fs::File) -> Result<(), String> {
+    pub async fn snapshot(&self, to: std::fs::File) -> anyhow::Result<()> {
         let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
         let mut write = |bytes: &[u8]| parts.push(bytes).map(|()| Duration::ZERO);
         self.send("v3/maintenance/snapshot", &json!({}), Some(&mut write)).await?;
-        parts.finish().map_err(|error| error.to_string())
+        Ok(parts.finish()?)
     }
 
     /// The keys from `from` up to, but excluding, `to` whose values match.
@@ -110,18 +102,14 @@ impl<'a> EtcdApi<'a> {
         from: &str,
         to: &str,
         matches: fn(&[u8]) -> bool,
-    ) -> Result<Vec<String>, String> {
+    ) -> anyhow::Result<Vec<String>> {
         let (mut found, mut from) = (Vec::new(), from.as_bytes().to_vec());
         loop {
             let range =
                 json!({ "key": STANDARD.encode(&from), "range_end": STANDARD.encode(to), "limit": 20 });
             let page = self.range(&range).await?;
             for entry in page["kvs"].as_array().into_iter().flatten() {
-                let field = |name: &str| {
-                    STANDARD
-                        .decode(entry[name].as_str().unwrap_or_default())
-                        .map_err(|error| error.to_string())
-                };
+                let field = |name: &str| STANDARD.decode(entry[name].as_str().unwrap_or_default());
                 from = field("key")?;
                 if matches(&field("value")?) {
                     found.push(String::from_utf8_lossy(&from).into_owned());
@@ -134,7 +122,7 @@ impl<'a> EtcdApi<'a> {
         }
     }
 
-    async fn range(&self, range: &serde_json::Value) -> Result<serde_json::Value, String> {
+    async fn range(&self, range: &Value) -> anyhow::Result<Value> {
         for at in &self.at {
             let url = format!("https://{at}/v3/kv/range");
             let ask = self.tls.request(&url, DEADLINE, 64 << 20);
@@ -144,7 +132,7 @@ impl<'a> EtcdApi<'a> {
                 return Ok(page);
             }
         }
-        Err("etcd on this server does not list its keys".to_owned())
+        bail!("etcd on this server does not list its keys")
     }
 
     /// Removes a member. Returns false if etcd has none with this id.
@@ -152,16 +140,16 @@ impl<'a> EtcdApi<'a> {
     /// # Errors
     /// etcd refuses, as it does if the others would have no quorum, or does not answer. Whether the member is
     /// removed is then unknown.
-    pub async fn remove_member(&self, id: u64) -> Result<bool, String> {
+    pub async fn remove_member(&self, id: u64) -> anyhow::Result<bool> {
         // Send it as a string, because JSON numbers cannot hold 64 bits.
         match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
-            Err(cause) if cause.contains("member not found") => Ok(false),
+            Err(error) if error.to_string().contains("member not found") => Ok(false),
             answer => answer.map(|_| true),
         }
     }
 
     /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
-    pub async fn bootstrap_entries(&self) -> Result<Entries, String> {
+    pub async fn bootstrap_entries(&self) -> anyhow::Result<Entries> {
         let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
         let range = json!({ "key": STANDARD.encode(bootstrap::PREFIX), "range_end": STANDARD.encode(end), "serializable": true });
         let answer = self.post("kv/range", &range).await?;
@@ -171,11 +159,11 @@ impl<'a> EtcdApi<'a> {
             Some((id, field("value")?))
         };
         let entries: Option<Entries> = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
-        entries.ok_or_else(|| "etcd lists k3s's keys in an unknown form".to_owned())
+        entries.context("etcd lists k3s's keys in an unknown form")
     }
 
     /// Creates a bootstrap entry, unless another server was faster.
-    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> Result<(), String> {
+    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> anyhow::Result<()> {
         let key = bootstrap_key(id);
         let is_new = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
         let put = json!({ "request_put": { "key": key, "value": STANDARD.encode(value) } });
@@ -183,16 +171,16 @@ impl<'a> EtcdApi<'a> {
     }
 
     /// Deletes bootstrap entries, but only while the entry `kept` exists.
-    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> Result<(), String> {
+    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> anyhow::Result<()> {
         let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
         let deletions: Vec<Value> =
             ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
         self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+    async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
         let (at, answer) = self.send(&format!("v3/{path}"), body, None).await?;
-        serde_json::from_slice(&answer.body).map_err(|_| format!("etcd at {at} does not answer in JSON"))
+        serde_json::from_slice(&answer.body).map_err(|_| anyhow!("etcd at {at} does not answer in JSON"))
     }
 
     /// Sends one request, to the first address that takes a connection. A `sink` gets a snapshot as it arrives.
@@ -201,8 +189,8 @@ impl<'a> EtcdApi<'a> {
         path: &str,
         body: &Value,
         mut sink: Option<BodySink<'_>>,
-    ) -> Result<(SocketAddr, HttpResponse), String> {
-        let mut failed = "no address of etcd is known".to_owned();
+    ) -> anyhow::Result<(SocketAddr, HttpResponse)> {
+        let mut failed = anyhow!("no address of etcd is known");
         let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
         for at in &self.at {
             let (url, body) = (format!("https://{at}/{path}"), body.to_string().into_bytes());
@@ -215,13 +203,13 @@ impl<'a> EtcdApi<'a> {
                 Ok(answer) if answer.status == 200 => return Ok((*at, answer)),
                 Ok(answer) => {
                     let said = brief(&String::from_utf8_lossy(&answer.body));
-                    return Err(format!("etcd at {at} answers {}: {said}", answer.status));
+                    bail!("etcd at {at} answers {}: {said}", answer.status);
                 }
                 // No request was sent. A machine without IPv6 has no such loopback address.
                 Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {
-                    failed = error.to_string();
+                    failed = error.into();
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
         Err(failed)
@@ -250,7 +238,7 @@ mod tests {
         (directory, paths)
     }
 
-    async fn removes(answer: fn() -> Reply) -> (Result<bool, String>, Vec<crate::k3s::testing::Seen>) {
+    async fn removes(answer: fn() -> Reply) -> (anyhow::Result<bool>, Vec<crate::k3s::testing::Seen>) {
         let ca = Authority::new("etcd");
         let (_kept, paths) = placed(&ca, ca.client("client"));
         let server = Server::start(Some(ca.server(&["127.0.0.1"], Some(&ca))), move |_| answer()).await;
@@ -266,13 +254,13 @@ mod tests {
     #[tokio::test]
     async fn a_member_is_removed_by_its_id_and_a_refusal_is_quoted() {
         let (removed, seen) = removes(|| reply(200, r#"{"header":{},"members":[]}"#)).await;
-        assert_eq!(removed, Ok(true));
+        assert!(removed.unwrap());
         assert_eq!((seen[0].path.as_str(), seen[0].certified), ("/v3/cluster/member/remove", true));
         assert_eq!(seen[0].body, r#"{"ID":"18446744073709551614"}"#);
         let (gone, _) = removes(|| reply(404, r#"{"error":"etcdserver: member not found","code":5}"#)).await;
-        assert_eq!(gone, Ok(false));
+        assert!(!gone.unwrap());
         let (refused, _) = removes(|| reply(503, r#"{"error":"etcdserver: unhealthy cluster"}"#)).await;
-        assert!(refused.unwrap_err().contains("etcdserver: unhealthy cluster"));
+        assert!(refused.unwrap_err().to_string().contains("etcdserver: unhealthy cluster"));
     }
 
     #[tokio::test]

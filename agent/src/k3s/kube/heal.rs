@@ -153,9 +153,6 @@ impl KubeApi<'_> {
     }
 
     /// Merges fields into a Node; with a uid only if it still is that one.
-    ///
-    /// # Errors
-    /// When the API refused, or it is not known whether it was written.
     pub async fn merge_node(
         &self,
         name: &str,
@@ -166,28 +163,17 @@ impl KubeApi<'_> {
             // The API refuses a patch that would change the uid.
             fields["metadata"]["uid"] = json!(uid);
         }
-        self.put(
-            WriteMode::Merge,
-            &format!("/api/v1/nodes/{name}"),
-            &fields,
-            &format!("the change of node {name}"),
-        )
-        .await
+        let what = format!("the change of node {name}");
+        self.put(WriteMode::Merge, &format!("/api/v1/nodes/{name}"), &fields, &what).await
     }
 
     /// Adds or removes the out-of-service taint, together with Muster's mark. Others write the list of taints
     /// too, so the write names the version that was read.
-    ///
-    /// # Errors
-    /// When the API refused, or it is not known whether it was written.
     pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
         self.edit_node(name, uid, |node| told_gone(node, gone)).await
     }
 
     /// Takes Muster's order and Muster's cordon off a Node.
-    ///
-    /// # Errors
-    /// As [`Self::merge_node`].
     pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
         self.edit_node(name, uid, uncordoned).await
     }
@@ -209,11 +195,7 @@ impl KubeApi<'_> {
     pub async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let what = format!("the pods of node {node}");
         let select = url_encoded(&format!("spec.nodeName={node}"));
-        let answer = self.get(&format!("/api/v1/pods?fieldSelector={select}"), PODS_BYTES).await?;
-        if answer.status != 200 {
-            return Err(refused(&what, &answer));
-        }
-        movable(&answer.body).map_err(|source| KubeError::Body { what, source })
+        self.read_with(&format!("/api/v1/pods?fieldSelector={select}"), PODS_BYTES, &what, movable).await
     }
 
     /// Requests the eviction of a pod. True if it is terminating or gone, false if a disruption budget blocks

@@ -39,31 +39,17 @@ pub const FLANNEL_ADDRESSES: [&str; 2] =
 /// Label prefix of roles.
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 
-/// A call that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeError {
-    /// No complete response. A deletion may or may not have been accepted.
+    /// No complete response. A write or a deletion may or may not have been accepted.
     #[error("the API did not answer")]
     Http(#[from] HttpError),
     /// An answer with a status that is not success; nothing changed.
     #[error("the API answered {status} to {what}: {message}")]
-    Status {
-        /// The request in words.
-        what: String,
-        /// HTTP status.
-        status: u16,
-        /// The API's message.
-        message: String,
-    },
+    Status { what: String, status: u16, message: String },
     /// A response that does not have the API's format.
     #[error("the API's answer to {what} cannot be read")]
-    Body {
-        /// The request in words.
-        what: String,
-        /// The parse error.
-        #[source]
-        source: serde_json::Error,
-    },
+    Body { what: String, source: serde_json::Error },
 }
 
 /// A node, as far as Muster looks at it.
@@ -156,12 +142,12 @@ impl From<NodeObject> for NodeInfo {
             node.status.conditions.iter().find(|one| one.kind == "Ready" && one.status == "False");
         let not_ready =
             not_ready.map(|one| one.message.chars().filter(|c| !c.is_control()).take(300).collect());
-        let annotations = node.metadata.annotations;
-        let labels = node.metadata.labels;
+        let (annotations, labels) = (node.metadata.annotations, node.metadata.labels);
+        let internal = node.status.addresses.into_iter().filter(|address| address.kind == "InternalIP");
         let kept = |key: &str| {
             key.starts_with("muster.internal/")
                 || key.starts_with("etcd.k3s.cattle.io/")
-                || key == super::secrets::encryption::ANNOTATION
+                || key == super::secrets::key_file::ANNOTATION
                 || FLANNEL_ADDRESSES.contains(&key)
         };
         Self {
@@ -169,13 +155,7 @@ impl From<NodeObject> for NodeInfo {
             uid: node.metadata.uid,
             ready,
             roles: labels.keys().filter_map(|key| key.strip_prefix(ROLE_PREFIX).map(str::to_owned)).collect(),
-            addresses: node
-                .status
-                .addresses
-                .into_iter()
-                .filter(|address| address.kind == "InternalIP")
-                .map(|address| address.address)
-                .collect(),
+            addresses: internal.map(|address| address.address).collect(),
             etcd_name: annotations.get(ETCD_NAME).cloned(),
             deleting: node.metadata.deletion_timestamp.is_some(),
             version: node.status.node_info.kubelet_version,
@@ -254,12 +234,21 @@ impl<'a> KubeApi<'a> {
         most_bytes: usize,
         what: &str,
     ) -> Result<T, KubeError> {
+        self.read_with(path, most_bytes, what, |body| serde_json::from_slice(body)).await
+    }
+
+    async fn read_with<T>(
+        &self,
+        path: &str,
+        most_bytes: usize,
+        what: &str,
+        parse: fn(&[u8]) -> serde_json::Result<T>,
+    ) -> Result<T, KubeError> {
         let answer = self.get(path, most_bytes).await?;
         if answer.status != 200 {
             return Err(refused(what, &answer));
         }
-        serde_json::from_slice(&answer.body)
-            .map_err(|source| KubeError::Body { what: what.to_owned(), source })
+        parse(&answer.body).map_err(|source| KubeError::Body { what: what.to_owned(), source })
     }
 
     /// Reads an object; absent only when the API says that there is none.
@@ -292,10 +281,8 @@ impl<'a> KubeApi<'a> {
     pub async fn count(&self, path: &str) -> Known<usize> {
         match self.get(path, 8 * PAGE_BYTES).await {
             Ok(answer) if answer.status == 200 => {
-                let list = Known::of_result(
-                    path.to_owned(),
-                    serde_json::from_slice::<List<IgnoredAny>>(&answer.body),
-                );
+                let list = serde_json::from_slice::<List<IgnoredAny>>(&answer.body);
+                let list = Known::of_result(path.to_owned(), list);
                 list.map(|list| list.items.len() + list.metadata.remaining_item_count)
             }
             Ok(answer) => Known::unknown(path.to_owned(), format!("the API answered {}", answer.status)),
@@ -316,29 +303,16 @@ impl<'a> KubeApi<'a> {
     /// When a page is missing. No partial list is returned.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
         let what = "the list of nodes";
-        let select = if selector.is_empty() {
-            String::new()
-        } else {
-            format!("&labelSelector={}", url_encoded(selector))
-        };
-        let (mut nodes, mut next) = (Vec::new(), String::new());
+        let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
+        if !selector.is_empty() {
+            first = format!("{first}&labelSelector={}", url_encoded(selector));
+        }
+        let (mut nodes, mut path) = (Vec::new(), first.clone());
         for _ in 0..MAX_PAGES {
-            let path = format!(
-                "/api/v1/nodes?limit={PAGE_SIZE}{select}{}{}",
-                if next.is_empty() { "" } else { "&continue=" },
-                next
-            );
-            let answer = self.get(&path, PAGE_BYTES).await?;
-            if answer.status != 200 {
-                return Err(refused(what, &answer));
-            }
-            let (page, more) = read_page(&answer.body)
-                .map_err(|source| KubeError::Body { what: what.to_owned(), source })?;
+            let (page, more) = self.read_with(&path, PAGE_BYTES, what, read_page).await?;
             nodes.extend(page);
-            match more {
-                Some(more) => next = more,
-                None => return Ok(nodes),
-            }
+            let Some(more) = more else { return Ok(nodes) };
+            path = format!("{first}&continue={more}");
         }
         Err(KubeError::Status {
             what: what.to_owned(),
@@ -384,19 +358,10 @@ pub(super) fn refused(what: &str, answer: &HttpResponse) -> KubeError {
 
 /// A 404 that comes from the API's registry, and not from a stub listener or a proxy in front of it.
 pub(super) fn says_not_found(body: &[u8]) -> bool {
-    #[derive(Deserialize)]
-    struct ApiStatus {
-        #[serde(default)]
-        reason: String,
-    }
-    serde_json::from_slice::<ApiStatus>(body).is_ok_and(|status| status.reason == "NotFound")
+    serde_json::from_slice::<Value>(body).is_ok_and(|status| status["reason"] == "NotFound")
 }
 
 fn message(answer: &HttpResponse) -> String {
-    #[derive(Deserialize)]
-    struct ApiStatus {
-        message: String,
-    }
-    serde_json::from_slice::<ApiStatus>(&answer.body)
-        .map_or_else(|_| answer.excerpt(), |status| brief(&status.message))
+    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    status["message"].as_str().map_or_else(|| answer.excerpt(), brief)
 }

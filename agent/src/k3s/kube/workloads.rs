@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Context;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::KubeApi;
 use super::objects::{self, Condition, Object};
 use crate::k3s::K3sRole;
-use crate::types::{chain, url_encoded};
+use crate::types::url_encoded;
 
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
@@ -38,10 +39,7 @@ struct Status {
 
 /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the Deployments of
 /// `kube-system`.
-///
-/// # Errors
-/// When the API does not serve one of the reads.
-pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> Result<BTreeMap<String, bool>, String> {
+pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<BTreeMap<String, bool>> {
     let mut found = BTreeMap::new();
     if role == K3sRole::Server {
         read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
@@ -56,9 +54,9 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> Result<BTree
     Ok(found)
 }
 
-async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> Result<T, String> {
+async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
     let list = api.read(path, LIST_BYTES, "a list").await;
-    list.map_err(|error| format!("{kind} cannot be read through it: {}", chain(&error)))
+    list.with_context(|| format!("{kind} cannot be read through it"))
 }
 
 /// One available pod is enough: a rollout that hangs next to an old pod harms nobody.

@@ -79,7 +79,7 @@ fn probe(paths: &Paths, init: Scripted, ports: Ports) -> (Probe, Arc<CountsAsks>
     let asks = Arc::new(CountsAsks::default());
     let probe =
         Probe::new(paths.clone(), "node1".into(), None, Arc::new(init), asks.clone(), Arc::new(Http::new()));
-    (probe.with_ports(ports), asks)
+    (Probe { ports, ..probe }, asks)
 }
 
 const NODE: &str = r#"{"kind":"Node","metadata":{"name":"node1","uid":"u-1","labels":{"node-role.kubernetes.io/etcd":"true","node-role.kubernetes.io/control-plane":"true","x":"y"},

@@ -39,16 +39,13 @@ pub fn is_of(name: &str, release: &str) -> bool {
 
 /// Fetches the archive of `settings.version` from the source whose checksum file lists `binary_sum`. Muster's
 /// older archives are deleted, except that of the release that `runs`.
-///
-/// # Errors
-/// When no source has it; the text names each one's failure.
 pub async fn stage(
     settings: &K3sSettings,
     arch: Arch,
     binary_sum: &str,
     data_dir: &Path,
     runs: &str,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for source in &settings.sources {
         match attempt(source, settings, arch, binary_sum, data_dir).await {
@@ -64,7 +61,7 @@ pub async fn stage(
             Err(error) => failures.push(error.to_string()),
         }
     }
-    Err(failures.join("; "))
+    anyhow::bail!(failures.join("; "))
 }
 
 async fn attempt(
@@ -171,7 +168,7 @@ mod tests {
     async fn an_archive_with_another_sum_is_refused() {
         let (root, settings) = machine();
         put(&root.path().join(NEW).join(ARCHIVE), "changed");
-        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err();
+        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err().to_string();
         assert!(error.contains("has SHA-256"), "{error}");
         assert_eq!(names(root.path()), [ARCHIVE]);
     }
@@ -181,7 +178,7 @@ mod tests {
         let (root, mut settings) = machine();
         settings.sources = vec![BinarySource::Url(format!("https://127.0.0.1:{}", testing::closed_port()))];
         settings.sha256 = Some(sum(NEW));
-        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err();
+        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err().to_string();
         assert!(error.contains("set k3s.checksums"), "{error}");
     }
 

@@ -16,7 +16,7 @@ use ring::digest::{Context, SHA256};
 use tokio::sync::watch;
 
 pub use super::transfer::{AttemptError, Progress};
-use super::transfer::{blocking, copy, download, get, read_error, write_error};
+use super::transfer::{blocking, copy, download, get, read_error, unreadable, write_error};
 use super::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of};
 use crate::config::{BinarySource, K3sSettings};
 use crate::edge::exec::{self, ExecError};
@@ -29,16 +29,17 @@ use crate::types::chain;
 const VERSION: Duration = Duration::from_secs(20);
 /// Most bytes of a checksum file.
 const SUMS_BYTES: usize = 1024 * 1024;
-/// The result of an installation.
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Installed {
     /// The binary with the wanted sum was there; nothing was written.
-    AlreadySo { sha256: Sha256, version: String },
-    /// The binary was installed.
+    AlreadySo {
+        sha256: Sha256,
+        version: String,
+    },
     Done {
         sha256: Sha256,
         version: String,
-        /// Where it came from.
         source: String,
     },
 }
@@ -54,22 +55,15 @@ impl Installed {
 /// The installation failed. The previous binary is untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The settings name no source.
     #[error("no source for the k3s binary is configured: set k3s.sources")]
     NoSource,
-    /// Another process installs at this moment.
     #[error("another process is installing k3s: it holds {}", lock.display())]
-    Busy {
-        /// The lock that it holds.
-        lock: PathBuf,
-    },
+    Busy { lock: PathBuf },
     /// A directory that is needed cannot be made, or the lock in it cannot be taken.
     #[error("cannot use {}: {cause}", directory.display())]
     Directory { directory: PathBuf, cause: String },
-    /// Every source failed.
     #[error("k3s {version} could not be installed: {}", list(attempts))]
     Sources {
-        /// The wanted version.
         version: String,
         /// Each source as it was written, and its failure.
         attempts: Vec<(String, AttemptError)>,
@@ -124,18 +118,13 @@ pub struct WantedBinary<'a> {
     /// Whether a file on this machine may be of another release, because none is configured and no cluster
     /// has one yet.
     pub any_here: bool,
-    /// The binary's path.
     pub target: &'a Path,
     /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
     pub lock: &'a Path,
-    /// This machine's architecture.
     pub arch: Arch,
 }
 
 /// Installs the binary, and the links `kubectl`, `crictl` and `ctr` next to it if these names are free.
-///
-/// # Errors
-/// When every source fails. The previous binary is then untouched.
 pub async fn install(
     wanted: &WantedBinary<'_>,
     ask: &dyn AskVersion,
@@ -144,7 +133,7 @@ pub async fn install(
     if wanted.settings.sources.is_empty() {
         return Err(InstallError::NoSource);
     }
-    let directory = wanted.target.parent().unwrap_or_else(|| Path::new("/"));
+    let directory = fs::directory_of(wanted.target);
     // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;
     fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
@@ -174,7 +163,7 @@ fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
 }
 
 fn lock(path: &Path) -> Result<File, InstallError> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
+    let directory = fs::directory_of(path);
     fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
     let file = fs::open_append(path, 0o600).map_err(|error| unusable(path, error.io()))?;
     match file.try_lock() {
@@ -203,14 +192,9 @@ async fn attempt(
     }
     let path = part_path(wanted.target, &sha256);
     bring(&candidate.artefact, &path, progress).await?;
-    let version = match verify(&path, &place, &sha256, wanted, any, ask).await {
-        Ok(version) => version,
-        Err(error) => {
-            // Do not resume from bytes that failed verification.
-            let _ = fs::remove(&path);
-            return Err(error);
-        }
-    };
+    let verified = verify(&path, &place, &sha256, wanted, any, ask).await;
+    // Do not resume from bytes that failed verification.
+    let version = verified.inspect_err(|_| _ = fs::remove(&path))?;
     fs::rename(&path, wanted.target).map_err(|error| write_error(wanted.target, error.io()))?;
     ask.relabel(wanted.target).await;
     sweep(wanted.target);
@@ -223,14 +207,8 @@ pub(crate) async fn bring(
     path: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), AttemptError> {
-    let part = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .read(true)
-        .write(true)
-        .mode(0o600)
-        .open(path)
-        .map_err(|error| write_error(path, &error))?;
+    let part = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path);
+    let part = part.map_err(|error| write_error(path, error))?;
     let brought = match from {
         Location::File(from) => copy(from, &part, path, progress).await,
         Location::Url(url) => download(url, &part, path, progress).await,
@@ -243,7 +221,7 @@ pub(crate) async fn bring(
         }
         return Err(error);
     }
-    part.sync_all().map_err(|error| write_error(path, &error))
+    part.sync_all().map_err(|error| write_error(path, error))
 }
 
 /// The sum that the checksum file lists for the binary.
@@ -262,7 +240,7 @@ pub(crate) async fn checksum_file(candidate: &Download) -> Result<String, Attemp
         Location::File(path) => match fs::read_text(path) {
             Ok(Some(text)) => text,
             Ok(None) => return Err(no_sums(path, candidate)),
-            Err(error) => return Err(AttemptError::Read { place, cause: error.io().to_string() }),
+            Err(error) => return Err(unreadable(&place, error.io())),
         },
         Location::Url(url) => {
             let mut response = get(url, 0).await?;
@@ -270,10 +248,7 @@ pub(crate) async fn checksum_file(candidate: &Download) -> Result<String, Attemp
             while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
                 bytes.extend_from_slice(&chunk);
                 if bytes.len() > SUMS_BYTES {
-                    return Err(AttemptError::Read {
-                        place,
-                        cause: "it is too long for a checksum file".into(),
-                    });
+                    return Err(unreadable(&place, "it is too long for a checksum file"));
                 }
             }
             String::from_utf8_lossy(&bytes).into_owned()
@@ -290,7 +265,7 @@ fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
         Location::File(binary) if binary.parent() == path.parent() && binary.is_file() => {
             AttemptError::NoSums {
                 place,
-                directory: path.parent().unwrap_or(Path::new("/")).display().to_string(),
+                directory: fs::directory_of(path).display().to_string(),
                 file: name(path),
                 name: name(binary),
             }
@@ -311,18 +286,17 @@ async fn verify(
     any: bool,
     ask: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
-    let unreadable = |error: &FsError| write_error(path, error.io());
-    let found = sum_of_file(path).await.map_err(|error| unreadable(&error))?.unwrap_or_default();
+    let found = sum_of_file(path).await.map_err(|error| write_error(path, error.io()))?.unwrap_or_default();
     let place = place.to_owned();
     if found != sha256.as_str() {
         return Err(AttemptError::Sum { place, wanted: sha256.clone(), found });
     }
     let mut head = Vec::new();
-    let file = File::open(path).map_err(|error| write_error(path, &error))?;
-    file.take(64).read_to_end(&mut head).map_err(|error| write_error(path, &error))?;
+    let file = File::open(path).map_err(|error| write_error(path, error))?;
+    file.take(64).read_to_end(&mut head).map_err(|error| write_error(path, error))?;
     check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
     std::fs::set_permissions(path, Permissions::from_mode(0o755))
-        .map_err(|error| write_error(path, &error))?;
+        .map_err(|error| write_error(path, error))?;
     version_of(path, &place, wanted, any, ask).await
 }
 
@@ -349,12 +323,8 @@ async fn version_of(
 pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
     let path = path.to_owned();
     blocking(move || {
-        let fail = |source| FsError::Read { path: path.clone(), source };
-        let mut file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(fail(error)),
-        };
+        let fail = FsError::reading(&path);
+        let Some(mut file) = fs::if_found(File::open(&path)).map_err(fail)? else { return Ok(None) };
         let mut context = Context::new(&SHA256);
         let mut buffer = vec![0_u8; 256 * 1024];
         loop {

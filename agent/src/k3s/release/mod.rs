@@ -10,7 +10,7 @@ pub mod fetch;
 pub(super) mod transfer;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::config::{BinarySource, K3sSettings};
 pub use crate::types::Sha256;
@@ -80,18 +80,9 @@ impl fmt::Display for Arch {
 pub enum ElfError {
     /// A web page, a script, a file cut short.
     #[error("it is not an executable for Linux (it begins with {begins:?})")]
-    NotElf {
-        /// Its first bytes as text.
-        begins: String,
-    },
-    /// An executable for another machine.
+    NotElf { begins: String },
     #[error("it is an executable for {found}, wanted {wanted}")]
-    OtherMachine {
-        /// The executable's architecture.
-        found: String,
-        /// This machine's architecture.
-        wanted: Arch,
-    },
+    OtherMachine { found: String, wanted: Arch },
 }
 
 /// Checks the first bytes of an executable (20 are enough).
@@ -174,10 +165,8 @@ pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     settings.sources.iter().filter(|source| !vouched(source)).filter_map(url).collect()
 }
 
-/// The location of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
-    /// A local file.
     File(PathBuf),
     Url(String),
 }
@@ -228,7 +217,6 @@ pub struct Download {
 /// A source that cannot be used as it was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// Neither http nor https.
     #[error("{url} is neither a path nor an https URL")]
     Scheme { url: String },
     /// A checksum that comes unencrypted with the file proves nothing.
@@ -245,24 +233,15 @@ pub fn candidate(
     settings: &K3sSettings,
     arch: Arch,
 ) -> Result<Download, SourceError> {
-    let (artefact, sums_file) = match source {
-        BinarySource::Path(path) if is_directory => {
-            (Location::File(path.join(arch.asset())), Location::File(path.join(arch.sums())))
-        }
-        BinarySource::Path(path) => {
-            let directory = path.parent().unwrap_or(Path::new("/"));
-            (Location::File(path.clone()), Location::File(directory.join(arch.sums())))
-        }
+    let artefact = match source {
+        BinarySource::Path(path) if is_directory => Location::File(path.join(arch.asset())),
+        BinarySource::Path(path) => Location::File(path.clone()),
         BinarySource::Url(base) => {
-            let release = release_url(base, &settings.version);
-            (
-                Location::Url(format!("{release}/{}", arch.asset())),
-                Location::Url(format!("{release}/{}", arch.sums())),
-            )
+            Location::Url(format!("{}/{}", release_url(base, &settings.version), arch.asset()))
         }
     };
     let sums = match &settings.checksums {
-        None => sums_file,
+        None => artefact.beside(arch.sums()),
         Some(BinarySource::Path(path)) => Location::File(path.clone()),
         Some(BinarySource::Url(url)) => Location::Url(url.clone()),
     };

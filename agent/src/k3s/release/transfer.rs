@@ -1,5 +1,6 @@
 //! Copies or downloads into a part file, reports progress, and resumes after an interruption.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -37,77 +38,41 @@ pub enum AttemptError {
     Source(SourceError),
     /// The checksum file or the binary is not there.
     #[error("{place} is not there")]
-    Missing {
-        /// The location that was searched.
-        place: String,
-    },
+    Missing { place: String },
     /// A directory of the machine has the binary and no checksum file.
     #[error(
         "{place} is not there: {name} needs its checksum next to it. Run: cd {directory} && sha256sum {name} > {file}"
     )]
-    NoSums {
-        /// The location that was searched.
-        place: String,
-        /// Its directory.
-        directory: String,
-        /// Its name there.
-        file: String,
-        /// The binary's name.
-        name: String,
-    },
+    NoSums { place: String, directory: String, file: String, name: String },
     /// The source could not be read or fetched completely. The received part is kept for the next attempt.
     #[error("cannot read {place}: {cause}")]
-    Read {
-        /// The location that was being read.
-        place: String,
-        cause: String,
-    },
-    /// The checksum file does not list the binary.
+    Read { place: String, cause: String },
     #[error("{place} lists no SHA-256 for {name}")]
-    NoSum {
-        /// The checksum file.
-        place: String,
-        /// The binary's name.
-        name: String,
-    },
+    NoSum { place: String, name: String },
     /// The bytes do not match the checksum file. They are removed.
     #[error("{place} has SHA-256 {found}, wanted {wanted}")]
-    Sum {
-        /// The binary.
-        place: String,
-        /// The sum in the checksum file.
-        wanted: Sha256,
-        /// The sum of the received bytes.
-        found: String,
-    },
+    Sum { place: String, wanted: Sha256, found: String },
     /// The binary is for another machine, or is not an executable. It is removed.
     #[error("{place} cannot run here: {cause}")]
-    Machine {
-        /// The binary.
-        place: String,
-        cause: ElfError,
-    },
+    Machine { place: String, cause: ElfError },
     /// The binary is of another release. It is removed.
     #[error("{place} says it is {found}, wanted {wanted}")]
-    Version {
-        /// The binary.
-        place: String,
-        /// The pinned version.
-        wanted: String,
-        /// The version that the binary reports.
-        found: String,
-    },
+    Version { place: String, wanted: String, found: String },
     /// The part file or the target could not be written.
     #[error("cannot write {}: {cause}", path.display())]
     Write { path: PathBuf, cause: String },
 }
 
-pub(crate) fn write_error(path: &Path, error: &std::io::Error) -> AttemptError {
-    AttemptError::Write { path: path.to_owned(), cause: error.to_string() }
+pub(crate) fn write_error(path: &Path, cause: impl Display) -> AttemptError {
+    AttemptError::Write { path: path.to_owned(), cause: cause.to_string() }
+}
+
+pub(crate) fn unreadable(place: &str, cause: impl Display) -> AttemptError {
+    AttemptError::Read { place: place.to_owned(), cause: cause.to_string() }
 }
 
 pub(crate) fn read_error(url: &str, error: &reqwest::Error) -> AttemptError {
-    AttemptError::Read { place: url.to_owned(), cause: why_failed(url, STALL_TIMEOUT, error).to_string() }
+    unreadable(url, why_failed(url, STALL_TIMEOUT, error))
 }
 
 /// Copies a file whole, from its beginning.
@@ -118,34 +83,26 @@ pub(crate) async fn copy(
     progress: &watch::Sender<Progress>,
 ) -> Result<(), AttemptError> {
     let (from, path, progress) = (from.to_owned(), path.to_owned(), progress.clone());
-    let mut part = part.try_clone().map_err(|error| write_error(&path, &error))?;
-    let place = from.display().to_string();
-    let read = |error: &std::io::Error| match error.kind() {
-        std::io::ErrorKind::NotFound => AttemptError::Missing { place: place.clone() },
-        _ => AttemptError::Read { place: place.clone(), cause: error.to_string() },
-    };
-    let mut source = File::open(&from).map_err(|error| read(&error))?;
-    let total = source.metadata().map_err(|error| read(&error))?.len();
-    let work = move || -> Result<(), (bool, std::io::Error)> {
-        part.set_len(0).map_err(|error| (false, error))?;
-        part.seek(SeekFrom::Start(0)).map_err(|error| (false, error))?;
-        let mut buffer = vec![0_u8; 256 * 1024];
-        let mut done = 0;
-        loop {
-            let count = source.read(&mut buffer).map_err(|error| (true, error))?;
-            if count == 0 {
-                return Ok(());
-            }
-            part.write_all(&buffer[..count]).map_err(|error| (false, error))?;
+    let mut part = part.try_clone().map_err(|error| write_error(&path, error))?;
+    blocking(move || {
+        let place = from.display().to_string();
+        let unread = |error: std::io::Error| match error.kind() {
+            std::io::ErrorKind::NotFound => AttemptError::Missing { place: place.clone() },
+            _ => unreadable(&place, error),
+        };
+        let unwritten = |error: std::io::Error| write_error(&path, error);
+        let mut source = File::open(&from).map_err(unread)?;
+        let total = source.metadata().map_err(unread)?.len();
+        part.set_len(0).and_then(|()| part.rewind()).map_err(unwritten)?;
+        let (mut buffer, mut done) = (vec![0_u8; 256 * 1024], 0);
+        while let count @ 1.. = source.read(&mut buffer).map_err(unread)? {
+            part.write_all(&buffer[..count]).map_err(unwritten)?;
             done += count as u64;
             progress.send_modify(|progress| (progress.done, progress.total) = (done, Some(total)));
         }
-    };
-    match blocking(work).await {
-        Ok(()) => Ok(()),
-        Err((true, error)) => Err(read(&error)),
-        Err((false, error)) => Err(write_error(&path, &error)),
-    }
+        Ok(())
+    })
+    .await
 }
 
 /// Appends to the part file until the download is complete. It resumes as long as it makes progress, and
@@ -158,11 +115,11 @@ pub(crate) async fn download(
 ) -> Result<(), AttemptError> {
     let mut resumes = 0;
     loop {
-        let have = part.metadata().map_err(|error| write_error(path, &error))?.len();
+        let have = part.metadata().map_err(|error| write_error(path, error))?.len();
         match transfer(url, part, path, have, progress).await {
             Ok(()) => return Ok(()),
             Err(error @ AttemptError::Read { .. }) => {
-                let now = part.metadata().map_err(|error| write_error(path, &error))?.len();
+                let now = part.metadata().map_err(|error| write_error(path, error))?.len();
                 resumes += 1;
                 if now <= have || resumes > MAX_RESUMES {
                     return Err(error);
@@ -187,31 +144,26 @@ async fn transfer(
         StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
         StatusCode::PARTIAL_CONTENT if begins_at(&response, have) => have,
         StatusCode::PARTIAL_CONTENT => {
-            let cause = format!("it sent another range than the one from byte {have} on");
-            return Err(AttemptError::Read { place: url.to_owned(), cause });
+            return Err(unreadable(url, format!("it sent another range than the one from byte {have} on")));
         }
         _ => 0,
     };
     let total = response.content_length().map(|left| done + left);
-    part.set_len(done).map_err(|error| write_error(path, &error))?;
-    part.seek(SeekFrom::Start(done)).map_err(|error| write_error(path, &error))?;
+    part.set_len(done).map_err(|error| write_error(path, error))?;
+    part.seek(SeekFrom::Start(done)).map_err(|error| write_error(path, error))?;
     progress.send_modify(|progress| (progress.done, progress.total) = (done, total));
     while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
         done += chunk.len() as u64;
         if done > BINARY_BYTES {
-            return Err(AttemptError::Write {
-                path: path.to_owned(),
-                cause: "the download is too large".into(),
-            });
+            return Err(write_error(path, "the download is too large"));
         }
-        part.write_all(&chunk).map_err(|error| write_error(path, &error))?;
+        part.write_all(&chunk).map_err(|error| write_error(path, error))?;
         progress.send_modify(|progress| progress.done = done);
     }
     match total {
-        Some(total) if done < total => Err(AttemptError::Read {
-            place: url.to_owned(),
-            cause: format!("it ended after {done} of {total} bytes"),
-        }),
+        Some(total) if done < total => {
+            Err(unreadable(url, format!("it ended after {done} of {total} bytes")))
+        }
         _ => Ok(()),
     }
 }
@@ -228,9 +180,7 @@ pub(crate) async fn get(url: &str, from: u64) -> Result<reqwest::Response, Attem
         status if status.is_success() => Ok(response),
         StatusCode::RANGE_NOT_SATISFIABLE if from > 0 => Ok(response),
         StatusCode::NOT_FOUND | StatusCode::GONE => Err(AttemptError::Missing { place: url.to_owned() }),
-        status => {
-            Err(AttemptError::Read { place: url.to_owned(), cause: format!("the server answered {status}") })
-        }
+        status => Err(unreadable(url, format!("the server answered {status}"))),
     }
 }
 

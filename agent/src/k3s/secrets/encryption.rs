@@ -8,28 +8,25 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::{Context, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::key_file::{self, KeyFile};
+use super::key_file::{self, FLAG, KeyFile};
 use crate::config::{K3sSettings, plain_key};
 use crate::edge::fs;
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
-use crate::k3s::config::config_file::{is_false, read_mapping};
+use crate::k3s::config::config_file::{is_false, musters_keys};
 use crate::k3s::config::held::{self, FlagValues};
-use crate::k3s::config::own::{drop_ins, is_musters};
+use crate::k3s::config::own::drop_ins;
 use crate::k3s::config::spec::server_url;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::step::Release;
 use crate::k3s::{CaBundle, Paths};
-use crate::types::{KeyState, KeyStep, Known, Rule, Secret, Why};
+use crate::types::{KeyStep, Known, Rule, Secret, Why};
 
-/// The annotation with a server's [`KeyState`].
-pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
-/// k3s's flag.
-pub const FLAG: &str = "secrets-encryption";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The value of a flag for servers. `settings` include the operator's `config.yaml`.
@@ -71,9 +68,7 @@ pub fn has_keys(paths: &Paths) -> Option<bool> {
 
 /// The flag in the configuration that Muster last wrote here.
 pub fn as_configured(paths: &Paths) -> Option<bool> {
-    let text = fs::known_text(&paths.config());
-    let keys = read_mapping(text.yes().filter(|text| is_musters(text))?).ok()?;
-    Some(keys.get(FLAG).is_some_and(|value| !is_false(value)))
+    Some(musters_keys(paths)?.get(FLAG).is_some_and(|value| !is_false(value)))
 }
 
 /// The flags that a joining server takes from the server that it joins, because k3s refuses it otherwise.
@@ -88,24 +83,19 @@ pub async fn of_server(
     base: &str,
     ca: &CaBundle,
     agent_password: &Secret,
-) -> Result<ServerFlags, String> {
+) -> anyhow::Result<ServerFlags> {
     let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
     let credentials = Credentials::Password { user: "node", password: agent_password };
     let deadline = crate::k3s::supervisor::DEADLINE;
     let request = HttpRequest { url: &url, trust: &trust, credentials, deadline, most_bytes: 1 << 20 };
-    let flags = match http.get(&request).await {
-        Ok(answer) if answer.status == 200 => {
-            let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-            let flags = |encrypts| ServerFlags { encrypts, held: held::of_server(&config) };
-            config["EncryptSecrets"]
-                .as_bool()
-                .map(flags)
-                .ok_or_else(|| "its answer has another form".to_owned())
-        }
-        Ok(answer) => Err(format!("it answers {}: {}", answer.status, answer.excerpt())),
-        Err(error) => Err(error.to_string()),
+    let failed = format!("cannot ask {base} for the cluster's flags");
+    let answer = http.get(&request).await.with_context(|| failed.clone())?;
+    ensure!(answer.status == 200, "{failed}: it answers {}: {}", answer.status, answer.excerpt());
+    let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let Some(encrypts) = config["EncryptSecrets"].as_bool() else {
+        bail!("{failed}: its answer has another form")
     };
-    flags.map_err(|cause| format!("cannot ask {base} for the cluster's flags: {cause}"))
+    Ok(ServerFlags { encrypts, held: held::of_server(&config) })
 }
 
 /// Reports that the setting was removed from a cluster that has keys.
@@ -115,12 +105,6 @@ pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
                 [k3s.server-config]: secrets-encryption = true";
     (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
         .then(|| Why::new(Rule::ClusterKeeps, detail, next))
-}
-
-/// Absent where k3s does not encrypt Secrets.
-pub fn state(paths: &Paths) -> Known<KeyState> {
-    let text = fs::known_text(&key_file::state_path(paths));
-    text.map(|text| KeyState(text.trim().to_owned()))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -141,8 +125,8 @@ pub struct EncryptionApi<'a> {
 }
 
 impl EncryptionApi<'_> {
-    pub async fn status(&self) -> Result<EncryptionStatus, String> {
-        serde_json::from_slice(&self.call("encrypt/status", None).await?).map_err(|error| error.to_string())
+    pub async fn status(&self) -> anyhow::Result<EncryptionStatus> {
+        Ok(serde_json::from_slice(&self.call("encrypt/status", None).await?)?)
     }
 
     /// k3s refuses a step while the servers' keys differ, or if it was taken already.
@@ -150,7 +134,7 @@ impl EncryptionApi<'_> {
     /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
     /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
     /// so the next step is forced. With a single key, repeating it does no harm.
-    pub async fn run_step(&self, step: KeyStep) -> Result<(), String> {
+    pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
         let keys = key_file::count(self.paths).yes().copied();
         let force = step == KeyStep::Rotate && keys == Some(1);
         self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
@@ -161,30 +145,30 @@ impl EncryptionApi<'_> {
     }
 
     /// The keys in the datastore, which every server takes when it starts.
-    pub(crate) async fn stored_keys(&self) -> Result<Option<KeyFile>, String> {
+    pub(crate) async fn stored_keys(&self) -> anyhow::Result<Option<KeyFile>> {
         const UNREADABLE: &str = "k3s's bootstrap data cannot be read";
         let files: Value =
-            serde_json::from_slice(&self.call("server-bootstrap", None).await?).or(Err(UNREADABLE))?;
+            serde_json::from_slice(&self.call("server-bootstrap", None).await?).ok().context(UNREADABLE)?;
         let Some(content) = files["EncryptionConfig"]["Content"].as_str() else { return Ok(None) };
         let file = STANDARD.decode(content).ok().and_then(|text| KeyFile::parse(&text));
-        Ok(Some(file.ok_or(UNREADABLE)?))
+        file.context(UNREADABLE).map(Some)
     }
 
-    async fn call(&self, path: &str, body: Option<Value>) -> Result<Vec<u8>, String> {
+    async fn call(&self, path: &str, body: Option<Value>) -> anyhow::Result<Vec<u8>> {
         let ca = ca_of_servers(self.paths);
-        let trust = Trust::Only(ca.yes().ok_or("k3s's CA cannot be read")?.pem().to_vec());
+        let trust = Trust::Only(ca.yes().context("k3s's CA cannot be read")?.pem().to_vec());
         let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
         let credentials = Credentials::Password { user: "server", password: self.password };
         let request =
             HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 1 << 20 };
         let answer = match body {
-            Some(body) => self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await,
-            None => self.http.get(&request).await,
+            Some(body) => {
+                self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await?
+            }
+            None => self.http.get(&request).await?,
         };
-        match answer.map_err(|error| error.to_string())? {
-            answer if answer.status == 200 => Ok(answer.body),
-            answer => Err(format!("k3s answers: {}. For the cause: journalctl -u k3s", answer.excerpt())),
-        }
+        ensure!(answer.status == 200, "k3s answers: {}. For the cause: journalctl -u k3s", answer.excerpt());
+        Ok(answer.body)
     }
 }
 

@@ -17,6 +17,10 @@ use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::types::{KeyState, Known};
 
+/// The annotation with a server's [`KeyState`].
+pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
+/// k3s's flag.
+pub const FLAG: &str = "secrets-encryption";
 /// Secrets are read and written unencrypted. k3s compares the hash of these bytes between servers.
 const WITHOUT_KEYS: &str = r#"{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","resources":[{"resources":["secrets"],"providers":[{"identity":{}}]}]}"#;
 /// The start of every encrypted value in the datastore.
@@ -26,8 +30,14 @@ pub fn path(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/cred/encryption-config.json")
 }
 
-pub(crate) fn state_path(paths: &Paths) -> PathBuf {
+fn state_path(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/cred/encryption-state.json")
+}
+
+/// Absent where k3s does not encrypt Secrets.
+pub fn state(paths: &Paths) -> Known<KeyState> {
+    let text = fs::known_text(&state_path(paths));
+    text.map(|text| KeyState(text.trim().to_owned()))
 }
 
 /// The content of a key file. It has no `Debug`, because the keys are secret.
@@ -72,9 +82,6 @@ pub(crate) fn state_without_keys() -> KeyState {
 }
 
 /// Keeps k3s from making a key of its own. A file that has keys stays.
-///
-/// # Errors
-/// When the file cannot be read or written.
 pub fn prevent_own_key(paths: &Paths) -> Result<(), FsError> {
     let path = path(paths);
     match fs::read(&path)? {
@@ -97,11 +104,8 @@ pub(crate) fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
 
 /// Prepares the restore of a snapshot by a k3s with `secrets-encryption`. A snapshot from before the
 /// encryption has no keys, so a key on this disk would reach no other server.
-///
-/// # Errors
-/// When a file cannot be read or written.
 pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
-    let unread = |source| FsError::Read { path: snapshot.to_owned(), source };
+    let unread = FsError::reading(snapshot);
     if count(paths).yes().is_some_and(|keys| *keys > 0) && !has_encrypted_values(snapshot).map_err(unread)? {
         set_keys_aside(paths)?;
     }
@@ -131,7 +135,7 @@ fn backdate(path: &Path) -> Result<(), FsError> {
         time if time == UNIX_EPOCH => Ok(()),
         _ => file.set_modified(UNIX_EPOCH).and_then(|()| file.sync_all()),
     };
-    let failed = |source| FsError::Change { path: path.to_owned(), doing: "set the time of", source };
+    let failed = FsError::changing(path, "set the time of");
     File::open(path).and_then(set).map_err(failed)
 }
 

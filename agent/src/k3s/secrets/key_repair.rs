@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use serde_json::json;
 
-use super::encryption::{self, ANNOTATION, EncryptionApi};
-use super::key_file::{self, ENCRYPTED, KeyFile};
+use super::encryption::EncryptionApi;
+use super::key_file::{self, ANNOTATION, ENCRYPTED, KeyFile};
 use crate::edge::http::WriteMode;
 use crate::edge::{clock, fs};
 use crate::k3s::Paths;
@@ -72,7 +72,7 @@ impl KeyRepair<'_> {
     /// This server's key file, if k3s made it here and the datastore does not have it.
     async fn own_key(&self) -> anyhow::Result<KeyFile> {
         let own = KeyFile::read(self.paths);
-        let is_first = encryption::state(self.paths).yes().is_some_and(|state| state.is_start());
+        let is_first = key_file::state(self.paths).yes().is_some_and(|state| state.is_start());
         let own = match own {
             Known::Yes(own) if is_first && own.keys().next().is_some() => own,
             Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
@@ -111,8 +111,7 @@ impl KeyRepair<'_> {
 
     /// The encrypted Secrets in a range of etcd's keys. The API cannot list Secrets while one is unreadable.
     async fn encrypted(&self, (from, to): (&str, &str)) -> anyhow::Result<Vec<String>> {
-        let keys = self.etcd.keys_where(from, to, |value| value.starts_with(ENCRYPTED)).await;
-        let keys = keys.map_err(anyhow::Error::msg)?;
+        let keys = self.etcd.keys_where(from, to, |value| value.starts_with(ENCRYPTED)).await?;
         Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS.0)).map(str::to_owned).collect())
     }
 

@@ -67,7 +67,7 @@ pub struct LastRun {
 impl LastRun {
     pub fn load(run_dir: &Path) -> Self {
         let path = run_dir.join("k3s-run.json");
-        let note: Option<Note> = fs::known_text(&path).yes().and_then(|text| serde_json::from_str(text).ok());
+        let note: Option<Note> = fs::read_json(&path);
         Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{bail, ensure};
 use nix::mount::{MntFlags, umount2};
 use nix::net::if_::if_nametoindex;
 use nix::sys::signal::{Signal, kill};
@@ -11,7 +12,7 @@ use nix::unistd::Pid;
 
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::{clock, exec, fs};
-use crate::types::{Known, chain};
+use crate::types::Known;
 
 /// How long the processes of pods get to end by themselves.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,21 +29,21 @@ const RULE_MARKS: [&str; 4] = ["KUBE-", "CNI-", "FLANNEL", "flanneld"];
 /// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
     let programs = std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"));
-    let mut left = Vec::new();
+    let (mut left, shown) = (Vec::new(), |error: anyhow::Error| format!("{error:#}"));
     left.extend(end_pods(&programs).await.err().map(|cause| format!("pods may still run: {cause}")));
     left.extend(unmount().unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]));
     // `/sys` may show the devices of another network namespace.
     for device in DEVICES.iter().filter(|name| if_nametoindex(**name).is_ok()) {
-        left.extend(run(&programs, "ip", &["link", "delete", device]).await.err());
+        left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
     }
     for family in ["iptables", "ip6tables"] {
-        left.extend(remove_rules(&programs, family).await.err());
+        left.extend(remove_rules(&programs, family).await.err().map(shown));
     }
     left
 }
 
 /// The parent of every process that runs.
-fn parents(proc: &Path) -> Result<BTreeMap<i32, i32>, String> {
+fn parents(proc: &Path) -> anyhow::Result<BTreeMap<i32, i32>> {
     let parent = |name: &String| {
         let stat = fs::read_text(&proc.join(name).join("stat")).ok()??;
         // The name in brackets may contain anything. The state and the parent follow it.
@@ -54,7 +55,8 @@ fn parents(proc: &Path) -> Result<BTreeMap<i32, i32>, String> {
     let pids = names.yes().into_iter().flatten().filter(|name| name.parse::<i32>().is_ok());
     let found: BTreeMap<i32, i32> = pids.filter_map(parent).collect();
     // A readable list has at least this process.
-    if found.is_empty() { Err(format!("{} cannot be read", proc.display())) } else { Ok(found) }
+    ensure!(!found.is_empty(), "{} cannot be read", proc.display());
+    Ok(found)
 }
 
 fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<i32> {
@@ -64,13 +66,13 @@ fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<
 }
 
 /// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
-async fn end_pods(programs: &Path) -> Result<(), String> {
+async fn end_pods(programs: &Path) -> anyhow::Result<()> {
     let is_shim = |pid: &i32| {
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
         program.starts_with(programs)
             && program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("containerd"))
     };
-    let running = || -> Result<_, String> {
+    let running = || -> anyhow::Result<_> {
         let parents = parents(Path::new("/proc"))?;
         let shims: BTreeSet<i32> = parents.keys().copied().filter(is_shim).collect();
         Ok((descendants(&shims, &parents), shims))
@@ -90,13 +92,13 @@ async fn end_pods(programs: &Path) -> Result<(), String> {
 }
 
 /// The mounts of pods, the innermost first.
-fn pod_mounts(mounts: Known<Mounts>) -> Result<Vec<PathBuf>, String> {
-    let Known::Yes(mounts) = mounts else { return Err("the table of mounts cannot be read".to_owned()) };
+fn pod_mounts(mounts: Known<Mounts>) -> anyhow::Result<Vec<PathBuf>> {
+    let Known::Yes(mounts) = mounts else { bail!("the table of mounts cannot be read") };
     let is_of_pod = |point: &&Path| MOUNTS.iter().any(|start| point.to_string_lossy().starts_with(start));
     Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
 }
 
-fn unmount() -> Result<Vec<String>, String> {
+fn unmount() -> anyhow::Result<Vec<String>> {
     // One path may have several mounts on top of each other.
     for _ in 0..4 {
         for point in pod_mounts(Mounts::now())? {
@@ -107,21 +109,19 @@ fn unmount() -> Result<Vec<String>, String> {
             }
         }
     }
-    Ok(pod_mounts(Mounts::now())?
-        .iter()
-        .map(|point| format!("{} is still mounted", point.display()))
-        .collect())
+    let left = pod_mounts(Mounts::now())?;
+    Ok(left.iter().map(|point| format!("{} is still mounted", point.display())).collect())
 }
 
 /// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
-async fn run(programs: &Path, name: &str, args: &[&str]) -> Result<Option<String>, String> {
+async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Option<String>> {
     let bundled =
         ["bin", "bin/aux"].map(|place| programs.join("current").join(place).join(name).display().to_string());
     for program in std::iter::once(name).chain(bundled.iter().map(String::as_str)) {
         match exec::run(program, args, COMMAND_TIMEOUT).await {
             Ok(output) => return Ok(Some(output.stdout)),
             Err(exec::ExecError::Start { .. }) => {}
-            Err(error) => return Err(chain(&error)),
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(None)
@@ -134,12 +134,12 @@ fn other_rules(saved: &str) -> Option<String> {
     Some(saved.lines().filter(|line| !is_ours(line)).flat_map(|line| [line, "\n"]).collect())
 }
 
-async fn remove_rules(programs: &Path, family: &str) -> Result<(), String> {
+async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
     let saved = run(programs, &format!("{family}-save"), &[]).await?;
     let Some(rules) = saved.as_deref().and_then(other_rules) else { return Ok(()) };
-    let room = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let room = tempfile::tempdir()?;
     let file = room.path().join("rules");
-    fs::write_volatile(&file, rules.as_bytes(), 0o600).map_err(|error| chain(&error))?;
+    fs::write_volatile(&file, rules.as_bytes(), 0o600)?;
     run(programs, &format!("{family}-restore"), &[&file.to_string_lossy()]).await.map(drop)
 }
 

@@ -29,7 +29,6 @@ pub struct JournalFinding {
 }
 
 impl JournalFinding {
-    /// The finding as a reason.
     pub fn why(&self) -> Why {
         let rule = self.hazard.rule;
         let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());

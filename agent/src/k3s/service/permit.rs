@@ -21,9 +21,6 @@ pub fn stands(paths: &Paths) -> bool {
 }
 
 /// Gives the permit, or takes it back. The file is written only when that changes.
-///
-/// # Errors
-/// When the file cannot be written or removed: the permit is then as it was.
 pub fn give(paths: &Paths, right: bool) -> Result<(), FsError> {
     if right == stands(paths) {
         return Ok(());

@@ -38,9 +38,6 @@ pub async fn unpack_first(paths: Paths) {
 
 /// Deletes the unused directories, and returns their names. It keeps the current one, the previous one, and
 /// any from which a process runs. It deletes only if the machine has booted since k3s last changed.
-///
-/// # Errors
-/// When a directory cannot be deleted.
 pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Result<Vec<String>, FsError> {
     let data = data_dir.join("data");
     let Known::Yes(names) = fs::known_names(&data) else { return Ok(Vec::new()) };

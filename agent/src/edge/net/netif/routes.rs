@@ -26,6 +26,10 @@ impl Route {
     }
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a line of {0}: {1:?}")]
+pub struct MalformedRoute(&'static str, String);
+
 /// The routing table of one address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteTable {
@@ -41,8 +45,8 @@ impl RouteTable {
         }
     }
 
-    /// The routes in the text of [`Self::path`]. The error quotes a malformed line.
-    pub fn parse(self, text: &str) -> Result<Vec<Route>, String> {
+    /// The routes in the text of [`Self::path`].
+    pub fn parse(self, text: &str) -> Result<Vec<Route>, MalformedRoute> {
         let mut routes = Vec::new();
         let header_lines = usize::from(self == Self::V4);
         for line in text.lines().skip(header_lines).filter(|line| !line.trim().is_empty()) {
@@ -51,7 +55,7 @@ impl RouteTable {
                 Self::V4 => parse_v4(&fields),
                 Self::V6 => parse_v6(&fields),
             };
-            let (route, flags) = parsed.ok_or_else(|| format!("not a line of {}: {line:?}", self.path()))?;
+            let (route, flags) = parsed.ok_or_else(|| MalformedRoute(self.path(), line.to_owned()))?;
             // A blackhole route has no flag of its own, only this name for its interface.
             let nowhere = if self == Self::V4 { "*" } else { "lo" };
             if flags & (RTF_UP | RTF_REJECT) == RTF_UP && route.interface != nowhere {

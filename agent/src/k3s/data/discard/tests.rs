@@ -256,7 +256,7 @@ fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
     let mut pauses = Vec::new();
     for _ in 0..8 {
         assert!(aside.waits(now).is_none());
-        assert!(aside.note(Err("Invalid cross-device link".into()), now).is_err());
+        assert!(aside.note(Err(anyhow::anyhow!("Invalid cross-device link")), now).is_err());
         assert_eq!(aside.waits(now).as_deref(), Some("Invalid cross-device link"));
         let from = now;
         while aside.waits(now).is_some() {

@@ -44,11 +44,7 @@ pub fn end(directory: &Path) -> Known<LogEnd> {
 
 /// The log's files, in the order in which they were written.
 fn files(directory: &Path) -> Known<Vec<String>> {
-    fs::known_names(directory).map(|names| {
-        let mut logs: Vec<String> = names.iter().filter(|name| name.ends_with(".wal")).cloned().collect();
-        logs.sort();
-        logs
-    })
+    fs::known_names(directory).map(|names| names.into_iter().filter(|name| name.ends_with(".wal")).collect())
 }
 
 /// The last entry of one file.
@@ -151,8 +147,9 @@ fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Re
 /// The next frame's record; none at the end, and none where the file ends within it.
 fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let mut field = [0; 8];
-    if !whole(file.read_exact(&mut field))? {
-        return Ok(None);
+    match file.read_exact(&mut field) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
     }
     let field = u64::from_le_bytes(field);
     let length = field & (u64::MAX >> 8);
@@ -164,14 +161,6 @@ fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let read = file.take(length + padding).read_to_end(&mut record)?;
     record.truncate(usize::try_from(length).unwrap_or(usize::MAX));
     Ok((read as u64 == length + padding).then_some(record))
-}
-
-fn whole(read: std::io::Result<()>) -> std::io::Result<bool> {
-    match read {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
-        Err(error) => Err(error),
-    }
 }
 
 /// A message of protobuf whose fields 1 to 4 are numbers, or bytes: the last bytes are kept.
