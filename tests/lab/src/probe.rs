@@ -5,7 +5,9 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use muster::edge::http::{ClientCertificate, Credentials};
 use muster::k3s::CaBundle;
+use muster::types::Secret;
 use serde_json::Value;
 
 use crate::host::Host;
@@ -83,6 +85,20 @@ pub fn nodes(host: &Host) -> Result<BTreeMap<String, bool>> {
     let answer: Value = serde_json::from_str(&done.stdout)
         .with_context(|| format!("{}: kubectl get nodes: {}", host.name, done.stderr.trim()))?;
     Ok(parse_nodes(&answer))
+}
+
+/// Like [`nodes`], but cheap enough to repeat during a measurement: each start of kubectl takes a third of a
+/// second from the hosts.
+///
+/// # Errors
+/// The host has no administrator's certificate yet, or its API does not answer.
+pub fn nodes_by_api(host: &Host) -> Result<BTreeMap<String, bool>> {
+    let file = |name: &str| std::fs::read_to_string(host.path("/var/lib/rancher/k3s/server/tls").join(name));
+    let admin = ClientCertificate::new(&file("client-admin.crt")?, &Secret::new(file("client-admin.key")?));
+    let (net, url) = (Net::new(&paths::prefix(&host.lab)), "https://127.0.0.1:6443/api/v1/nodes");
+    let list =
+        wire::get_as(Credentials::Certificate(&admin), &net, Some(host.index), url, Duration::from_secs(4))?;
+    Ok(parse_nodes(&serde_json::from_slice(&list)?))
 }
 
 /// Whether a Node object is Ready.

@@ -189,11 +189,21 @@ pub(crate) fn addresses(net: &Net, index: u8) -> Result<Vec<IpAddr>> {
 /// # Errors
 /// There is no answer in time, or one with another status than 200.
 pub(crate) fn get(net: &Net, from: Option<u8>, url: &str, within: Duration) -> Result<Vec<u8>> {
+    get_as(Credentials::Nothing, net, from, url, within)
+}
+
+/// Like [`get`], with credentials.
+pub(crate) fn get_as(
+    credentials: Credentials,
+    net: &Net,
+    from: Option<u8>,
+    url: &str,
+    within: Duration,
+) -> Result<Vec<u8>> {
     let namespace =
         from.map_or_else(|| Path::new("/run/netns").join(net.switch()), |index| net.host_path(index));
     in_namespace(&namespace, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let credentials = Credentials::Nothing;
         let ask =
             HttpRequest { url, trust: &Trust::Anyone, credentials, deadline: within, most_bytes: 8 << 20 };
         let answer = runtime.block_on(Http::new().get(&ask))?;

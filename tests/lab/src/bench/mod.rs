@@ -196,7 +196,7 @@ fn whole(hosts: &[Host], within: Duration) -> Result<()> {
                 last = format!("{} voters", members.voters.len());
                 return Ok(None);
             }
-            let nodes = probe::nodes(host).unwrap_or_default();
+            let nodes = probe::nodes_by_api(host).unwrap_or_default();
             last = format!("Nodes: {nodes:?}");
             let ready = nodes.values().filter(|ready| **ready).count();
             return Ok((ready == hosts.len()).then_some(()));
