@@ -115,7 +115,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::UnclaimedData, Renews),
     (Rule::DataNotEmpty, Renews),
     (Rule::DataUnknown, Restores),
-    (Rule::AnnulmentRefused, Looks),
+    (Rule::AnnulmentRefused, Runs),
     (Rule::AnnulledClusterLives, Renews),
     (Rule::DataInUse, Restores),
     (Rule::AnnulmentUnproven, Runs),

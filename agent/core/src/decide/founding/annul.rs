@@ -286,6 +286,12 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
              data and join that cluster: muster fold --into {0} --yes",
             later.name
         )
+    } else if let Some(later) = later_server(seen, |_| true).filter(|_| is_orphaned_agent(seen)) {
+        format!(
+            "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
+             To join that, which ends the pods here: muster fold --into {0} --yes",
+            later.name
+        )
     } else if is_over(seen, annulment.era) && seen.k3s.serves() {
         "nothing is changed here, and there are two clusters now. Keep one: docs/recovery.md#two-clusters"
             .to_owned()
@@ -304,13 +310,9 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
 /// and it has no cluster data to lose.
 pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
-    let Data::Member { role: Role::Agent, .. } = record.data else { return None };
-    let own = record.certificate.as_ref()?;
+    let own = record.certificate.as_ref().filter(|_| is_orphaned_agent(seen))?;
     let later = successor(seen)?;
     let theirs = later.certificate.as_ref()?;
-    if seen.live().any(|claim| claim.role == Role::Server && claim.is_of(&own.cluster_id)) {
-        return None;
-    }
     let detail = format!(
         "every server of this machine's cluster is gone, and {} serves the one that came after it",
         later.name
@@ -337,13 +339,22 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     ))
 }
 
+/// Whether this machine is an agent of a cluster of which no server is live.
+fn is_orphaned_agent(seen: &Observed) -> bool {
+    let Data::Member { role: Role::Agent, cluster } = &seen.record.data else { return false };
+    !seen.live().any(|claim| claim.role == Role::Server && claim.is_of(cluster))
+}
+
 /// A server of this machine's cluster in a later era. A restored cluster keeps its CA.
 fn successor(seen: &Observed) -> Option<&Claim> {
     let own = seen.record.certificate.as_ref()?;
-    let later = |claim: &&Claim| {
-        let theirs = claim.certificate.as_ref();
-        theirs.is_some_and(|theirs| theirs.era > own.era && theirs.ca_hash == own.ca_hash) && claim.serves()
-    };
+    later_server(seen, |theirs| theirs.ca_hash == own.ca_hash)
+}
+
+/// A working server of a later era whose certificate is `wanted`.
+fn later_server(seen: &Observed, wanted: impl Fn(&Certificate) -> bool) -> Option<&Claim> {
+    let is_later = |theirs: &Certificate| theirs.era > seen.record.era && wanted(theirs);
+    let later = |claim: &&Claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_later);
     seen.live().filter(later).min_by_key(|claim| &claim.name)
 }
 

@@ -489,6 +489,22 @@ fn an_agent_goes_on_in_the_cluster_that_came_after_its_own() {
     assert_ne!(rule(&decide(&seen, &ours)), "cluster-restored");
 }
 
+#[test]
+fn an_agent_that_missed_an_annulment_is_told_to_fold_once_its_servers_are_gone() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
+    silence(&mut seen, 2);
+    let ca_hash = CaHash::from_digest(&[9; 32]);
+    let later = Arc::new(Certificate { era: 2, ca_hash, ..Certificate::clone(&certificate(4)) });
+    hears(&mut seen, Claim { annulment: says(1), era: 2, ..server(4, &later, &ours) }, &ours);
+    let is_told =
+        |seen: &Observed| decide(seen, &ours).why.iter().any(|why| why.next.contains("fold --into"));
+    assert!(is_told(&seen));
+    hears(&mut seen, server(3, &born, &ours), &ours);
+    assert!(!is_told(&seen), "its own cluster still has a server");
+}
+
 /// Under any plan, a server gives up its data only if another server holds it.
 #[test]
 fn no_plan_discards_data_that_nobody_else_holds() {
