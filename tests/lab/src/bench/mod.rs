@@ -10,6 +10,7 @@ mod measure;
 mod oracle;
 pub mod probes;
 pub mod rejoin;
+mod timeline;
 mod workers;
 
 use std::path::Path;
@@ -20,6 +21,7 @@ use serde_json::{Map, Value, json};
 
 pub use healing::HealingBench;
 pub use host::HostBench;
+use timeline::Timeline;
 
 use crate::host::Host;
 use crate::lab::{Lab, Spec};
@@ -65,19 +67,22 @@ impl Bench<'_> {
     /// A cluster does not form, or the user interrupts.
     pub fn run(&self) -> Result<Value> {
         let (mut by_hand, mut steps_by_hand, mut by_muster) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut logs_by_hand, mut logs_by_muster) = (Vec::new(), Vec::new());
         for run in 1..=self.runs {
             // The first run of a pair may find colder caches, so the sides take turns.
             for oracle in if run % 2 == 1 { [true, false] } else { [false, true] } {
                 if oracle {
-                    let (seconds, steps) =
+                    let ((seconds, steps), logs) =
                         self.in_lab("oracle", true, |lab| oracle::form(lab, self.limit()))?;
                     (self.tell)(&format!("run {run}: by hand {seconds:.1} s"));
                     by_hand.push(seconds);
                     steps_by_hand.push(steps);
+                    logs_by_hand.push(logs);
                 } else {
-                    let formation = self.in_lab("muster", false, |lab| self.form(lab))?;
+                    let (formation, logs) = self.in_lab("muster", false, |lab| self.form(lab))?;
                     (self.tell)(&format!("run {run}: by Muster {:.1} s", formation.seconds));
                     by_muster.push(formation);
+                    logs_by_muster.push(logs);
                 }
             }
         }
@@ -96,6 +101,7 @@ impl Bench<'_> {
                 "founder": phases(by_muster.iter().map(|formation| &formation.founder)),
                 "last_server": phases(by_muster.iter().map(|formation| &formation.last)),
             },
+            "k3s_log": { "by_hand": milestones(&logs_by_hand), "by_muster": milestones(&logs_by_muster) },
             "servers": self.servers,
             "rss_bytes": idle.as_ref().map(|idle| idle.rss_bytes),
             "cpu_percent": idle.as_ref().map(|idle| rounded(idle.cpu_percent)),
@@ -113,8 +119,13 @@ impl Bench<'_> {
         Duration::from_secs(if self.binaries.real { 900 } else { 180 })
     }
 
-    /// Boots hosts without any cluster, does something with them, and removes them.
-    fn in_lab<T>(&self, side: &str, bare_k3s: bool, act: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
+    /// Boots hosts without any cluster, forms one, reads k3s's logs, and removes the hosts.
+    fn in_lab<T>(
+        &self,
+        side: &str,
+        bare_k3s: bool,
+        form: impl FnOnce(&Lab) -> Result<T>,
+    ) -> Result<(T, Vec<Timeline>)> {
         let name = format!("b{}-{side}", std::process::id());
         let spec = Spec {
             enabled: false,
@@ -123,7 +134,16 @@ impl Bench<'_> {
             ..Spec::new(&name, self.servers, self.servers, self.binaries)
         };
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;
-        let result = boot(&lab).and_then(|()| act(&lab));
+        let result = boot(&lab).and_then(|()| {
+            let began = timeline::now()?;
+            let formed = form(&lab)?;
+            let logs = timeline::read(&lab.hosts, began)?;
+            for log in &logs {
+                let steps: Vec<String> = log.iter().map(|(name, at)| format!("{name} {at:.1}")).collect();
+                (self.tell)(&format!("  {}", steps.join(", ")));
+            }
+            Ok((formed, logs))
+        });
         sweep::remove(&name)?;
         result.with_context(|| format!("side `{side}`"))
     }
@@ -219,6 +239,11 @@ fn median(values: &[f64]) -> f64 {
 
 fn rounded(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
+}
+
+/// The median of each milestone of the first server, the second, and so on.
+fn milestones(runs: &[Vec<Timeline>]) -> Vec<Map<String, Value>> {
+    (0..runs.first().map_or(0, Vec::len)).map(|nth| phases(runs.iter().map(|run| &run[nth]))).collect()
 }
 
 /// The median of each phase over several formations.
