@@ -442,7 +442,7 @@ impl Command {
                     BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. }
                 )
                 | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
-                | Self::Token(_)
+                | Self::Token(TokenCommand::New { .. } | TokenCommand::Show | TokenCommand::Worker)
                 | Self::Drill(DrillCommand::Last)
                 | Self::Upgrade { command: None }
                 | Self::Clock
