@@ -185,6 +185,7 @@ impl World for Real {
 
     async fn wait(&mut self, at_most: Duration) {
         let at_most = at_most.max(Duration::from_millis(20));
+        self.k3s.tick = at_most;
         tokio::select! {
             () = self.wake.notified() => {}
             // A closed channel means that gossip has ended for good; the deadline still wakes the loop.

@@ -4,6 +4,7 @@
 //! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
 
 use std::os::unix::fs::MetadataExt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -39,6 +40,7 @@ const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
 /// An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
+const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Ports on loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +176,6 @@ impl Probe {
     }
 
     async fn probe_endpoints(&self, role: K3sRole, facts: &K3sFacts) -> EndpointFacts {
-        let datastore = facts.datastore();
         let port = match role {
             K3sRole::Server => self.ports.supervisor,
             K3sRole::Agent => self.ports.balancer,
@@ -198,19 +199,35 @@ impl Probe {
                 learner: None,
             };
         }
-        if let Some(learner) = self.learner(facts).await {
-            // Until it votes, k3s leaves the other requests unanswered, and each would wait for its timeout.
-            let cause = "this server's etcd member does not vote yet";
-            return EndpointFacts {
-                ping,
-                ca: supervisor.cacerts_hash(&base).await,
-                members: Known::unknown("the members of etcd", cause),
-                etcd_healthy: Known::Yes(false),
-                api_ready: Known::Yes(false),
-                node: Known::unknown("this machine's Node", cause),
-                learner: Some(learner),
-            };
+        // Until a learner votes, k3s leaves most requests unanswered, and each would wait for its timeout.
+        let learner = match self.learner(facts).await {
+            Some(learner) => learner,
+            None => tokio::select! {
+                answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
+                learner = self.until_learner(facts) => learner,
+            },
+        };
+        let cause = "this server's etcd member does not vote yet";
+        EndpointFacts {
+            ping,
+            ca: supervisor.cacerts_hash(&base).await,
+            members: Known::unknown("the members of etcd", cause),
+            etcd_healthy: Known::Yes(false),
+            api_ready: Known::Yes(false),
+            node: Known::unknown("this machine's Node", cause),
+            learner: Some(learner),
         }
+    }
+
+    async fn ask_endpoints(
+        &self,
+        role: K3sRole,
+        facts: &K3sFacts,
+        at: SocketAddr,
+        ping: Known<()>,
+    ) -> EndpointFacts {
+        let (datastore, supervisor) = (facts.datastore(), SupervisorApi::new(&self.http));
+        let base = format!("https://{at}");
         let api = KubeApi::local(&self.http, role, &self.paths, at);
         let (ca, members, etcd_healthy, api_ready, node) = tokio::join!(
             supervisor.cacerts_hash(&base),
@@ -237,6 +254,15 @@ impl Probe {
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
+    }
+
+    async fn until_learner(&self, facts: &K3sFacts) -> Learner {
+        loop {
+            tokio::time::sleep(LEARNER_INTERVAL).await;
+            if let Some(learner) = self.learner(facts).await {
+                return learner;
+            }
+        }
     }
 
     /// The local etcd member, if it is a learner. Only a server that has not reported READY can be one.

@@ -106,7 +106,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.why.extend(notes);
         return plan;
     }
-    let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), STEADY_TICK);
+    let tick = if heal::is_spare_needed(case) { WAITING_TICK } else { STEADY_TICK };
+    let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
     plan.commit = learned(case);
     if case.is_server() {
         plan.acts.extend(heal::marks(seen));

@@ -68,6 +68,8 @@ pub(super) struct K3s {
     pub(super) images: Images,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
+    /// How long the last plan waited.
+    pub(super) tick: Duration,
     certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
@@ -124,6 +126,7 @@ impl K3s {
             fetch: Fetch::new(Arc::clone(wake)),
             images: Images::new(Arc::clone(wake)),
             facts: None,
+            tick: Duration::ZERO,
             certificates: None,
             pods_by_route: false,
             ordered: None,
@@ -158,12 +161,14 @@ impl K3s {
         self.forget();
     }
 
-    /// Probes when due: several times a second while k3s comes up, every few seconds otherwise.
+    /// Probes when due: several times a second while k3s comes up, and then at each tick that the plan asks for.
     pub(super) async fn refresh(&mut self, now: Duration, record: &Record) {
         let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let pace = match &record.data {
             Data::None => Duration::from_secs(2),
-            Data::Member { .. } if record.served && is_well() => Duration::from_secs(4),
+            Data::Member { .. } if record.served && is_well() => {
+                self.tick.max(Duration::from_secs(1)) * 4 / 5
+            }
             _ => Duration::from_millis(400),
         };
         if self.facts.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < pace) {

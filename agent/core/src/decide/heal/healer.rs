@@ -72,13 +72,8 @@ impl Healer<'_> {
     /// Agents that may become servers, the fittest first.
     pub(super) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
-        let mut spares: Vec<&Claim> = self
-            .live()
-            .filter(|claim| claim.role == Role::Agent && claim.eligible)
-            .filter(|claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server))
-            .filter(|claim| claim.phase == Phase::Serving && claim.ready == Some(true))
-            .filter(|claim| !ordered(&claim.name))
-            .collect();
+        let mut spares: Vec<&Claim> =
+            self.live().filter(|claim| is_spare(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
         spares.sort_by_key(|claim| {
             let rank = zones.rank(&claim.zone, claim.fitness.class);
@@ -109,6 +104,12 @@ impl Healer<'_> {
     pub(super) fn waited(&self, name: &str) -> Duration {
         self.seen.age(self.seen.heal.since.on_way.get(name).copied())
     }
+}
+
+/// Whether a machine is a working agent that may become a server.
+pub(super) fn is_spare(claim: &Claim) -> bool {
+    let may_serve = claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
+    claim.role == Role::Agent && may_serve && claim.phase == Phase::Serving && claim.ready == Some(true)
 }
 
 /// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period

@@ -58,6 +58,7 @@ pub use self_upgrade::{Installed, after_fetching};
 pub use settings::{SettingsSeen, SettingsTrial, SettingsVerdict, Untried};
 pub(super) use settings::{restores_settings, settings_are_back, tries_settings};
 pub use shape::VACANCY_DELAY;
+pub(super) use shape::is_spare_needed;
 pub use trial::{Check, Trial, Wellness, agents_wait_claim, unwell_claim};
 pub use upgrade::etcd_claim;
 pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};

@@ -4,11 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::healer::{Advice, Healer, keeps_place};
+use super::healer::{Advice, Healer, is_spare, keeps_place};
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::verdict::Verdict;
-use crate::gossip::{Claim, Peer, WantedRole};
+use crate::config::HealingMode;
+use crate::decide::rules::Case;
+use crate::gossip::{Ask, Claim, Peer, WantedRole};
 use crate::types::labels::missing;
 use crate::types::{Rule, Why};
 
@@ -100,6 +102,18 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
         "its pods are moved away first",
     );
     Advice::act(why, Remedy::Promote { name: spare.name.clone() })
+}
+
+/// Whether gossip shows a vacancy that a spare can fill. The member list and the order to the spare are not
+/// announced, so servers and spares then read them often.
+pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
+    let Case { seen, settings, certificate, .. } = *case;
+    let others = || seen.live_in(certificate);
+    let staying = others().filter(|claim| claim.votes() && claim.asks() != Some(Ask::Leaving)).count();
+    let has_spare =
+        if case.is_server() { others().any(is_spare) } else { settings.role != WantedRole::Agent };
+    let is_vacant = staying + usize::from(case.is_server()) < settings.servers;
+    settings.healing.mode != HealingMode::Off && is_vacant && has_spare
 }
 
 /// Sets labels when there is nothing else to do.

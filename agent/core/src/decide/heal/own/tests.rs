@@ -10,7 +10,7 @@ use crate::decide::tests::{
     address, certified, claim, decide, heal_of, hears, record, rule, server, settings, view,
 };
 use crate::founding::testing::id;
-use crate::gossip::Claim;
+use crate::gossip::{Ask, Claim};
 use crate::types::{Datastore, MemberSeen, NodeReady};
 
 fn listed(n: u8, at: u8) -> MemberSeen {
@@ -435,6 +435,23 @@ fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     assert!(discards(&decide(&seen, &ours)));
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     assert!(!discards(&decide(&seen, &ours)));
+}
+
+#[test]
+fn a_spare_looks_for_its_order_every_second_while_a_server_is_missing() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
+    record(&mut seen).served = true;
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+    seen.k3s.ready = Known::Yes(true);
+    for n in 2..=4 {
+        hears(&mut seen, server(n, &born, &ours), &ours);
+    }
+    assert_eq!(decide(&seen, &ours).wake.as_secs(), 5);
+    hears(&mut seen, Claim { asks: Some(Ask::Leaving), ..server(4, &born, &ours) }, &ours);
+    assert_eq!(decide(&seen, &ours).wake.as_secs(), 1);
+    assert_eq!(decide(&seen, &settings(&[("MUSTER_ROLE", "agent")])).wake.as_secs(), 5, "it is no spare");
 }
 
 #[test]
