@@ -75,6 +75,8 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
+    #[error("{0}")]
+    JournalRead(crate::types::Unread),
     /// Another process is changing the host just now.
     #[error("another muster is changing this host (it holds {})", path.display())]
     Busy { path: PathBuf },

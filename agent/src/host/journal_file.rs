@@ -15,12 +15,7 @@ impl JournalFile {
         let journal = match machine.journal() {
             Known::Yes(text) => Journal::parse(&text)?,
             Known::Absent => Journal::default(),
-            Known::Unknown(unread) => {
-                return Err(HostError::JournalWrite {
-                    path: unread.what.into_owned().into(),
-                    source: std::io::Error::other(unread.cause),
-                });
-            }
+            Known::Unknown(unread) => return Err(HostError::JournalRead(unread)),
         };
         Ok(Self { journal })
     }

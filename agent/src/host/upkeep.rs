@@ -165,8 +165,8 @@ fn is_closed(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
         return false;
     }
     let Known::Yes(all) = switches(tree) else { return false };
-    let route = default_route(&routes(tree, RouteTable::V4));
-    let node = wanted.interface.as_ref().or(route.yes()).map(String::as_str);
+    let [v4, v6] = [RouteTable::V4, RouteTable::V6].map(|table| default_route(&routes(tree, table)));
+    let node = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
     !super::plan::closed_among(key, &all, node).is_empty()
 }
 

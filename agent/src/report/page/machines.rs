@@ -142,7 +142,7 @@ pub(super) fn section(status: &Status) -> Markup {
         (agents, ["agent", "agents"]),
         (balancers, ["balancer", "balancers"]),
         (
-            machines.len() - servers - agents - balancers,
+            machines.len().saturating_sub(servers + agents + balancers),
             ["machine without a role", "machines without a role"],
         ),
     ];
