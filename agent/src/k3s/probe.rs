@@ -3,8 +3,8 @@
 //! It is cheap when nothing runs. Endpoints are probed only while a unit is up, and the journal is read only
 //! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
 
-use std::os::unix::fs::MetadataExt;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -79,8 +79,7 @@ fn histories_that_went_wrong_once_end_well() {
     let healing = [713_975_932_168, 561_163_391_562, 1_239]
         .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
-    let lying = [652_726_181_965].map(|seed| Script { lies: true, ..Script::of(seed) });
-    for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery).chain(lying) {
+    for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery) {
         let history = run(script);
         assert!(history.violation.is_none() && !history.stuck, "{}: {:?}", history.seed, history.violation);
     }

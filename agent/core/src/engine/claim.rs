@@ -38,7 +38,7 @@ pub fn build_claim(
     // founder's member list may show it.
     let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
     let certified = record.certificate.is_some();
-    let asks = asks(plan);
+    let asks = asks(seen, plan);
     Claim {
         v: 1,
         owner: seen.node.id.clone(),
@@ -131,8 +131,11 @@ fn is_token_retired(plan: &Plan) -> bool {
 
 /// The plan's request to other machines. It may come from any reason, because the first reason is chosen for
 /// display.
-fn asks(plan: &Plan) -> Option<Ask> {
-    let asks = plan.why.iter().find_map(|why| Ask::of(&why.rule));
+fn asks(seen: &Observed, plan: &Plan) -> Option<Ask> {
+    // A server that has left has no role while it moves its data aside. It must not look like one that joins.
+    let discards = plan.why.iter().any(|why| why.is_any(&[Rule::Discarding, Rule::ProvisionalDiscarded]));
+    let leaves = (discards && seen.heal.requests.leave.is_some()).then_some(Ask::Leaving);
+    let asks = plan.why.iter().find_map(|why| Ask::of(&why.rule)).or(leaves);
     asks.filter(|_| plan.phase != Phase::Serving)
 }
 

@@ -165,6 +165,20 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     }
 }
 
+/// Otherwise the healer takes it for a new server, and calls off the promotion of a spare that it has drained.
+#[test]
+fn a_server_that_has_left_says_so_while_it_moves_its_data_aside() {
+    let ours = settings(&[]);
+    let (mut seen, _) = member(&ours);
+    record(&mut seen).data = Data::Discarding { reason: "this server has left".into() };
+    let asks = |seen: &Observed| {
+        crate::engine::build_claim(seen, &ours, &decide(seen, &ours), &seen.record, Default::default()).asks()
+    };
+    assert_eq!(asks(&seen), None);
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    assert_eq!(asks(&seen), Some(Ask::Leaving));
+}
+
 #[test]
 fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
     let ours = settings(&[]);
