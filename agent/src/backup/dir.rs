@@ -50,11 +50,7 @@ impl BackupDir {
             }
         }
         let made = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(&self.0);
-        made.map_err(|source| FsError::Change {
-            path: self.0.clone(),
-            doing: "create a directory in",
-            source,
-        })
+        made.map_err(FsError::changing(&self.0, "create a directory in"))
     }
 
     /// Moves a complete backup to its place.

@@ -65,13 +65,9 @@ fn result_path(state_dir: &Path) -> PathBuf {
     state_dir.join("drill.json")
 }
 
-fn sandbox(state_dir: &Path) -> PathBuf {
-    state_dir.join("drill")
-}
-
 /// The last drill on this machine.
 pub fn last(state_dir: &Path) -> Option<DrillResult> {
-    serde_json::from_str(fs::known_text(&result_path(state_dir)).yes()?).ok()
+    fs::read_json(&result_path(state_dir))
 }
 
 /// Tests a backup, and saves the result.
@@ -86,7 +82,7 @@ pub async fn run(
     init: &dyn Init,
 ) -> anyhow::Result<DrillResult> {
     ensure!(init.kind() == InitKind::Systemd, "the sandbox needs systemd");
-    let sandbox = sandbox(&settings.state_dir);
+    let sandbox = settings.state_dir.join("drill");
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
     let tried = attempt(settings, finder, id, peers, init, &sandbox).await;
     // In any case the copy is deleted.
@@ -100,8 +96,7 @@ pub async fn run(
         Err(Attempt::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
-    let text = serde_json::to_vec(&drilled)?;
-    fs::write_atomic(&result_path(&settings.state_dir), &text, 0o600)?;
+    fs::write_json(&result_path(&settings.state_dir), &drilled)?;
     Ok(drilled)
 }
 
@@ -157,8 +152,8 @@ async fn attempt(
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
     // An old result must not count for this test.
-    let failed = async || match init.states(&[SERVICE]).await.into_iter().next() {
-        Some(Known::Yes(state)) if state.active == "failed" => Some(state.since_monotonic_us),
+    let failed = async || match init.state(SERVICE).await {
+        Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
     let before = failed().await;
@@ -209,29 +204,17 @@ fn lay_out(
     let length = snapshot::checked(&target).map_err(bad)?;
     let objects = snapshot::summary(&target, length).map_err(bad)?.objects;
     let api = SocketAddr::new(loopback(&settings.k3s.service_cidr), SUPERVISOR_PORT);
-    let expected = serde_json::to_vec(&Expected { api, objects })?;
-    fs::write_atomic(&sandbox.join("expected.json"), &expected, 0o600)?;
-    let secret = |name: &str, text: &Secret| WantedFile {
-        path: sandbox.join(name),
-        content: Secret::new(format!("{}\n", text.expose())),
-        mode: 0o600,
-    };
+    fs::write_json(&sandbox.join("expected.json"), &Expected { api, objects })?;
+    let file = |path, text, mode| WantedFile { path, content: Secret::new(text), mode };
+    let secret = |name: &str, text: &Secret| file(sandbox.join(name), format!("{}\n", text.expose()), 0o600);
     let program = std::env::current_exe()?;
     let unit = unit(paths, sandbox, &program, settings, needed);
     let files = [
         secret("token", &passwords.server),
         secret("k3s/server/token", &passwords.server),
         secret("agent-token", &passwords.agent),
-        WantedFile {
-            path: sandbox.join("config.yaml"),
-            content: Secret::new(config(settings, sandbox)),
-            mode: 0o600,
-        },
-        WantedFile {
-            path: paths.root.join("run/systemd/system").join(format!("{SERVICE}.service")),
-            content: Secret::new(unit),
-            mode: 0o644,
-        },
+        file(sandbox.join("config.yaml"), config(settings, sandbox), 0o600),
+        file(paths.root.join(format!("run/systemd/system/{SERVICE}.service")), unit, 0o644),
     ];
     place::put(&files)?;
     Ok(free)
@@ -342,8 +325,7 @@ Restart=no
 /// Counts the objects of the API in this sandbox, and leaves the result there.
 pub async fn count(sandbox: &Path) -> anyhow::Result<()> {
     let said = counted(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
-    let text = serde_json::to_vec(&said)?;
-    Ok(fs::write_atomic(&sandbox.join("counted.json"), &text, 0o600)?)
+    Ok(fs::write_json(&sandbox.join("counted.json"), &said)?)
 }
 
 async fn counted(sandbox: &Path) -> anyhow::Result<u64> {

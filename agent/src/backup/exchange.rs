@@ -17,7 +17,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use super::BackupDir;
 use crate::edge::clock;
 use crate::edge::http::challenge::{self, Challenges};
-use crate::edge::http::serve::{Body, Handler, now};
+use crate::edge::http::serve::{Body, Handler, now, response};
 use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::identity::BackupKey;
 
@@ -46,14 +46,9 @@ fn answer<T>(
     key: Option<&BackupKey>,
     challenges: &Challenges,
 ) -> Response<Body> {
-    let missing = |text| {
-        let mut answer = Response::new(Body::from(text));
-        *answer.status_mut() = StatusCode::NOT_FOUND;
-        answer
-    };
     let found = request.uri().path().strip_prefix(PATH).and_then(|id| Some((id, backup_dir.path(id)?)));
     let (Some((id, path)), Some(key), &Method::GET) = (found, key, request.method()) else {
-        return missing("there are only backups\n");
+        return response(StatusCode::NOT_FOUND, "there are only backups\n");
     };
     if challenges.verify(request, |challenge, proof| key.proves(&signed_text(challenge, id), proof)).is_none()
     {
@@ -61,7 +56,7 @@ fn answer<T>(
     }
     match File::open(&path) {
         Ok(file) => Response::new(Body::from(tokio::fs::File::from_std(file))),
-        Err(_) => missing("there is no such backup\n"),
+        Err(_) => response(StatusCode::NOT_FOUND, "there is no such backup\n"),
     }
 }
 

@@ -126,10 +126,11 @@ impl From<io::Error> for PackError {
     fn from(error: io::Error) -> Self {
         let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&error);
         while let Some(cause) = next {
-            match cause.downcast_ref::<Unopened>() {
-                Some(Unopened::Sealed) => return PackError::Sealed,
-                Some(Unopened::Cut) => return PackError::Damaged("its end is missing".to_owned()),
-                None => {}
+            // These two pass through the readers of other crates.
+            match cause.downcast_ref::<PackError>() {
+                Some(PackError::Sealed) => return PackError::Sealed,
+                Some(PackError::Damaged(what)) => return PackError::Damaged(what.clone()),
+                _ => {}
             }
             // An I/O error hides what it wraps from the chain of sources.
             let inner = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
@@ -137,15 +138,6 @@ impl From<io::Error> for PackError {
         }
         PackError::Io(error)
     }
-}
-
-/// An error of this module that passes through the readers of other crates.
-#[derive(Debug, thiserror::Error)]
-enum Unopened {
-    #[error("it does not open")]
-    Sealed,
-    #[error("its end is missing")]
-    Cut,
 }
 
 fn nonce(number: u64, last: bool) -> Nonce {
@@ -157,7 +149,7 @@ fn nonce(number: u64, last: bool) -> Nonce {
 
 fn cipher(key: &BackupKey, about: &About, lines: &str) -> io::Result<LessSafeKey> {
     let bytes = key.of_file(about.token.as_deref(), lines);
-    let bytes = bytes.ok_or_else(|| io::Error::other(Unopened::Sealed))?;
+    let bytes = bytes.ok_or_else(|| io::Error::other(PackError::Sealed))?;
     let key = UnboundKey::new(&CHACHA20_POLY1305, &bytes[..]);
     key.map(LessSafeKey::new).map_err(|_| io::Error::other("the key has another length"))
 }
@@ -228,7 +220,8 @@ impl<R: BufRead> DecryptingReader<R> {
         let Some(opened) = opens(last, chunk.clone()) else {
             // If the file was cut at the end of a chunk, that chunk decrypts as a non-final one.
             let cut = self.number > 0 || last && opens(false, chunk).is_some();
-            return Err(io::Error::other(if cut && last { Unopened::Cut } else { Unopened::Sealed }));
+            let ends_early = PackError::Damaged("its end is missing".to_owned());
+            return Err(io::Error::other(if cut && last { ends_early } else { PackError::Sealed }));
         };
         (self.chunk, self.read, self.over) = (opened, 0, last);
         self.number += 1;
@@ -252,13 +245,13 @@ impl<R: BufRead> Read for DecryptingReader<R> {
 }
 
 /// Computes the SHA-256 of everything that is read through it.
-struct HashingReader<R> {
+pub(super) struct HashingReader<R> {
     from: R,
-    sum: Context,
+    pub(super) sum: Context,
 }
 
 impl<R: Read> HashingReader<R> {
-    fn new(from: R) -> Self {
+    pub(super) fn new(from: R) -> Self {
         Self { from, sum: Context::new(&SHA256) }
     }
 

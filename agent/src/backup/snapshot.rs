@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use ring::digest::{Context, SHA256};
-
 use super::bolt::{Bolt, BoltError, Writer};
+use super::pack::HashingReader;
 use crate::edge::fs::{self, FsError};
 use crate::edge::protobuf::{Field, take_field};
 use crate::k3s::etcd::bootstrap::{self, Entries};
@@ -73,19 +72,14 @@ pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
     if sum == end { Ok(length) } else { Err(SnapshotError::Checksum) }
 }
 
-fn digest(file: &mut File, length: u64) -> Result<[u8; 32], std::io::Error> {
-    let mut sum = Context::new(&SHA256);
-    let mut buffer = vec![0_u8; 1 << 20];
-    let mut left = length;
-    while left > 0 {
-        let part = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        file.read_exact(&mut buffer[..part])?;
-        sum.update(&buffer[..part]);
-        left -= part as u64;
-    }
-    let mut bytes = [0_u8; 32];
-    bytes.copy_from_slice(sum.finish().as_ref());
-    Ok(bytes)
+fn digest(file: &mut File, length: u64) -> std::io::Result<Vec<u8>> {
+    let mut hashing = HashingReader::new(file.take(length));
+    std::io::copy(&mut BufReader::with_capacity(1 << 20, &mut hashing), &mut std::io::sink())?;
+    Ok(hashing.sum.finish().as_ref().to_vec())
+}
+
+fn revision_key(number: u64, place: u64) -> Vec<u8> {
+    [&number.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
 }
 
 /// The number of a revision; none if the key is not a revision.
@@ -273,13 +267,7 @@ pub fn raised(
                 if i64::try_from(revision).is_err() {
                     return Err(SnapshotError::Foreign("its revision is too high"));
                 }
-                let at = |place: u64| {
-                    let mut at = [0_u8; REVISION];
-                    at[..8].copy_from_slice(&revision.to_be_bytes());
-                    at[8] = b'_';
-                    at[9..].copy_from_slice(&place.to_be_bytes());
-                    at
-                };
+                let at = |place| revision_key(revision, place);
                 let wanted =
                     rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
                 let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
@@ -301,10 +289,7 @@ pub fn raised(
                     notes.insert(key.to_vec(), value.to_vec());
                     Ok(())
                 })?;
-                let mut compacted = [0_u8; REVISION];
-                compacted[..8].copy_from_slice(&revision.to_be_bytes());
-                compacted[8] = b'_';
-                notes.insert(b"scheduledCompactRev".to_vec(), compacted.to_vec());
+                notes.insert(b"scheduledCompactRev".to_vec(), revision_key(revision, 0));
                 for (key, value) in &notes {
                     tree.put(key, value)?;
                 }

@@ -12,11 +12,11 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
 use super::pool::{CheckResult, ConnectionSlot, Pool};
 use crate::edge::clock;
-use crate::edge::task::spawn;
+use crate::edge::task::{Task, spawn};
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,8 +114,8 @@ impl Drop for Heard<'_> {
 pub struct Proxy {
     at: SocketAddr,
     talk: Arc<Talk>,
-    end: Option<oneshot::Sender<()>>,
-    task: JoinHandle<()>,
+    task: Task,
+    end: oneshot::Sender<()>,
 }
 
 impl Proxy {
@@ -134,8 +134,8 @@ impl Proxy {
         let at = listener.local_addr()?;
         let (end, ended) = oneshot::channel();
         let talk = Arc::new(Talk::default());
-        let task = spawn(accept(listener, pool, Arc::clone(&talk), ended));
-        Ok(Self { at, talk, end: Some(end), task })
+        let task = Task(spawn(accept(listener, pool, Arc::clone(&talk), ended)));
+        Ok(Self { at, talk, task, end })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -146,14 +146,8 @@ impl Proxy {
     /// otherwise it may wait for half a minute.
     pub async fn end(mut self, patience: Duration) {
         self.talk.wait_until_quiet(patience).await;
-        drop(self.end.take());
-        let _ = (&mut self.task).await;
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.task.abort();
+        drop(self.end);
+        let _ = (&mut self.task.0).await;
     }
 }
 

@@ -19,7 +19,7 @@ use crate::edge::{clock, systemd};
 use crate::identity::BackupKey;
 use crate::k3s::config::spec::Passwords;
 use crate::ledger;
-use crate::report::span;
+use crate::report::{counted, span};
 use crate::types::{Known, Rule, Why, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -242,8 +242,9 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     }
     if let Some(store) = store(settings)? {
         match runtime()?.block_on(store.list()) {
+            Ok(all) if all.is_empty() => println!("In the store: none"),
             Ok(all) => {
-                println!("In the store: {}", counted(all.len()));
+                println!("In the store: {}", counted(all.len(), "backup"));
                 for one in all.iter().rev() {
                     println!("  {}  {} MiB", one.id, one.bytes.div_ceil(1 << 20));
                 }
@@ -260,14 +261,6 @@ fn kind_name(key: &str) -> &str {
         "minions" => "nodes",
         "masterleases" => "leases of API servers",
         other => other,
-    }
-}
-
-fn counted(count: usize) -> String {
-    match count {
-        0 => "none".to_owned(),
-        1 => "1 backup".to_owned(),
-        count => format!("{count} backups"),
     }
 }
 
@@ -317,12 +310,10 @@ pub(super) fn bring_back(
     if let Some(cause) = outside(settings) {
         bail!(cause);
     }
-    let key = settings.backup_key().context(WORKS_ONLY)?;
+    let finder = finder(settings)?;
     let (id, peers) = place(ctx, settings, id)?;
     let Known::Yes(init) = systemd::detect() else { bail!("the sandbox needs systemd") };
     say(&id);
-    let backup_dir = BackupDir::new(&settings.state_dir);
-    let finder = Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) };
     let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
@@ -370,17 +361,13 @@ pub(super) struct LocalBackup {
 impl LocalBackup {
     /// Finds it here, or fetches it from a machine that has it, or from the store.
     pub(super) fn get(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<Self> {
-        let backup_dir = BackupDir::new(&settings.state_dir);
-        let key = settings.backup_key().context(WORKS_ONLY)?;
-        let (runtime, store) = (runtime()?, store(settings)?);
+        let finder = finder(settings)?;
         let (id, peers) = place(ctx, settings, id)?;
-        let scratch = backup_dir.scratch_dir()?;
-        let finder =
-            Finder { backup_dir: backup_dir.clone(), key: key.clone(), store, http: Arc::new(Http::new()) };
-        let path = runtime.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
+        let scratch = finder.backup_dir.scratch_dir()?;
+        let path = runtime()?.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
             anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
         })?;
-        Ok(Self { backup_dir, id, path, key, _scratch: scratch })
+        Ok(Self { backup_dir: finder.backup_dir, id, path, key: finder.key, _scratch: scratch })
     }
 
     /// Decrypts the backup, and unpacks it if a directory is given.
@@ -419,6 +406,11 @@ fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(Str
 /// The status learns of a backup some seconds after `muster backup now` has made it. A name begins with its time.
 fn later<'a>(in_status: Option<&'a str>, on_disk: Option<&'a str>) -> Option<&'a str> {
     in_status.into_iter().chain(on_disk).max_by_key(|id| id.split('-').next())
+}
+
+fn finder(settings: &Settings) -> anyhow::Result<Finder> {
+    let (backup_dir, key) = (BackupDir::new(&settings.state_dir), settings.backup_key().context(WORKS_ONLY)?);
+    Ok(Finder { backup_dir, key, store: store(settings)?, http: Arc::new(Http::new()) })
 }
 
 pub(super) fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {

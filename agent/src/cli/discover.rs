@@ -19,13 +19,9 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
         let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
         let prober = Prober::alone(&keys, &settings.cluster, SocketAddr::new(any, 0)).await?;
         let state_dir = settings.state_dir.clone();
-        let memory = move || match ledger::peek(&state_dir) {
-            Ok(record) => Ok(record
-                .into_iter()
-                .flat_map(|record| record.peers.into_values())
-                .map(|peer| peer.address)
-                .collect()),
-            Err(error) => Err(discovery::Failure::new(error)),
+        let memory = move || {
+            let record = ledger::peek(&state_dir).map_err(discovery::Failure::new)?;
+            Ok(record.iter().flat_map(|record| record.peers.values()).map(|peer| peer.address).collect())
         };
         let means = SourceInputs {
             port: settings.gossip_port,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
@@ -28,15 +28,11 @@ impl<'a> ServingServer<'a> {
         require_root(&format!("{command} changes the cluster"))?;
         let settings = ctx.settings()?;
         let (record, status) = (record(&settings.state_dir)?, ctx.status()?);
-        let cluster = match &record.data {
-            Data::Member { role: Role::Server, cluster } if status.phase == Phase::Serving => {
-                Some(cluster.clone())
-            }
-            _ => None,
+        let (Data::Member { role: Role::Server, cluster }, Phase::Serving) =
+            (record.data.clone(), status.phase)
+        else {
+            bail!("this machine is not a healthy server. Nothing was changed. To find one: muster status");
         };
-        let cluster = cluster.context(
-            "this machine is not a healthy server. Nothing was changed. To find one: muster status",
-        )?;
         Ok(Self { ctx, settings, record, status, cluster })
     }
 

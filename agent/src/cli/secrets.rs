@@ -100,7 +100,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     }
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
-    let paths = Paths::new(&settings.k3s.data_dir, state_dir);
+    let paths = Paths::of(settings);
     let state = || key_file::state(&paths).yes().cloned();
     let from = match requests::read::<KeysRequest>(state_dir) {
         Ok(Some(begun)) => begun.from,

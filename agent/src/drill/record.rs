@@ -50,8 +50,7 @@ fn path(state_dir: &Path) -> PathBuf {
 impl DrillRecord {
     /// Saves the record, replacing the last one.
     pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
-        let text = serde_json::to_vec(self).unwrap_or_default();
-        fs::write_atomic(&path(state_dir), &text, 0o600)
+        fs::write_json(&path(state_dir), self)
     }
 
     /// The last drill on this machine. `None` if there was none, or if its record cannot be parsed.

@@ -4,6 +4,16 @@ use std::pin::{Pin, pin};
 
 pub use muster_gossip::system::spawn;
 
+/// A task that ends with its owner.
+#[derive(Debug)]
+pub struct Task(pub tokio::task::JoinHandle<()>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 pub struct Runtime(tokio::runtime::Runtime);
 
 impl Runtime {

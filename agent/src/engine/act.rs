@@ -10,11 +10,11 @@ use crate::k3s::K3sRole;
 use crate::k3s::config::spec::{K3sSpec, NodeNames, SpecError};
 use crate::k3s::etcd::learner;
 use crate::ledger::Data;
-use crate::types::{CaHash, Known, lock, url_host};
+use crate::types::{CaHash, lock, url_host};
 
 impl Real {
-    pub(super) async fn act(&mut self, act: Act) -> Outcome {
-        match act {
+    pub(super) async fn act(&mut self, act: Act) -> anyhow::Result<Outcome> {
+        Ok(match act {
             Act::PrepareHost => {
                 let runs = lock(&self.ledger).record().data != Data::None;
                 if self.host.begin(&self.settings, runs, self.k3s.release()) {
@@ -46,12 +46,10 @@ impl Real {
                 let is_ours = |shown: &CaHash| {
                     *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
                 };
-                match self.supervisors.ask_members(address, is_ours, password).await {
-                    Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-                    Known::Yes(_) | Known::Absent => Outcome::Done,
-                }
+                self.supervisors.ask_members(address, is_ours, password).await.into_result()?;
+                Outcome::Done
             }
-            Act::Configure { wanted } => self.configure(&wanted).await.unwrap_or_else(Outcome::failed),
+            Act::Configure { wanted } => self.configure(&wanted).await?,
             Act::Start { role } => match K3sRole::of(role) {
                 Some(role) => self.k3s.start(role).await,
                 None => undecided(),
@@ -72,29 +70,28 @@ impl Real {
                 None => Outcome::AlreadySo,
             },
             Act::Restart { role, next } => match K3sRole::of(role) {
-                Some(role) => self.restart(role, next).await,
+                Some(role) => self.restart(role, next).await?,
                 None => Outcome::AlreadySo,
             },
             // A drill simulates a crash, so clients get no warning.
             Act::Pause { .. } => self.k3s.stop(K3sRole::Server).await,
-            Act::HoldDatabase { instead } => self.hold_database(instead.as_deref()).await,
-            Act::FreeDatabase => match self.database.free(&self.node.founder()).await {
-                Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-                Known::Yes(_) | Known::Absent => Outcome::Done,
-            },
-            Act::Reboot { role } => self.reboot(role).await,
+            Act::HoldDatabase { instead } => {
+                self.database.hold(&self.node.founder(), instead.as_deref()).await?
+            }
+            Act::FreeDatabase => self.database.free(&self.node.founder()).await?,
+            Act::Reboot { role } => self.reboot(role).await?,
             Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
             Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
             Act::TryMuster => self.try_muster(),
             Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
-                self.k3s.change_passwords(&self.http, &step).await
+                self.k3s.change_passwords(&self.http, &step).await?
             }
             Act::ChangeToken { step } => {
                 let trusted = token::trusted(lock(&self.ledger).record());
                 self.rotation.perform(step, trusted, &self.wake)
             }
             Act::Halt => self.stop(K3sRole::Server).await,
-            Act::RaiseDatabase => self.database.raise().await,
+            Act::RaiseDatabase => self.database.raise().await?,
             Act::PromoteLearner { member } => {
                 match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
@@ -105,23 +102,27 @@ impl Real {
                     }
                 }
             }
-            Act::Mark => self.mark().await.unwrap_or_else(Outcome::failed),
+            Act::Mark => self.mark().await?,
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
-            Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt),
+            Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
             Act::Backup { step } => {
                 // This tick's commit may have ended the cluster.
                 let certificate = lock(&self.ledger).record().certificate.clone();
-                let Some(certificate) = certificate else { return Outcome::AlreadySo };
+                let Some(certificate) = certificate else { return Ok(Outcome::AlreadySo) };
                 self.backups.begin(step, certificate, self.k3s.version(), &self.wake);
                 Outcome::Begun
             }
-            Act::Restore { backup, ballot } => self.restore(backup, ballot),
+            Act::Restore { backup, ballot } => self.restore(backup, ballot)?,
             Act::Seal { backup } => self.seal(&backup).await,
-            Act::Discard { number } => self.discard(number).await,
-            Act::RemoveNode { name, by, seen_dead, .. } => {
-                self.remove_node(&name, by.short(), seen_dead).await.unwrap_or_else(Outcome::failed)
+            Act::Discard { number } => {
+                self.k3s.disarm()?;
+                self.floating.stop().await;
+                self.k3s.discard(number).await
             }
-        }
+            Act::RemoveNode { name, by, seen_dead, .. } => {
+                self.remove_node(&name, by.short(), seen_dead).await?
+            }
+        })
     }
 
     pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
@@ -169,20 +170,12 @@ impl Real {
         if self.database.is_used() && spec.role == K3sRole::Server {
             spec = spec.with_database(&self.database.place()?);
         }
-        Ok(self.k3s.configure(&spec).await)
+        self.k3s.configure(&spec).await
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
         self.floating.stop().await;
         self.k3s.stop(role).await
-    }
-
-    async fn discard(&mut self, number: u64) -> Outcome {
-        if let Err(cause) = self.k3s.disarm() {
-            return Outcome::failed(cause);
-        }
-        self.floating.stop().await;
-        self.k3s.discard(number).await
     }
 }
 

@@ -1,13 +1,12 @@
 //! Inspects the cluster's external database in the background.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::Notify;
 
-use super::Real;
 use super::tasks::{Output, Probe, Sensor};
 use crate::config::{DatastoreSettings, Settings};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
@@ -16,7 +15,7 @@ use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::ledger::Record;
 use crate::report::StatusDatastore;
-use crate::types::{ClusterId, Known, Secret, chain, lock, try_known, try_yes};
+use crate::types::{ClusterId, Known, Secret, chain, lock};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
@@ -114,13 +113,9 @@ pub(super) struct Database {
 }
 
 impl Database {
-    pub(super) fn new(
-        settings: Option<DatastoreSettings>,
-        token: Secret,
-        state_dir: &Path,
-        wake: &Arc<Notify>,
-    ) -> Self {
-        let file = state_dir.join("datastore-revision");
+    pub(super) fn new(settings: &Settings, token: Secret, wake: &Arc<Notify>) -> Self {
+        let (file, settings) =
+            (settings.state_dir.join("datastore-revision"), settings.k3s.datastore.clone());
         Self { settings, token, revision: Arc::default(), file, probe: Probe::new(wake), known: None }
     }
 
@@ -181,45 +176,42 @@ impl Database {
         })
     }
 
-    /// Requests the right to create the cluster. `instead` names a founder that is permanently gone.
-    pub(super) async fn hold(&self, me: &Founder, instead: Option<&Founder>) -> Known<Founder> {
-        let place = try_yes!(Known::of_result("the database", self.place()));
-        if let Some(gone) = instead {
-            try_known!(database::free(&place, gone).await);
+    /// Requests the right to create the cluster, taking it from the named machine, which is permanently gone.
+    pub(super) async fn hold(&self, me: &Founder, instead: Option<&str>) -> anyhow::Result<Outcome> {
+        let founder = self.seen(clock::since_boot()).yes().and_then(|seen| seen.founder.clone());
+        let place = self.place().context("cannot read the database")?;
+        if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == instead) {
+            database::free(&place, &gone).await.into_result()?;
         }
         let held = database::hold(&place, me).await;
         self.inspect(&place).await;
-        held
+        Ok(match held.required("the database did not report who creates the cluster in it")? {
+            founder if founder == *me => Outcome::Done,
+            founder => Outcome::Refused(format!("{} creates the cluster in the database", founder.name)),
+        })
     }
 
     /// Raises the revision of a restored database above every revision seen before.
-    pub(super) async fn raise(&self) -> Outcome {
-        let place = match self.place() {
-            Ok(place) => place,
-            Err(cause) => return Outcome::failed(cause),
-        };
+    pub(super) async fn raise(&self) -> anyhow::Result<Outcome> {
+        let place = self.place()?;
         let known = lock(&self.revision).known;
-        match database::raise(&place, known).await {
-            Known::Yes(now) => {
-                lock(&self.revision).record(now);
-                self.probe.output.amend(|last| {
-                    if let Some(Known::Yes(seen)) = last {
-                        seen.restored = false;
-                    }
-                });
-                Outcome::Done
+        let now =
+            database::raise(&place, known).await.required("the database did not report its revision")?;
+        lock(&self.revision).record(now);
+        self.probe.output.amend(|last| {
+            if let Some(Known::Yes(seen)) = last {
+                seen.restored = false;
             }
-            Known::Absent => Outcome::Failed("the database did not report its revision".to_owned()),
-            Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-        }
+        });
+        Ok(Outcome::Done)
     }
 
     /// Releases the right to create the cluster.
-    pub(super) async fn free(&self, me: &Founder) -> Known<bool> {
-        let place = try_yes!(Known::of_result("the database", self.place()));
+    pub(super) async fn free(&self, me: &Founder) -> anyhow::Result<Outcome> {
+        let place = self.place().context("cannot read the database")?;
         let freed = database::free(&place, me).await;
         self.inspect(&place).await;
-        freed
+        Ok(freed.into_result().map(|_| Outcome::Done)?)
     }
 
     /// The database's address, with the current password.
@@ -230,26 +222,6 @@ impl Database {
 
     pub(super) fn stop(&mut self) {
         self.probe.stop();
-    }
-}
-
-impl Real {
-    /// Requests the right to create the cluster, taking it from the named silent machine, if any.
-    pub(super) async fn hold_database(&mut self, instead: Option<&str>) -> Outcome {
-        let me = self.node.founder();
-        let now = self.database.seen(clock::since_boot());
-        let founder = now.yes().and_then(|seen| seen.founder.clone());
-        let gone = founder.filter(|founder| Some(&*founder.node) == instead);
-        match self.database.hold(&me, gone.as_ref()).await {
-            Known::Yes(founder) if founder == me => Outcome::Done,
-            Known::Yes(founder) => {
-                Outcome::Refused(format!("{} creates the cluster in the database", founder.name))
-            }
-            Known::Absent => {
-                Outcome::Failed("the database did not report who creates the cluster in it".to_owned())
-            }
-            Known::Unknown(unread) => Outcome::Failed(unread.to_string()),
-        }
     }
 }
 

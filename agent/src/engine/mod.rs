@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 pub use muster_core::engine::*;
-pub use start::{StartFailure, begin};
+pub use start::begin;
 pub(crate) use tasks::record_panics;
 
 use crate::balance::Ready;
@@ -172,7 +172,7 @@ impl World for Real {
 
     async fn perform(&mut self, act: Act) -> Outcome {
         self.decisions.before(&act);
-        self.act(act).await
+        self.act(act).await.unwrap_or_else(Outcome::failed)
     }
 
     async fn report(&mut self, seen: &Observed, report: &Report) {

@@ -92,20 +92,15 @@ impl Reset {
         if let Some(cause) = self.failure.clone() {
             return ResetSeen::Failed(cause, since);
         }
-        match k3s.init.states(&[reset::SERVICE]).await.first() {
-            Some(Known::Yes(state)) if !state.is_down() => return ResetSeen::Running,
-            Some(Known::Yes(_) | Known::Absent) => {}
-            Some(Known::Unknown(unread)) => return ResetSeen::Unknown(unread.to_string()),
-            None => return ResetSeen::Unknown("the init system did not answer".to_owned()),
-        }
-        let log = match fs::known_names(files.log.parent().unwrap_or(Path::new("/"))) {
-            // k3s's log may hold invalid UTF-8.
-            Known::Yes(_) => match fs::read(&files.log) {
-                Ok(bytes) => bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
-                Err(error) => return ResetSeen::Unknown(chain(&error)),
-            },
-            Known::Absent => None,
+        match k3s.init.state(reset::SERVICE).await {
+            Known::Yes(state) if !state.is_down() => return ResetSeen::Running,
+            Known::Yes(_) | Known::Absent => {}
             Known::Unknown(unread) => return ResetSeen::Unknown(unread.to_string()),
+        }
+        let log = match fs::read(&files.log) {
+            // k3s's log may hold invalid UTF-8.
+            Ok(bytes) => bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
+            Err(error) => return ResetSeen::Unknown(chain(&error)),
         };
         let wal = fs::known_there(&k3s.paths.data_dir.join("server/db/etcd/member/wal"));
         match reset::judge(log.as_deref(), &wal) {
@@ -157,28 +152,21 @@ impl Real {
     }
 
     /// Copies the snapshots aside, then writes and starts the reset's service.
-    pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> Outcome {
-        let (ca, restores) = {
-            let ledger = lock(&self.ledger);
-            let record = ledger.record();
-            let ca = record.certificate.as_ref().map(|one| one.ca_hash.clone());
-            (ca, record.recovery.as_ref().and_then(|recovery| recovery.restores.clone()))
+    pub(super) fn reset_etcd(&mut self, number: u64, attempt: u32) -> anyhow::Result<Outcome> {
+        let record = lock(&self.ledger).record().clone();
+        let Some(ca) = record.certificate.map(|one| one.ca_hash.clone()) else {
+            return Ok(Outcome::Refused("there is no certificate".to_owned()));
         };
-        let Some(ca) = ca else { return Outcome::Refused("there is no certificate".to_owned()) };
-        let restores = restores.map(|backup| reset::restored(&self.k3s.paths, &backup));
+        let backup = record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
+        let restores = backup.map(|backup| reset::restored(&self.k3s.paths, backup));
         if let Some(missing) = restores.as_ref().filter(|path| fs::known_there(path).is_absent()) {
-            return Outcome::Failed(format!(
-                "{} is gone: run muster recover --from again",
-                missing.display()
-            ));
+            anyhow::bail!("{} is gone: run muster recover --from again", missing.display());
         }
-        let spec = match self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca }) {
-            Ok(Some(spec)) => spec,
-            Ok(None) => return Outcome::Refused("there is no configuration for a server".to_owned()),
-            Err(error) => return Outcome::Failed(chain(&error)),
+        let Some(spec) = self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca })? else {
+            return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
         };
         if self.reset.runs() {
-            return Outcome::AlreadySo;
+            return Ok(Outcome::AlreadySo);
         }
         let files = ResetFiles::new(&self.k3s.paths, number, attempt);
         let rendered =
@@ -204,7 +192,7 @@ impl Real {
             prepared.await??;
             start(init.as_ref(), &log).await
         });
-        Outcome::Begun
+        Ok(Outcome::Begun)
     }
 }
 
@@ -215,7 +203,7 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     init.start(reset::SERVICE).await?;
     let until = clock::since_boot() + START_TIMEOUT;
     while clock::since_boot() < until {
-        let up = matches!(init.states(&[reset::SERVICE]).await.first(), Some(Known::Yes(state)) if !state.is_down());
+        let up = init.state(reset::SERVICE).await.yes().is_some_and(|state| !state.is_down());
         // A service that has already ended has left its log.
         if up || fs::known_there(log).yes().is_some() {
             return Ok(());

@@ -53,7 +53,7 @@ pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
 
 /// Saves a request in the state directory, where it outlasts a reboot.
 pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
-    Ok(fs::write_atomic(&path::<R>(state_dir), &serde_json::to_vec(request)?, 0o600)?)
+    Ok(fs::write_json(&path::<R>(state_dir), request)?)
 }
 
 /// Saves a request in the run directory, where it ends with this boot.

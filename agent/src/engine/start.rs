@@ -1,7 +1,6 @@
 //! Builds [`Real`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
 //! nothing half-done, so the caller can retry.
 
-use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,22 +43,11 @@ use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
 use crate::types::{Known, Rule, Why, chain, lock};
 
-/// Why the start failed. The caller reports it and retries.
-#[derive(Debug)]
-pub struct StartFailure {
-    /// The reason, as `muster why` prints it.
-    pub why: Why,
-}
-
-fn failure(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) -> StartFailure {
-    StartFailure { why: Why::new(rule, detail, next) }
-}
-
 /// Opens the ledger, and starts gossip and the background work.
 ///
 /// # Errors
 /// The first failure. Everything opened before it is closed again.
-pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
+pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
     let told = settings.clone();
@@ -72,24 +60,20 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let init = match systemd::detect() {
         Known::Yes(init) => init,
         Known::Absent => {
-            return Err(failure(
-                Rule::NoInitSystem,
-                "neither systemd nor OpenRC runs here",
-                "k3s runs as a service of one of them",
-            ));
+            let next = "k3s runs as a service of one of them";
+            return Err(Why::new(Rule::NoInitSystem, "neither systemd nor OpenRC runs here", next));
         }
         Known::Unknown(unread) => {
-            return Err(failure(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
+            return Err(Why::new(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
         }
     };
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
-    let signer = signer(&ledger)?;
+    let (gossip_signer, relay_signer, token_signer) = (signer(&ledger)?, signer(&ledger)?, signer(&ledger)?);
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
-    let own_signer = self::signer(&lock(&ledger))?;
-    let gossip = start_gossip(settings, speaks, address, signer, &ledger).await?;
+    let gossip = start_gossip(settings, speaks, address, gossip_signer, &ledger).await?;
     // The listening time starts here, however long the rest takes.
     let started = clock::since_boot();
     let view = gossip.view();
@@ -102,16 +86,11 @@ pub async fn begin(settings: &Settings) -> Result<Real, StartFailure> {
     let host = host::Host::new(view.clone(), &wake);
     let ready = Arc::default();
     let relay = Arc::new(LeaseRelay::new(settings));
-    let relay_client = RelayClient::new(settings, &http, own_signer);
-    let rotation = Rotation::new(settings, &http, self::signer(&lock(&ledger))?);
+    let relay_client = RelayClient::new(settings, &http, relay_signer);
+    let rotation = Rotation::new(settings, &http, token_signer);
     let served = listen::begin(settings, address, &ready, &relay, &rotation.handover);
     let backups = Backups::new(settings, &name, &http, &init, &wake, served);
-    let database = Database::new(
-        settings.k3s.datastore.clone(),
-        k3s.passwords.server.clone(),
-        &settings.state_dir,
-        &wake,
-    );
+    let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
     super::address::programs::stop_unwanted(settings, &init).await;
     let floating = Floating::new(settings, &init, relay, relay_client);
     Ok(Real {
@@ -152,18 +131,19 @@ const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest time for names to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn no_address(error: &AddressError) -> StartFailure {
-    match error {
-        AddressError::NoRoute => failure(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE),
+fn no_address(error: &AddressError) -> Why {
+    let next = match error {
+        AddressError::NoRoute => {
+            return Why::new(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE);
+        }
         AddressError::Late(_) => {
-            let next = "continues when the interface is up, or a minute after the boot. Or set interface";
-            failure(Rule::NoNodeAddress, error.to_string(), next)
+            "continues when the interface is up, or a minute after the boot. Or set interface"
         }
         _ => {
-            let next = "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself";
-            failure(Rule::NoNodeAddress, error.to_string(), next)
+            "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself"
         }
-    }
+    };
+    Why::new(Rule::NoNodeAddress, error.to_string(), next)
 }
 
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
@@ -202,7 +182,7 @@ fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
 
 /// The operator's own k3s configuration on this machine.
 fn for_k3s(settings: &Settings) -> Option<ConfigFile> {
-    own::users_config(&Paths::new(&settings.k3s.data_dir, &settings.state_dir))
+    own::users_config(&Paths::of(settings))
 }
 
 /// The name with which k3s is set up on this machine. A member keeps it when its host gets another one: its
@@ -225,7 +205,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
     if !holds(&data) {
         return None;
     }
-    let text = fs::known_text(&Paths::new(&settings.k3s.data_dir, &settings.state_dir).config());
+    let text = fs::known_text(&Paths::of(settings).config());
     text.yes().and_then(|text| crate::k3s::parse_config(text).ok()).filter(|file| file.by_muster)
 }
 
@@ -278,50 +258,45 @@ fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
 }
 
 /// The node's name, lower-cased as Kubernetes wants it.
-pub(crate) fn node_name(settings: &Settings) -> Result<String, StartFailure> {
+pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
     let told = settings.node_name.clone().or_else(|| for_k3s(settings)?.node_name);
     let name = match told {
         Some(name) => name,
         None => nix::unistd::gethostname()
             .map_err(|error| {
-                failure(Rule::HostName, format!("the host name cannot be read: {error}"), "set node-name")
+                Why::new(Rule::HostName, format!("the host name cannot be read: {error}"), "set node-name")
             })?
             .to_string_lossy()
             .into_owned(),
     };
     let name = name.to_ascii_lowercase();
     crate::config::node_name(&name).map_err(|reason| {
-        failure(
-            Rule::HostName,
-            crate::host::unfit_name(&name, &reason.to_string()),
-            crate::host::NAME_THE_NODE,
-        )
+        let detail = crate::host::unfit_name(&name, &reason.to_string());
+        Why::new(Rule::HostName, detail, crate::host::NAME_THE_NODE)
     })
 }
 
-fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
+const UNDO_OR_RESET: &str =
+    "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset";
+
+fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
     let ledger = Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
-        let detail = chain(&error);
-        match error {
-            LedgerError::Damaged { newer: true, .. } => {
-                let next = "put the newer program back: it reads this file. Leave the state directory where \
-                            it is, because it holds this machine's votes. k3s keeps running";
-                failure(Rule::LedgerNewer, detail, next)
-            }
-            LedgerError::Damaged { .. } => {
-                let next = "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset";
-                failure(Rule::LedgerUnreadable, detail, next)
-            }
-            LedgerError::Held { .. } => failure(
-                Rule::AlreadyRunning,
-                detail,
-                "if you started one by hand, stop that one, and not the service",
+        let (rule, next) = match error {
+            LedgerError::Damaged { newer: true, .. } => (
+                Rule::LedgerNewer,
+                "put the newer program back: it reads this file. Leave the state directory where it is, \
+                 because it holds this machine's votes. k3s keeps running",
             ),
-            LedgerError::Io(_) | LedgerError::Key(_) => {
-                let next = "make the state directory writable, with room for a few kilobytes; tried again by itself";
-                failure(Rule::LedgerUnwritable, detail, next)
+            LedgerError::Damaged { .. } => (Rule::LedgerUnreadable, UNDO_OR_RESET),
+            LedgerError::Held { .. } => {
+                (Rule::AlreadyRunning, "if you started one by hand, stop that one, and not the service")
             }
-        }
+            LedgerError::Io(_) | LedgerError::Key(_) => (
+                Rule::LedgerUnwritable,
+                "make the state directory writable, with room for a few kilobytes; tried again by itself",
+            ),
+        };
+        Why::new(rule, chain(&error), next)
     })?;
     if let Some(part) = ledger.cloned_from {
         tracing::warn!(
@@ -332,14 +307,10 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, StartFailure> {
     Ok(ledger)
 }
 
-fn signer(ledger: &Ledger) -> Result<Signer, StartFailure> {
-    Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(|_| {
-        failure(
-            Rule::LedgerUnreadable,
-            "the node key in the ledger is damaged",
-            "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset",
-        )
-    })
+fn signer(ledger: &Ledger) -> Result<Signer, Why> {
+    let damaged =
+        |_| Why::new(Rule::LedgerUnreadable, "the node key in the ledger is damaged", UNDO_OR_RESET);
+    Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(damaged)
 }
 
 async fn start_gossip(
@@ -348,15 +319,12 @@ async fn start_gossip(
     address: IpAddr,
     signer: Signer,
     ledger: &SharedLedger,
-) -> Result<Gossip, StartFailure> {
+) -> Result<Gossip, Why> {
     let next = Arc::clone(ledger);
     let next_generation = move || lock(&next).next_generation().map_err(Into::into);
     let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
-        failure(
-            Rule::LedgerUnwritable,
-            chain(error.as_ref()),
-            "make the state directory writable; tried again by itself",
-        )
+        let next = "make the state directory writable; tried again by itself";
+        Why::new(Rule::LedgerUnwritable, chain(error.as_ref()), next)
     })?;
     let any: IpAddr = if address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let config = GossipConfig {
@@ -374,7 +342,7 @@ async fn start_gossip(
     };
     Gossip::start(config).await.map_err(|error| {
         let next = "free the port, or set gossip-port on every machine; tried again by itself";
-        failure(Rule::GossipPortTaken, chain(&error), next)
+        Why::new(Rule::GossipPortTaken, chain(&error), next)
     })
 }
 

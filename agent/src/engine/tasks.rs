@@ -23,10 +23,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::task::JoinHandle;
 
 use crate::edge::clock;
-use crate::edge::task::spawn;
+use crate::edge::task::{Task, spawn};
 use crate::types::{Rule, Why, lock};
 
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -52,14 +51,6 @@ pub(super) fn last_panic(now: Duration) -> Option<Why> {
     let next =
         "this is a bug: please report it, with journalctl -u muster. Then run systemctl restart muster";
     Some(Why::new(Rule::TaskFailed, detail, next))
-}
-
-struct Task(JoinHandle<()>);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// The work of a [`Probe`].

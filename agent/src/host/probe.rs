@@ -143,17 +143,8 @@ fn manager(tree: &Tree) -> Known<Manager> {
     Known::Absent
 }
 
-/// The first that exists; else the first unknown one; else absent.
 fn any_there(tree: &Tree, paths: &[&str]) -> Known<()> {
-    let mut unread = None;
-    for path in paths {
-        match tree.there(path) {
-            Known::Yes(()) => return Known::Yes(()),
-            Known::Unknown(what) => unread = unread.or(Some(what)),
-            Known::Absent => {}
-        }
-    }
-    unread.map_or(Known::Absent, Known::Unknown)
+    crate::edge::fs::any_there(paths.iter().map(|path| tree.there(path)))
 }
 
 /// Reads and parses a file. An error of the parser makes the fact unknown.

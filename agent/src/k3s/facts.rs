@@ -13,6 +13,7 @@ use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
 use crate::config::decides_cluster;
 use crate::decide::Learner;
+use crate::edge::fs::any_there;
 use crate::edge::systemd::UnitState;
 use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
 
@@ -237,10 +238,7 @@ impl K3sFacts {
     /// Whether a server has run here. A CA of the operator's own, put there before the first start, is not
     /// cluster data.
     pub fn left_by_a_server(&self) -> Known<()> {
-        let parts = [&self.disk.wal, &self.disk.sqlite, &self.issued];
-        let there = parts.iter().find(|part| part.yes().is_some());
-        let told = there.or_else(|| parts.iter().find(|part| part.is_unknown()));
-        told.map_or(Known::Absent, |part| (*part).clone())
+        any_there([&self.disk.wal, &self.disk.sqlite, &self.issued].map(Known::clone))
     }
 
     /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.

@@ -169,10 +169,8 @@ impl<'a> Cluster<'a> {
             (_, vote) => format!("{vote} of {wanted} servers {does}"),
         };
         for (count, what) in [(self.agents, "agent"), (self.balancers, "balancer")] {
-            match count {
-                0 => {}
-                1 => text.push_str(&format!(", 1 {what}")),
-                count => text.push_str(&format!(", {count} {what}s")),
+            if count > 0 {
+                text.push_str(&format!(", {}", counted(count, what)));
             }
         }
         text.push_str(&match (&*self.not_ready, alone) {
@@ -240,6 +238,16 @@ pub fn listed(all: &[&str]) -> String {
         0 => named.join(", "),
         more => format!("{} and {more} more", named.join(", ")),
     }
+}
+
+/// `1 server`, `3 servers`.
+pub fn counted(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// `yes`, `no`, or the word for an unknown fact.
+pub fn yes_or_no(fact: Option<bool>, unknown: &'static str) -> &'static str {
+    fact.map_or(unknown, |fact| if fact { "yes" } else { "no" })
 }
 
 /// A time for people: two units at most.

@@ -20,11 +20,11 @@ pub(crate) mod testing;
 mod vitals;
 mod wrap;
 
-pub use headline::{awaited_founders, headline, listed, span};
+pub use headline::{awaited_founders, counted, headline, listed, span, yes_or_no};
 pub use refusal::refusal;
 pub use status::{
-    PhaseTime, Status, StatusBackup, StatusDecisions, StatusFloating, StatusInputs, StatusK3s, StatusNode,
-    StatusPeer, StatusWanted, Timeline,
+    PhaseTime, Status, StatusBackup, StatusDecisions, StatusFloating, StatusK3s, StatusNode, StatusPeer,
+    StatusWanted, Timeline,
 };
 pub use summary::summary;
 pub use table::{status_table, why_text};

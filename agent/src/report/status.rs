@@ -22,6 +22,7 @@ use crate::gossip::{Claim, GossipCounters, RefusalClaim, Role, WantedRole, role_
 use crate::ledger::{Data, Record};
 use crate::report::decisions::Kind;
 use crate::types::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
+use muster_core::config::{FoundingMode, HealingMode, Settings};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Status {
@@ -127,10 +128,8 @@ pub struct StatusObjections {
 pub struct StatusFloating {
     pub address: IpAddr,
     /// The server that has it, if that is known.
-    #[serde(default)]
     pub holder: Option<String>,
     /// How long the server has held it, as seen from this machine.
-    #[serde(default)]
     pub since_seconds: Option<u64>,
 }
 
@@ -171,7 +170,7 @@ impl StatusSummary {
     }
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StatusNode {
     /// Its identity; empty while the ledger cannot be read.
     pub id: String,
@@ -305,7 +304,6 @@ pub struct StatusK3s {
     pub api: Option<bool>,
     /// The voters in the ledger, names with addresses. A lost quorum is determined by them. Empty on an
     /// agent.
-    #[serde(default)]
     pub voters: BTreeMap<String, IpAddr>,
     /// Former servers whose Nodes keep volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -384,37 +382,32 @@ fn seconds(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1_000.0).round() / 1_000.0
 }
 
-/// Builds the status of a tick.
+/// The part of a status that follows from a tick and the settings. The engine adds the rest.
 pub fn status(
     seen: &Observed,
     plan: &Plan,
     record: &Record,
     timeline: &Timeline,
-    fixed: &StatusInputs,
+    settings: &Settings,
+    k3s_version: String,
 ) -> Status {
     let fact = |known: &Known<bool>| known.yes().copied();
     let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
     let server = plan.role == Role::Server;
     Status {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster: fixed.cluster.clone(),
-        written_unix: fixed.wall_seconds,
         node: StatusNode {
             id: seen.node.id.to_string(),
             name: seen.node.name.clone(),
             address: Some(seen.node.address),
             role: plan.role,
-            balances: fixed.balances && record.data == Data::None,
+            balances: settings.balances && record.data == Data::None,
             era: record.era,
             generation: seen.node.generation,
-            zone: fixed.zone.clone(),
+            zone: seen.zone(settings).to_owned(),
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
-        why: plan.why.clone(),
         host: seen.host.short.iter().cloned().chain(crate::decide::token::progress(seen)).collect(),
-        notes: fixed.notes.clone(),
-        decisions: fixed.decisions.clone(),
         certificate: record.certificate.clone(),
         peers: seen
             .peers
@@ -452,11 +445,19 @@ pub fn status(
             spares: seen.peers.live().filter(|claim| is_spare(claim)).count(),
             k3s: record.wanted().cloned(),
             muster: seen.heal.restart.muster.clone(),
-            ..fixed.wanted.clone()
+            api: settings.api_addresses.clone(),
+            founders: match settings.founding {
+                FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
+                FoundingMode::Never => Vec::new(),
+            },
+            servers: settings.servers,
+            heals: settings.healing.mode == HealingMode::Auto,
+            grace_seconds: settings.healing.grace.as_secs(),
+            backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
         },
         k3s: StatusK3s {
             unit: unit_state(unit).to_owned(),
-            version: fixed.k3s_version.clone(),
+            version: k3s_version,
             next: seen.heal.restart.release.next.clone(),
             unwell: seen.heal.restart.wellness.unwell.is_some(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
@@ -465,15 +466,11 @@ pub fn status(
             hold_volumes: crate::decide::heal::hold_volumes(seen),
             voters: if server { record.voters.clone() } else { BTreeMap::new() },
         },
-        floating_address: fixed.floating.clone().filter(|_| server || fixed.balances),
-        vitals: fixed.vitals.clone(),
-        backup: fixed.backup.clone(),
         against: Some(StatusObjections { annulment: annul::stands(seen), recovery: outlook(seen) }),
-        refusal: fixed.refusal.clone(),
-        discarded: fixed.discarded,
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.passed(seen.now),
         gossip: seen.peers.counters,
+        ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     }
 }
 
@@ -498,30 +495,6 @@ fn is_spare(claim: &Claim) -> bool {
         && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
 }
 
-/// The inputs that do not come from the tick.
-#[derive(Debug, Clone)]
-pub struct StatusInputs {
-    pub floating: Option<StatusFloating>,
-    pub vitals: StatusVitals,
-    pub backup: Option<StatusBackup>,
-    pub refusal: Option<Box<RefusalClaim>>,
-    /// Whether this machine is configured as a balancer.
-    pub balances: bool,
-    pub cluster: String,
-    /// The zone of this machine; empty if it is not known.
-    pub zone: String,
-    pub k3s_version: String,
-    /// The wanted values from the settings. Spares are counted with each tick.
-    pub wanted: StatusWanted,
-    /// Wall clock, seconds since 1970.
-    pub wall_seconds: i64,
-    /// Failures that stop nothing.
-    pub notes: Vec<Why>,
-    pub decisions: StatusDecisions,
-    /// Data that was moved aside.
-    pub discarded: Discarded,
-}
-
 fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
     match unit {
         Known::Yes(UnitSeen::Inactive) | Known::Absent => "inactive",
@@ -538,16 +511,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: cluster.to_owned(),
         written_unix: wall_seconds,
-        node: StatusNode {
-            id: String::new(),
-            name: name.to_owned(),
-            address: None,
-            role: Role::Undecided,
-            balances: false,
-            era: 0,
-            generation: 0,
-            zone: String::new(),
-        },
+        node: StatusNode { name: name.to_owned(), ..StatusNode::default() },
         phase: Phase::Parked,
         since_seconds: 0.0,
         why,

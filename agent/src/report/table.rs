@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use super::discarded::words;
 use super::findings::{self, FindingContext};
-use super::headline::live_names;
+use super::headline::{live_names, yes_or_no};
 use super::{Status, StatusFloating, StatusPeer, listed, span};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why, brief, columns};
@@ -41,8 +41,8 @@ pub fn status_table(status: &Status) -> String {
             peer.role_word().to_owned(),
             if peer.live { peer.phase.word().to_owned() } else { silence(peer.silent_seconds) },
             // The last report of a silent node may be outdated.
-            fact(peer.voter.filter(|_| peer.live)).to_owned(),
-            fact(peer.ready.filter(|_| peer.live)).to_owned(),
+            yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
+            yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
             if peer.live { peer.why.clone() } else { String::new() },
         ]
     };
@@ -189,14 +189,6 @@ fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
 /// Whether an agent is healthy.
 pub(super) fn is_well(peer: &StatusPeer) -> bool {
     peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
-}
-
-fn fact(fact: Option<bool>) -> &'static str {
-    match fact {
-        Some(true) => "yes",
-        Some(false) => "no",
-        None => "-",
-    }
 }
 
 fn silence(seconds: Option<u64>) -> String {

@@ -6,8 +6,8 @@ use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::drill::shortfall;
 use crate::gossip::Role;
-use crate::report::Status;
 use crate::report::findings::FixedBy;
+use crate::report::{Status, counted};
 use crate::types::{Phase, Rule};
 
 /// Why the cluster is not healthy enough for a drill. Findings that need no action do not count.
@@ -119,8 +119,8 @@ impl Drill<'_> {
         let costs_quorum = matches!(command, DrillCommand::Quorum { .. });
         if !costs_quorum && voters.saturating_sub(1) < majority(voters) {
             return Some(format!(
-                "The cluster has {voters} {}: without this one it would lose its quorum. At least 3 are needed.",
-                if voters == 1 { "server" } else { "servers" }
+                "The cluster has {}: without this one it would lose its quorum. At least 3 are needed.",
+                counted(voters, "server")
             ));
         }
         let (DrillCommand::Server { seconds, .. } | DrillCommand::Quorum { seconds, .. }) = command else {

@@ -23,7 +23,7 @@ use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::lease::FLOATING;
 use crate::k3s::{K3sRole, Paths};
-use crate::report::Status;
+use crate::report::{Status, counted};
 use crate::types::{Known, Phase, Rule};
 
 /// Shortest time for which k3s is off.
@@ -428,7 +428,7 @@ impl Drill<'_> {
             let missing = needed.saturating_sub(joined.nodes.len());
             if told != missing {
                 told = missing;
-                let servers = if missing == 1 { "1 more server" } else { &format!("{missing} more servers") };
+                let servers = counted(missing, "more server");
                 self.say(format!(
                     "Run the same command on {servers} within {} minutes. Nothing stops before that.",
                     GATHER_TIMEOUT.as_secs() / 60
@@ -450,8 +450,7 @@ impl Drill<'_> {
 /// Whether k3s is known to be stopped here.
 async fn is_off() -> bool {
     let Known::Yes(init) = systemd::detect() else { return false };
-    let states = init.states(&[K3sRole::Server.service()]).await;
-    states.first().and_then(Known::yes).is_some_and(systemd::UnitState::is_down)
+    init.state(K3sRole::Server.service()).await.yes().is_some_and(systemd::UnitState::is_down)
 }
 
 /// A systemd timer that starts k3s shortly after the end of a drill, in case the agent was stopped in the

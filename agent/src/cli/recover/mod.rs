@@ -25,7 +25,7 @@ use crate::k3s::data::reset::wal;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
-use crate::report::{Status, StatusPeer, listed};
+use crate::report::{Status, StatusPeer, listed, yes_or_no};
 use crate::types::recovery::number;
 use crate::types::{Known, Phase, Rule};
 
@@ -277,10 +277,14 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
         let peer = named.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
         let said = match peer {
             _ if *name == status.node.name => {
-                format!("this machine; its member votes: {}", word(status.k3s.voter))
+                format!("this machine; its member votes: {}", yes_or_no(status.k3s.voter, "unknown"))
             }
             Some(peer) if peer.live && peer.role == Role::Server => {
-                format!("live; its member votes: {}; it says {:?}", word(peer.voter), peer.why)
+                format!(
+                    "live; its member votes: {}; it says {:?}",
+                    yes_or_no(peer.voter, "unknown"),
+                    peer.why
+                )
             }
             Some(peer) if peer.live => "live, but no longer a server".to_owned(),
             Some(peer) => match peer.silent_seconds {
@@ -318,14 +322,6 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
             "k3s has no snapshots under {}. For Muster's backups: muster backup list",
             db.join("snapshots").display()
         ),
-    }
-}
-
-fn word(fact: Option<bool>) -> &'static str {
-    match fact {
-        Some(true) => "yes",
-        Some(false) => "no",
-        None => "unknown",
     }
 }
 
@@ -370,7 +366,7 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8
         peer.name,
         peer.address,
         peer.role,
-        word(peer.voter)
+        yes_or_no(peer.voter, "unknown")
     );
     paragraph!(
         "k3s is stopped here, its data moved aside, not deleted, and this machine joins through {} as a new node.",

@@ -22,7 +22,6 @@ use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::{Paths, step};
 use crate::ledger::Record;
 use crate::report::Status;
-use crate::types::Known;
 use crate::types::recovery::number;
 
 /// Restores a backup on a server of the existing cluster.
@@ -52,13 +51,8 @@ pub(super) fn living(
     }
     step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
     let paths = Paths::of(&settings);
-    let now = runtime()?.block_on(async {
-        let http = Http::new();
-        match EtcdApi::local(&http, &paths) {
-            Known::Yes(etcd) => etcd.revision().await.ok(),
-            Known::Absent | Known::Unknown(_) => None,
-        }
-    });
+    let http = Http::new();
+    let now = runtime()?.block_on(async { EtcdApi::local(&http, &paths).yes()?.revision().await.ok() });
     let age = age(about.taken_unix);
     match now {
         Some(now) => paragraph!(

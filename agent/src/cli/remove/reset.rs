@@ -32,10 +32,11 @@ use crate::k3s::facts::ListedMember;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, probe};
 use crate::ledger::{self, Record};
+use crate::report::counted;
 use crate::types::{CaHash, Datastore, Known, Secret, url_host};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(95);
+const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 /// The file that holds the node's identity. The token, the backups, the log and the host journal stay.
 const IDENTITY: &str = "ledger.json";
 
@@ -91,16 +92,12 @@ fn judge(seen: &ResetFacts, gives_up: bool) -> Result<(), Refusal> {
         None => "the other servers do not report whether they have all of the cluster's data".to_owned(),
         Some(voters) if seen.alive < majority(voters.len()) => format!(
             "the cluster has {} that vote. Without this machine {} would be left, which is too few",
-            servers(voters.len()),
+            counted(voters.len(), "server"),
             seen.alive
         ),
         Some(_) => return Ok(()),
     };
     Err(Refusal { reason, command: "reset" })
-}
-
-fn servers(count: usize) -> String {
-    format!("{count} {}", if count == 1 { "server" } else { "servers" })
 }
 
 /// Whether this machine would create a cluster of its own as soon as it is a new node.
@@ -197,7 +194,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     // A new node begins with these settings: they must be right.
     let settings = &ctx.settings().map_err(|errors| anyhow::anyhow!("{errors}\nNothing was changed"))?;
     let state_dir = settings.state_dir.clone();
-    let paths = Paths::new(&settings.k3s.data_dir, &state_dir);
+    let paths = Paths::of(settings);
     // An unreadable ledger is a good reason for a reset.
     let record = ledger::peek(&state_dir).ok().flatten();
     let peers = ctx.status().map(|status| status.peers).unwrap_or_default();
@@ -267,13 +264,7 @@ async fn gives_up(
     mounts: &Mounts,
     allowed: impl AsyncFn() -> Result<(), Refusal>,
 ) -> anyhow::Result<Result<Vec<Rename>, Refusal>> {
-    let mut ran = Vec::new();
-    for role in [K3sRole::Server, K3sRole::Agent] {
-        if is_installed(init, role.service()).await {
-            init.stop(role.service(), STOP_TIMEOUT).await?;
-            ran.push(role.service());
-        }
-    }
+    let ran = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
     // The other servers must be able to do without this machine now, not only a moment ago.
     if let Err(reason) = allowed().await {
         for service in ran {
@@ -290,8 +281,19 @@ async fn gives_up(
     Ok(Ok(moves))
 }
 
-pub(crate) async fn is_installed(init: &dyn Init, service: &str) -> bool {
-    init.states(&[service]).await.first().is_none_or(|state| !state.is_absent())
+/// Stops those of these services that are installed, and returns them.
+pub(crate) async fn stop_installed<'a>(
+    init: &dyn Init,
+    services: &[&'a str],
+) -> anyhow::Result<Vec<&'a str>> {
+    let mut stopped = Vec::new();
+    for &service in services {
+        if !init.state(service).await.is_absent() {
+            init.stop(service, STOP_TIMEOUT).await?;
+            stopped.push(service);
+        }
+    }
+    Ok(stopped)
 }
 
 fn show(moves: &[Rename]) {

@@ -54,9 +54,9 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let world = loop {
         match engine::begin(&settings).await {
             Ok(world) => break world,
-            Err(failure) => {
-                let unwritable = failure.why.rule == Rule::LedgerUnwritable;
-                parking.report(failure.why, &metrics);
+            Err(why) => {
+                let unwritable = why.rule == Rule::LedgerUnwritable;
+                parking.report(why, &metrics);
                 tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed. Only a

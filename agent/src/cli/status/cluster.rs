@@ -16,7 +16,7 @@ use crate::edge::clock;
 use crate::edge::http::{Http, HttpRequest};
 use crate::gossip::Role;
 use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
-use crate::report::{Status, headline, span};
+use crate::report::{Status, StatusPeer, headline, span};
 
 /// How long a server may take to answer.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -92,12 +92,10 @@ fn text(found: &[Finding]) -> String {
 
 /// Probes every live server. Those without a clear answer are left out: version 0.1.0 has no readiness page.
 async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
-    let own = (status.node.role == Role::Server).then_some(status.node.address).flatten();
-    let own = own.map(|address| (status.node.name.clone(), address));
-    let peers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    let is_asked = |one: &StatusPeer| one.live && one.role == Role::Server && !one.address.is_unspecified();
     let http = Arc::new(Http::new());
     let mut looks = JoinSet::new();
-    for (name, address) in peers.map(|peer| (peer.name.clone(), peer.address)).chain(own) {
+    for StatusPeer { name, address, .. } in status.machines().into_iter().filter(is_asked) {
         let http = Arc::clone(&http);
         looks.spawn(async move { (name, takes_requests(&http, address, port).await) });
     }

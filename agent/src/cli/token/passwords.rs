@@ -11,7 +11,7 @@ use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
 use crate::report::{StatusPeer, listed};
-use crate::types::{Known, Rule};
+use crate::types::Rule;
 
 /// Enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
@@ -42,12 +42,8 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
         let paths = Paths::of(settings);
         let wanted = PasswordHistory::of(settings).newest().id();
         // The old entry is deleted only when every server runs with the new password.
-        let is_over = || match EtcdApi::local(&http, &paths) {
-            Known::Yes(etcd) => {
-                runtime.block_on(etcd.bootstrap_entries()).is_ok_and(|all| all.keys().eq([&wanted]))
-            }
-            Known::Absent | Known::Unknown(_) => false,
-        };
+        let entries = || runtime.block_on(EtcdApi::local(&http, &paths).yes()?.bootstrap_entries()).ok();
+        let is_over = || entries().is_some_and(|all| all.keys().eq([&wanted]));
         server.follow(Rule::K3sPasswordsChanging, CHANGE_TIMEOUT, is_over)?
     };
     if !changed {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::remove::leave;
-use super::remove::reset::{self, Refusal, STOP_TIMEOUT, is_installed};
+use super::remove::reset::{self, Refusal};
 use super::terminal::follow::{Progress, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
@@ -189,13 +189,9 @@ impl Uninstall {
 
     /// Stops the services. They run again if the cluster cannot do without this machine now.
     async fn stop(&self, init: &dyn Init) -> anyhow::Result<()> {
-        let k3s = K3S_SERVICES.into_iter().filter(|_| self.owns_k3s);
-        let mut services = Vec::new();
-        for service in ["muster"].into_iter().chain(k3s) {
-            if is_installed(init, service).await {
-                init.stop(service, STOP_TIMEOUT).await?;
-                services.push(service);
-            }
+        let mut services = reset::stop_installed(init, &["muster"]).await?;
+        if self.owns_k3s {
+            services.extend(reset::stop_installed(init, &K3S_SERVICES).await?);
         }
         if let Err(reason) = self.guard(false).await {
             // Muster starts the right k3s service itself.
@@ -204,12 +200,7 @@ impl Uninstall {
             }
             bail!("nothing was deleted: {reason}");
         }
-        for service in ["muster-leave", "muster-metadata"] {
-            if is_installed(init, service).await {
-                init.stop(service, STOP_TIMEOUT).await?;
-                services.push(service);
-            }
-        }
+        services.extend(reset::stop_installed(init, &["muster-leave", "muster-metadata"]).await?);
         for service in services {
             init.disable(service).await?;
         }

@@ -6,7 +6,6 @@ use zeroize::Zeroizing;
 
 use crate::config::NextToken;
 use crate::edge::fs::{self, FsError};
-use crate::types::Known;
 
 pub fn path(state_dir: &Path) -> PathBuf {
     state_dir.join("next-token.json")
@@ -14,10 +13,7 @@ pub fn path(state_dir: &Path) -> PathBuf {
 
 /// The stored token, if it is readable. Otherwise the other machines send it again.
 pub fn read(state_dir: &Path) -> Option<NextToken> {
-    match fs::known_text(&path(state_dir)) {
-        Known::Yes(text) => NextToken::parse(Zeroizing::new(text).as_bytes()),
-        Known::Absent | Known::Unknown(_) => None,
-    }
+    NextToken::parse(Zeroizing::new(fs::read_text(&path(state_dir)).ok()??).as_bytes())
 }
 
 pub fn save(state_dir: &Path, next: &NextToken) -> Result<(), FsError> {

@@ -82,6 +82,12 @@ pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_str(&read_text(path).ok()??).ok()
 }
 
+/// Saves a value as JSON that only its owner can read, as [`write_atomic`] does.
+pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), FsError> {
+    let text = serde_json::to_vec(value).map_err(|error| FsError::changing(path, "encode")(error.into()))?;
+    write_atomic(path, &text, 0o600)
+}
+
 /// Reads a file into the three-valued answer.
 pub fn known_bytes(path: &Path) -> Known<Vec<u8>> {
     known(path, read(path))
@@ -114,6 +120,19 @@ pub fn known_there(path: &Path) -> Known<()> {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Known::Absent,
         Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
     }
+}
+
+/// Whether any of several things is there: yes as soon as one is, absent only when all are known to be.
+pub fn any_there(parts: impl IntoIterator<Item = Known<()>>) -> Known<()> {
+    let mut unread = None;
+    for part in parts {
+        match part {
+            Known::Yes(()) => return part,
+            Known::Unknown(what) => unread = unread.or(Some(what)),
+            Known::Absent => {}
+        }
+    }
+    unread.map_or(Known::Absent, Known::Unknown)
 }
 
 /// The names in a directory, sorted; absent when there is no such directory.

@@ -14,9 +14,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 pub use reqwest::Body;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
 
-use crate::edge::task::spawn;
+use crate::edge::task::{Task, spawn};
 use crate::types::lock;
 
 /// Pause before a port that is in use is tried again.
@@ -52,7 +51,7 @@ pub fn response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
 pub struct HttpServer {
     failure: Arc<Mutex<Option<String>>>,
     address: watch::Receiver<Option<SocketAddr>>,
-    task: JoinHandle<()>,
+    _task: Task,
 }
 
 impl HttpServer {
@@ -76,14 +75,14 @@ impl HttpServer {
                 tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         });
-        Self { failure, address, task }
+        Self { failure, address, _task: Task(task) }
     }
 
     /// A server that serves nothing and reports this cause.
     pub fn failed(cause: String) -> Self {
         let (at, address) = watch::channel(None);
         let task = spawn(async move { at.closed().await });
-        Self { failure: Arc::new(Mutex::new(Some(cause))), address, task }
+        Self { failure: Arc::new(Mutex::new(Some(cause))), address, _task: Task(task) }
     }
 
     /// Waits until the server listens, and returns the address.
@@ -99,12 +98,6 @@ impl HttpServer {
     /// Why the server does not serve, if it does not.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
-    }
-}
-
-impl Drop for HttpServer {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -21,7 +21,7 @@ type Property = (&'static str, &'static str);
 const LOADED: Property = ("Unit", "LoadState");
 const ENABLED: Property = ("Unit", "UnitFileState");
 const CHANGED: Property = ("Unit", "StateChangeTimestampMonotonic");
-pub(super) const PROPERTIES: [Property; 9] = [
+pub(super) const PROPERTIES: [Property; 8] = [
     CHANGED,
     LOADED,
     ("Unit", "ActiveState"),
@@ -29,7 +29,6 @@ pub(super) const PROPERTIES: [Property; 9] = [
     ENABLED,
     ("Service", "Result"),
     ("Service", "NRestarts"),
-    ("Service", "ExecMainStatus"),
     ("Service", "MainPID"),
 ];
 
@@ -141,7 +140,6 @@ fn variant(body: &[u8]) -> Option<String> {
     Some(match body.get(..3)? {
         b"\x01s\0" => String::from_utf8(body.get(8..8 + length(body, 4)?)?.to_vec()).ok()?,
         b"\x01u\0" => u32::from_le_bytes(bytes(body, 4)?).to_string(),
-        b"\x01i\0" => i32::from_le_bytes(bytes(body, 4)?).to_string(),
         b"\x01t\0" => u64::from_le_bytes(bytes(body, 8)?).to_string(),
         _ => return None,
     })
@@ -177,7 +175,7 @@ mod tests {
     fn answers(changed_at_the_end: u8) -> Vec<u8> {
         let number = |(kind, value)| message(METHOD_RETURN, &[1, kind, 0, 0, value, 0, 0, 0]);
         let texts = ["loaded", "active", "running", "enabled", "success"].map(text).concat();
-        let numbers = [(b'u', 2), (b'i', 1), (b'u', 77)].map(number).concat();
+        let numbers = [(b'u', 2), (b'u', 77)].map(number).concat();
         [text("loaded"), time(9), time(9), message(SIGNAL, b"news"), texts, numbers, time(changed_at_the_end)]
             .concat()
     }
@@ -192,7 +190,7 @@ mod tests {
     #[tokio::test]
     async fn answers_read_like_the_output_of_systemctl() {
         let shown = "StateChangeTimestampMonotonic=9\nLoadState=loaded\nActiveState=active\nSubState=running\n\
-                     UnitFileState=enabled\nResult=success\nNRestarts=2\nExecMainStatus=1\nMainPID=77\n";
+                     UnitFileState=enabled\nResult=success\nNRestarts=2\nMainPID=77\n";
         assert_eq!(block(&answers(9)).await.unwrap(), shown);
         let unused = block(&[text("loaded"), time(0), text("disabled")].concat()).await.unwrap();
         assert_eq!(unused, format!("LoadState=loaded\nUnitFileState=disabled\n{NEVER_STARTED}"));

@@ -51,8 +51,6 @@ pub struct UnitState {
     pub result: String,
     /// Automatic restarts since somebody started the unit.
     pub restarts: u32,
-    /// Exit status of the last main process. k3s may exit with 0 after a failed join.
-    pub main_status: i32,
     /// Main process, 0 when there is none.
     pub main_pid: u32,
     /// Whether it starts at boot.
@@ -114,7 +112,6 @@ fn parse_block(block: &str) -> Known<UnitState> {
         sub: value("SubState").to_owned(),
         result: value("Result").to_owned(),
         restarts: value("NRestarts").parse().unwrap_or(0),
-        main_status: value("ExecMainStatus").parse().unwrap_or(0),
         main_pid: value("MainPID").parse().unwrap_or(0),
         enabled: value("UnitFileState").starts_with("enabled"),
         since_monotonic_us: value("StateChangeTimestampMonotonic").parse().unwrap_or(0),
@@ -127,6 +124,11 @@ pub trait Init: Send + Sync {
     fn kind(&self) -> InitKind;
     /// The states of the services, in the given order; absent if there is no such service.
     async fn states(&self, services: &[&str]) -> Vec<Known<UnitState>>;
+
+    /// The state of one service.
+    async fn state(&self, service: &str) -> Known<UnitState> {
+        self.states(&[service]).await.pop().unwrap_or_default()
+    }
     /// Makes the init system read changed service files.
     ///
     /// # Errors
@@ -169,11 +171,8 @@ pub struct Systemd;
 impl Systemd {
     async fn order(&self, doing: &'static str, args: &[&str], within: Duration) -> Result<(), InitError> {
         let service = args.last().copied().unwrap_or("systemd").to_owned();
-        exec::run("systemctl", args, within).await.map(drop).map_err(|source| InitError {
-            doing,
-            service,
-            source,
-        })
+        let result = exec::run("systemctl", args, within).await;
+        result.map(drop).map_err(|source| InitError { doing, service, source })
     }
 }
 
@@ -261,7 +260,7 @@ mod tests {
         let states = parse_show(TWO, 2);
         let server = states[0].yes().unwrap();
         assert_eq!((server.active.as_str(), server.sub.as_str()), ("activating", "auto-restart"));
-        assert_eq!((server.result.as_str(), server.restarts, server.main_status), ("exit-code", 17, 1));
+        assert_eq!((server.result.as_str(), server.restarts), ("exit-code", 17));
         assert!(server.enabled && server.is_up() && !server.is_down());
         assert_eq!(states[1], Known::Absent);
     }

@@ -49,11 +49,8 @@ impl OpenRc {
         within: Duration,
     ) -> Result<(), InitError> {
         let service = args.iter().find(|arg| arg.starts_with("k3s")).copied().unwrap_or(program).to_owned();
-        exec::run(program, args, within).await.map(drop).map_err(|source| InitError {
-            doing,
-            service,
-            source,
-        })
+        let result = exec::run(program, args, within).await;
+        result.map(drop).map_err(|source| InitError { doing, service, source })
     }
 
     async fn state(&self, service: &str) -> Known<UnitState> {

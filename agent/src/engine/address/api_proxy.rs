@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
-use super::candidate::{AddressCandidate, LeaseAccess};
+use super::lease_relay::RelayClient;
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
-use crate::edge::http::{Credentials, HttpRequest, Trust};
-use crate::edge::task::spawn;
+use crate::edge::http::HttpRequest;
+use crate::edge::task::{Task, spawn};
+use crate::engine::heal::survey::Surveyor;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
 use crate::types::{Known, lock};
@@ -23,7 +24,9 @@ const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
 pub(crate) struct HealthChecker {
-    pub(crate) who: AddressCandidate,
+    pub(crate) who: Surveyor,
+    /// How a balancer reaches the Lease. A server has none, and uses its own API.
+    pub(crate) relay_client: Option<RelayClient>,
     /// The port of the readiness page.
     pub(crate) page: u16,
     /// The servers known from gossip.
@@ -32,9 +35,9 @@ pub(crate) struct HealthChecker {
 
 /// Proxies connections until it is ended or dropped.
 pub(crate) struct ApiProxy {
-    end: Option<oneshot::Sender<Duration>>,
+    task: Task,
+    end: oneshot::Sender<Duration>,
     failure: Arc<Mutex<Option<String>>>,
-    task: JoinHandle<()>,
 }
 
 impl ApiProxy {
@@ -43,7 +46,7 @@ impl ApiProxy {
     pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.set(&pool);
-        if let LeaseAccess::Server(_) = checker.who.keeper {
+        if checker.relay_client.is_none() {
             // The local API has just written the Lease, so it is ready.
             pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
@@ -55,7 +58,7 @@ impl ApiProxy {
         }
         let (end, ended) = oneshot::channel();
         let task = spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
-        Self { end: Some(end), failure, task }
+        Self { task: Task(task), end, failure }
     }
 
     /// Why the proxy could not listen, if it failed.
@@ -66,11 +69,9 @@ impl ApiProxy {
     /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
     /// given time to finish.
     pub(crate) async fn end(mut self, patience: Duration) {
-        if let Some(end) = self.end.take() {
-            // A task that has ended has no connections.
-            let _ = end.send(patience);
-        }
-        let _ = (&mut self.task).await;
+        // A task that has ended has no connections.
+        let _ = self.end.send(patience);
+        let _ = (&mut self.task.0).await;
     }
 }
 
@@ -80,12 +81,6 @@ fn listen(at: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> 
     proxy.ok()
 }
 
-impl Drop for ApiProxy {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
 impl HealthChecker {
     async fn run(
         self,
@@ -93,22 +88,21 @@ impl HealthChecker {
         pool: Arc<Pool>,
         mut proxy: Option<Proxy>,
         failure: Arc<Mutex<Option<String>>>,
-        mut ended: oneshot::Receiver<Duration>,
+        ended: oneshot::Receiver<Duration>,
     ) {
-        let patience = loop {
-            tokio::select! {
-                biased;
-                patience = &mut ended => break patience,
-                () = self.round(&pool) => {}
+        let checks = async {
+            loop {
+                self.round(&pool).await;
+                if proxy.is_none() {
+                    proxy = listen(at, &pool, &failure);
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
-            if proxy.is_none() {
-                proxy = listen(at, &pool, &failure);
-            }
-            tokio::select! {
-                biased;
-                patience = &mut ended => break patience,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
+        };
+        let patience = tokio::select! {
+            biased;
+            patience = ended => patience,
+            never = checks => never,
         };
         if let Some(proxy) = proxy {
             proxy.end(patience.unwrap_or_default()).await;
@@ -117,9 +111,9 @@ impl HealthChecker {
 
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         let mut servers = self.heard.borrow().clone();
-        match &self.who.keeper {
-            LeaseAccess::Server(_) => drop(servers.insert(self.who.own)),
-            LeaseAccess::Balancer(relay_client) => servers = relay_client.servers(servers),
+        match &self.relay_client {
+            None => drop(servers.insert(self.who.own)),
+            Some(relay_client) => servers = relay_client.servers(servers),
         }
         servers
     }
@@ -131,7 +125,7 @@ impl HealthChecker {
 
     /// Checks every server.
     async fn round(&self, pool: &Pool) {
-        if let LeaseAccess::Balancer(relay_client) = &self.who.keeper {
+        if let Some(relay_client) = &self.relay_client {
             relay_client.refresh(&self.servers()).await;
         }
         self.set(pool);
@@ -149,15 +143,8 @@ impl HealthChecker {
 
     async fn check(&self, at: SocketAddr) -> CheckResult {
         let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
-        let page = HttpRequest {
-            url: &url,
-            trust: &Trust::Anyone,
-            credentials: Credentials::Nothing,
-            deadline: CHECK_INTERVAL,
-            most_bytes: 1_024,
-        };
-        let http = &self.who.http;
-        match tokio::join!(http.get(&page), self.takes_requests(at)) {
+        let page = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+        match tokio::join!(self.who.http.get(&page), self.takes_requests(at)) {
             // Machines of version 0.1.0 have no such page.
             (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
             (_, true) => CheckResult::Ready,
@@ -166,25 +153,14 @@ impl HealthChecker {
     }
 
     pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
-        match &self.who.keeper {
-            LeaseAccess::Server(surveyor) => {
-                let api = KubeApi::local(&surveyor.http, K3sRole::Server, &surveyor.paths, at);
-                let Known::Yes(api) = api else { return false };
-                tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
-            }
+        let Surveyor { http, paths, .. } = &self.who;
+        if self.relay_client.is_some() {
             // Without a certificate, the only answer to expect from an API is a refusal.
-            LeaseAccess::Balancer(_) => {
-                let url = format!("https://{at}/readyz");
-                let (trust, credentials) = (&Trust::Anyone, Credentials::Nothing);
-                let ask = HttpRequest {
-                    url: &url,
-                    trust,
-                    credentials,
-                    deadline: CHECK_INTERVAL,
-                    most_bytes: 1_024,
-                };
-                self.who.http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403))
-            }
+            let url = format!("https://{at}/readyz");
+            let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+            return http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403));
         }
+        let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, paths, at) else { return false };
+        tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
     }
 }

@@ -13,7 +13,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
-use super::candidate::{AddressCandidate, LeaseAccess};
 use super::lease_relay::{LeaseRelay, RelayClient};
 use super::programs::{self, Programs};
 use crate::config::{Engine, Settings};
@@ -25,6 +24,7 @@ use crate::edge::clock;
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
 use crate::edge::task::spawn;
+use crate::engine::heal::survey::Surveyor;
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
 use crate::types::{Known, Rule, Why, lock};
@@ -137,20 +137,28 @@ impl Floating {
     }
 
     /// Competes for the address, or releases it.
-    pub(crate) fn keep(&mut self, may: bool, who: &AddressCandidate) {
-        let checker = || HealthChecker { who: who.clone(), page: self.page, heard: self.servers.subscribe() };
-        let mut engine = Engine::Muster;
-        if let LeaseAccess::Balancer(relay_client) = &who.keeper {
-            engine = self.engine;
+    pub(crate) fn keep(&mut self, may: bool, who: &Surveyor, balances: bool) {
+        let checker = || HealthChecker {
+            who: who.clone(),
+            relay_client: balances.then(|| self.relay_client.clone()),
+            page: self.page,
+            heard: self.servers.subscribe(),
+        };
+        let engine = if balances { self.engine } else { Engine::Muster };
+        if balances {
             match (self.own.take(), may) {
                 (None, true) if engine == Engine::Muster => {
                     self.own = Some(LocalProxy::Muster(ApiProxy::begin(checker(), who.own)));
                 }
                 (None, true) => {
                     let floating = self.address.filter(|_| engine == Engine::HaproxyKeepalived);
-                    let run_dir = &self.run_dir;
-                    let programs =
-                        Programs::begin(checker(), relay_client.clone(), (floating, run_dir), &self.init);
+                    let programs = Programs::begin(
+                        checker(),
+                        self.relay_client.clone(),
+                        floating,
+                        &self.run_dir,
+                        &self.init,
+                    );
                     self.own = Some(LocalProxy::Others(programs));
                 }
                 (Some(LocalProxy::Others(programs)), false) => programs.end(),
@@ -243,7 +251,7 @@ async fn until(moment: Option<Duration>) {
 }
 
 struct AddressHolder {
-    who: AddressCandidate,
+    who: Surveyor,
     checker: HealthChecker,
     address: IpAddr,
     /// The kind of proxy.
@@ -270,8 +278,7 @@ struct AssignedAddress {
 impl AddressHolder {
     /// Runs until it is told to stop or its owner is dropped.
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
-        let (mut memory, mut held): (LeaseTracker, Option<AssignedAddress>) =
-            (LeaseTracker::of(FLOATS), None);
+        let (mut memory, mut held) = (LeaseTracker::of(FLOATS), None::<AssignedAddress>);
         loop {
             let ends = held.as_ref().map(|held| held.ends);
             tokio::select! {
@@ -297,11 +304,9 @@ impl AddressHolder {
     }
 
     async fn turn(&self, memory: &mut LeaseTracker, held: &mut Option<AssignedAddress>) {
-        let seen = match &self.who.keeper {
-            LeaseAccess::Server(surveyor) => {
-                surveyor.lease(FLOATING, memory, async || self.is_free().await).await
-            }
-            LeaseAccess::Balancer(relay_client) => match self.asks(relay_client).await {
+        let seen = match &self.checker.relay_client {
+            None => self.who.lease(FLOATING, memory, async || self.is_free().await).await,
+            Some(relay_client) => match self.asks(relay_client).await {
                 Some(seen) => seen,
                 None => {
                     self.leave(held, Duration::ZERO).await;
@@ -444,13 +449,12 @@ impl AddressHolder {
     /// Releases the Lease through the API of this server or another one.
     async fn give_back(&self) {
         let servers = self.checker.servers();
-        let surveyor = match &self.who.keeper {
-            LeaseAccess::Server(surveyor) => surveyor,
-            LeaseAccess::Balancer(relay_client) => return relay_client.give_back(&servers).await,
-        };
+        if let Some(relay_client) = &self.checker.relay_client {
+            return relay_client.give_back(&servers).await;
+        }
         let others = servers.into_iter().filter(|one| *one != self.who.own);
-        for address in std::iter::once(surveyor.loopback).chain(others) {
-            if surveyor.give_back(FLOATING, FLOATS.duration, SocketAddr::new(address, 6443)).await {
+        for address in std::iter::once(self.who.loopback).chain(others) {
+            if self.who.give_back(FLOATING, FLOATS.duration, SocketAddr::new(address, 6443)).await {
                 return;
             }
         }

@@ -21,7 +21,7 @@ use crate::config::Settings;
 use crate::decide::heal::Holder;
 use crate::edge::clock;
 use crate::edge::http::challenge::{Challenges, challenge};
-use crate::edge::http::serve::{Body, PendingResponse, now};
+use crate::edge::http::serve::{Body, PendingResponse, now, response};
 use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::engine::heal::survey::Surveyor;
 use crate::gossip::{Signer, signed};
@@ -156,11 +156,7 @@ impl LeaseRelay {
         if request.uri().path() != PATH {
             return None;
         }
-        let refused = |status: StatusCode, text: &'static str| {
-            let mut answer = Response::new(Body::from(text));
-            *answer.status_mut() = status;
-            Some(now(answer))
-        };
+        let refused = |status: StatusCode, text: &'static str| Some(now(response(status, text)));
         let (Some(signer), Some((of, intent))) = (&self.signer, request.uri().query().and_then(read)) else {
             return refused(StatusCode::NOT_FOUND, "there is no such question\n");
         };
@@ -189,9 +185,7 @@ impl LeaseRelay {
         let (signer, cluster, state) = (Arc::clone(signer), self.cluster.clone(), Arc::clone(&self.state));
         Some(Box::pin(async move {
             let Some(told) = write_for_balancer(surveyor, &state, of.as_str(), intent).await else {
-                let mut answer = Response::new(Body::from("the API does not answer\n"));
-                *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-                return answer;
+                return response(StatusCode::SERVICE_UNAVAILABLE, "the API does not answer\n");
             };
             let text = serde_json::to_string(&RelayReply { servers, balancers, ..told }).unwrap_or_default();
             Response::new(Body::from(signer.sign(&cluster, &statement(&challenge, &question), &text)))

@@ -1,14 +1,12 @@
 //! Connects the floating address to the loop.
 
 pub(super) mod api_proxy;
-mod candidate;
 pub(super) mod floating;
 pub(super) mod lease_relay;
 pub(crate) mod programs;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use super::Real;
 use super::heal::survey::Surveyor;
@@ -16,7 +14,6 @@ use crate::decide::{AddressSeen, Observed};
 use crate::engine::Outcome;
 use crate::ledger::{Data, Record};
 use crate::types::lock;
-use candidate::{AddressCandidate, LeaseAccess};
 use lease_relay::ApiMachines;
 
 impl Real {
@@ -47,21 +44,7 @@ impl Real {
     /// Competes for the address as a server or a balancer, or releases it.
     pub(super) fn hold_address(&mut self, may: bool) -> Outcome {
         let balances = self.settings.balances && lock(&self.ledger).record().data == Data::None;
-        let keeper = if balances {
-            LeaseAccess::Balancer(self.floating.relay_client.clone())
-        } else {
-            LeaseAccess::Server(self.surveyor())
-        };
-        self.floating.keep(
-            may,
-            &AddressCandidate {
-                id: self.node.id.as_str().to_owned(),
-                own: self.node.address,
-                http: Arc::clone(&self.http),
-                wake: Arc::clone(&self.wake),
-                keeper,
-            },
-        );
+        self.floating.keep(may, &self.surveyor(), balances);
         Outcome::Done
     }
 }

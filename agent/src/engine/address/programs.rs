@@ -7,15 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
-
 use super::api_proxy::HealthChecker;
 use super::lease_relay::RelayClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 use crate::config::{Engine, Settings};
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
-use crate::edge::task::spawn;
+use crate::edge::task::{Task, spawn};
 use crate::edge::{clock, exec, fs};
 use crate::types::{Rule, Why, chain, lock};
 
@@ -56,8 +54,7 @@ async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
         if !ours {
             continue;
         }
-        let state = init.states(&[name]).await.pop().and_then(|state| state.yes().cloned());
-        if state.is_some_and(|state| state.enabled || state.is_up()) {
+        if init.state(name).await.yes().is_some_and(|state| state.enabled || state.is_up()) {
             for outcome in [init.disable(name).await, init.stop(name, PROGRAM_TIMEOUT).await] {
                 if let Err(error) = outcome {
                     tracing::warn!(program = name, "{}", chain(&error));
@@ -92,7 +89,7 @@ pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
 pub(crate) struct Programs {
     why: Arc<Mutex<Option<Why>>>,
     init: Arc<dyn Init>,
-    task: JoinHandle<()>,
+    task: Task,
 }
 
 impl Programs {
@@ -100,7 +97,8 @@ impl Programs {
     pub(crate) fn begin(
         checker: HealthChecker,
         relay_client: RelayClient,
-        (floating, run_dir): (Option<IpAddr>, &Path),
+        floating: Option<IpAddr>,
+        run_dir: &Path,
         init: &Arc<dyn Init>,
     ) -> Self {
         let why = Arc::default();
@@ -110,7 +108,7 @@ impl Programs {
         yields(run_dir, true);
         let keeper =
             ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
-        let task = spawn(keeper.run(checker, relay_client, floating));
+        let task = Task(spawn(keeper.run(checker, relay_client, floating)));
         Self { why, init: Arc::clone(init), task }
     }
 
@@ -121,15 +119,9 @@ impl Programs {
 
     /// Stops the programs, too: this machine is no balancer any more.
     pub(crate) fn end(self) {
-        let init = Arc::clone(&self.init);
-        drop(self);
+        drop(self.task);
+        let init = self.init;
         spawn(async move { stop([KEEPALIVED, HAPROXY].into_iter(), &init).await });
-    }
-}
-
-impl Drop for Programs {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -185,8 +177,8 @@ impl ProgramWorker {
             Why::new(Rule::BalancerProgramFailed, detail, next)
         };
         self.write(program, text).await?;
-        let state = self.init.states(&[name]).await.pop();
-        let state = state.as_ref().and_then(|state| state.yes());
+        let state = self.init.state(name).await;
+        let state = state.yes();
         if state.is_none_or(|state| !state.enabled) {
             self.init.enable(name).await.map_err(|error| failed(chain(&error)))?;
         }

@@ -23,7 +23,7 @@ use crate::k3s::config::spec::Passwords;
 use crate::k3s::data::reset::{self, ResetFiles, restored};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
-use crate::types::{Secret, chain, lock};
+use crate::types::{Secret, lock};
 
 /// The inputs of a restore.
 struct RestoreJob {
@@ -48,17 +48,15 @@ struct RestoreJob {
 
 impl Real {
     /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
-    pub(crate) fn restore(&mut self, backup: String, ballot: u64) -> Outcome {
+    pub(crate) fn restore(&mut self, backup: String, ballot: u64) -> anyhow::Result<Outcome> {
         let Some(finder) = self.backups.finder() else {
-            return Outcome::Refused("a machine with a worker token cannot open backups".to_owned());
+            return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
         };
-        let spec = match self.spec(&K3sWanted::Provisional) {
-            Ok(Some(spec)) => spec,
-            Ok(None) => return Outcome::Refused("there is no configuration for a server".to_owned()),
-            Err(error) => return Outcome::Failed(chain(&error)),
+        let Some(spec) = self.spec(&K3sWanted::Provisional)? else {
+            return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
         };
         if self.reset.runs() {
-            return Outcome::AlreadySo;
+            return Ok(Outcome::AlreadySo);
         }
         let request = requests::read::<OpenRequest>(&self.settings.run_dir).unwrap_or_default();
         let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
@@ -67,13 +65,10 @@ impl Real {
             peer.live && peer.claim.backup.as_ref().is_some_and(|said| said.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
+        let at = |peer: &crate::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
+        let snapshot = restored(&self.k3s.paths, &backup);
         let job = RestoreJob {
-            peers: view
-                .peers
-                .values()
-                .filter(has)
-                .map(|peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port))
-                .collect(),
+            peers: view.peers.values().filter(has).map(at).collect(),
             me: self.restorer(),
             heard,
             asked: request.is_some() || view.live().any(|claim| claim.door.opened),
@@ -81,13 +76,7 @@ impl Real {
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
-            rendered: reset::files(
-                &spec,
-                &self.k3s.paths,
-                &files,
-                Some(&restored(&self.k3s.paths, &backup)),
-                self.k3s.init.kind(),
-            ),
+            rendered: reset::files(&spec, &self.k3s.paths, &files, Some(&snapshot), self.k3s.init.kind()),
             encrypts: spec.encrypts(),
             paths: self.k3s.paths.clone(),
             backup,
@@ -100,7 +89,7 @@ impl Real {
             job.prepare().await?;
             start(init.as_ref(), &log).await
         });
-        Outcome::Begun
+        Ok(Outcome::Begun)
     }
 
     /// This machine as a nominee.

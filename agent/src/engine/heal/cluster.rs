@@ -66,16 +66,14 @@ impl Real {
     }
 
     async fn node_now(&self, name: &str) -> Known<NodeSeen> {
-        match self.surveyor().kube() {
-            Known::Yes(api) => api.node(name).await.map(|node| NodeSeen {
-                // Its own etcd member makes it a server, too, where k3s has not labelled it yet.
-                server: node.etcd_name.is_some() || node.is_server(),
-                ..node_seen(&node)
-            }),
-            // Without a certificate no request was sent, so the Node may exist.
-            Known::Absent => Known::unknown("the Node", NO_ADMIN),
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
+        let surveyor = self.surveyor();
+        // Without a certificate no request was sent, so the Node may exist.
+        let api = try_yes!(surveyor.kube().or_else(|| Known::unknown("the Node", NO_ADMIN)));
+        api.node(name).await.map(|node| NodeSeen {
+            // Its own etcd member makes it a server, too, where k3s has not labelled it yet.
+            server: node.etcd_name.is_some() || node.is_server(),
+            ..node_seen(&node)
+        })
     }
 
     /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
@@ -153,11 +151,9 @@ impl Real {
 
 impl ClusterOps for Real {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
-        match self.kube_client().kube() {
-            Known::Yes(api) => api.node(name).await.map(|node| node_seen(&node)),
-            Known::Absent => Known::unknown(format!("node {name}"), UNCERTIFIED),
-            Known::Unknown(unread) => Known::Unknown(unread),
-        }
+        let client = self.kube_client();
+        let api = try_yes!(client.kube().or_else(|| Known::unknown(format!("node {name}"), UNCERTIFIED)));
+        api.node(name).await.map(|node| node_seen(&node))
     }
 
     async fn members(&mut self) -> Known<Vec<EtcdMember>> {
@@ -167,12 +163,9 @@ impl ClusterOps for Real {
     }
 
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
-        let removed = match EtcdApi::local(&self.http, &self.k3s.paths)
-            .required("this server has no certificates for etcd")
-        {
-            Ok(etcd) => etcd.remove_member(member.id).await,
-            Err(missing) => Err(missing.into()),
-        };
+        let etcd =
+            EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
+        let removed = async { etcd?.remove_member(member.id).await }.await;
         self.k3s.forget();
         done(removed)
     }

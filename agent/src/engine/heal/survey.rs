@@ -10,8 +10,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::decide::heal::{Held, Holder, NodeSeen, Order, Reach, RebootHeld};
 use crate::decide::{Drains, SurveyReading};
-use crate::edge::http::{ClientCertificate, Credentials, Http, HttpError, HttpRequest, Trust};
-use crate::edge::{clock, fs};
+use crate::edge::clock;
+use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
@@ -21,7 +21,7 @@ use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::key_file;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::types::{KeyState, Known, Secret, chain, try_known, try_yes};
+use crate::types::{KeyState, Known, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
@@ -458,28 +458,18 @@ impl Surveyor {
             return first;
         }
         let etcd = self.paths.data_dir.join("server/tls/etcd");
-        let (ca, certificate, key) = (
-            fs::known_text(&etcd.join("server-ca.crt")),
-            fs::known_text(&etcd.join("client.crt")),
-            fs::known_text(&etcd.join("client.key")).map(Secret::new),
-        );
-        let (Known::Yes(ca), Known::Yes(certificate), Known::Yes(key)) = (ca, certificate, key) else {
-            return first;
-        };
-        let certificate = ClientCertificate::new(&certificate, &key);
+        let files = ["server-ca.crt", "client.crt", "client.key"].map(|name| etcd.join(name));
+        let Known::Yes(tls) = MutualTls::read(files) else { return first };
         let url = format!("https://{}/health", SocketAddr::new(address, 2379));
-        match self.probe(&url, &Trust::Only(ca.into_bytes()), Credentials::Certificate(&certificate)).await {
+        match self.probe(&url, &tls.trust, Credentials::Certificate(&tls.certificate)).await {
             Reach::Answers => Reach::Answers,
             _ => first,
         }
     }
 
     async fn probe(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
-        match self
-            .http
-            .get(&HttpRequest { url, trust, credentials, deadline: PROBE_TIMEOUT, most_bytes: 64 * 1024 })
-            .await
-        {
+        let request = HttpRequest { url, trust, credentials, deadline: PROBE_TIMEOUT, most_bytes: 64 * 1024 };
+        match self.http.get(&request).await {
             Ok(_) => Reach::Answers,
             Err(error) if error.shows_life() && !matches!(trust, Trust::Anyone) => Reach::Answers,
             Err(HttpError::Refused { .. }) => Reach::Refuses,

@@ -25,9 +25,7 @@ impl Duplicates {
     /// The current duplicates. Each is logged once.
     pub(crate) fn detect(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
         let shared = duplicates(&self.hashes, address, view);
-        for why in shared.iter().filter(|why| !self.said.contains(why)) {
-            tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
-        }
+        super::warn(shared.iter().filter(|why| !self.said.contains(why)));
         self.said.clone_from(&shared);
         shared
     }

@@ -238,7 +238,7 @@ async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
     Some(seen)
 }
 
-fn warn(short: &[Why]) {
+fn warn<'a>(short: impl IntoIterator<Item = &'a Why>) {
     for why in short {
         tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
     }

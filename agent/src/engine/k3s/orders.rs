@@ -28,32 +28,25 @@ const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl K3s {
     /// Writes k3s's configuration and unit.
-    pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> Outcome {
+    pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
         self.order_shutdown();
         let spec = &self.last_good.instead_of(spec);
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec, &self.paths);
         let unit_path = unit.path.clone();
-        if let Err(error) = foreign_service::keep_copy(&self.paths, &unit) {
-            return Outcome::Failed(chain(&error));
-        }
+        foreign_service::keep_copy(&self.paths, &unit)?;
         // The unit comes last: while it is missing nothing can start on a half-written configuration.
         files.push(unit);
-        let written = match place::put(&files) {
-            Ok(written) => written,
-            Err(error) => return Outcome::Failed(chain(&error)),
-        };
+        let written = place::put(&files)?;
         self.last_good.note_written(spec);
         if written.is_empty() {
-            return Outcome::AlreadySo;
+            return Ok(Outcome::AlreadySo);
         }
         self.forget();
-        if written.contains(&unit_path)
-            && let Err(error) = self.init.reload().await
-        {
-            return Outcome::Failed(chain(&error));
+        if written.contains(&unit_path) {
+            self.init.reload().await?;
         }
-        Outcome::Done
+        Ok(Outcome::Done)
     }
 
     /// Makes the kubelet stop pods gracefully at shutdown, but only if the host's part is in place. Otherwise
@@ -108,26 +101,23 @@ impl K3s {
     }
 
     /// Restarts k3s. The gate checks the new start, too.
-    pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
+    pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
         self.restarted = Some(clock::since_boot());
         self.certificates = None;
         if let Some(next) = self.fetch.prepared().filter(|_| next) {
             // If the binary was replaced earlier, the running release is already kept.
             let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
-            match kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next) {
-                // SELinux labels k3s by its name, and a staged release has another one.
-                Ok(true) => RunBinary.relabel(&self.paths.binary).await,
-                Ok(false) => {
-                    let cause = format!("k3s {next} is gone from the disk, and is fetched again");
-                    self.fetch.gone();
-                    return Outcome::Failed(cause);
-                }
-                Err(error) => return Outcome::Failed(chain(&error)),
+            if !kept::exchange(&self.paths.binary, &self.paths.data_dir, runs, next)? {
+                let cause = format!("k3s {next} is gone from the disk, and is fetched again");
+                self.fetch.gone();
+                anyhow::bail!(cause);
             }
+            // SELinux labels k3s by its name, and a staged release has another one.
+            RunBinary.relabel(&self.paths.binary).await;
         }
         self.forget();
         self.last_run.forget();
-        done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await])
+        Ok(done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await]))
     }
 
     /// Brings the images of the next release, if this machine takes its images from an archive.
@@ -181,8 +171,7 @@ impl K3s {
     pub(crate) async fn discard(&mut self, number: u64) -> Outcome {
         for role in [K3sRole::Server, K3sRole::Agent] {
             let service = role.service();
-            let installed = self.init.states(&[service]).await.first().is_none_or(|state| !state.is_absent());
-            if !installed {
+            if self.init.state(service).await.is_absent() {
                 continue;
             }
             let stopped =
@@ -203,12 +192,8 @@ impl K3s {
 
     /// Whether the service of a server is down.
     pub(crate) async fn server_is_down(&self) -> Known<bool> {
-        match self.init.states(&[K3sRole::Server.service()]).await.into_iter().next() {
-            Some(Known::Yes(state)) => Known::Yes(state.is_down()),
-            Some(Known::Absent) => Known::Yes(true),
-            Some(Known::Unknown(unread)) => Known::Unknown(unread),
-            None => Known::unknown("k3s's service", "the init system did not answer"),
-        }
+        let state = self.init.state(K3sRole::Server.service()).await;
+        state.map(|state| state.is_down()).or_else(|| Known::Yes(true))
     }
 }
 

@@ -45,10 +45,8 @@ impl K3s {
         if !votes {
             *stored = StoredPasswords::default();
         } else if stored.read_at.is_none_or(|at| now.saturating_sub(at) >= interval) {
-            let entries = match EtcdApi::local(http, &self.paths) {
-                Known::Yes(etcd) => etcd.bootstrap_entries().await.ok(),
-                Known::Absent | Known::Unknown(_) => None,
-            };
+            let etcd = EtcdApi::local(http, &self.paths);
+            let entries = async { etcd.yes()?.bootstrap_entries().await.ok() }.await;
             let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
             let lasting = ids.as_ref().zip(stored.last.as_ref()).map(|(ids, before)| ids & before);
             *stored = StoredPasswords { read_at: Some(clock::since_boot()), last: ids, lasting };
@@ -74,26 +72,23 @@ impl K3s {
         etcd.bootstrap_entries().await.is_ok_and(|entries| entries.len() > 1)
     }
 
-    pub(crate) async fn change_passwords(&self, http: &Http, step: &TokenStep) -> Outcome {
+    pub(crate) async fn change_passwords(&self, http: &Http, step: &TokenStep) -> anyhow::Result<Outcome> {
         let Known::Yes(etcd) = EtcdApi::local(http, &self.paths) else {
-            return Outcome::Failed("this server's certificates for etcd cannot be read".to_owned());
+            anyhow::bail!("this server's certificates for etcd cannot be read");
         };
         let wanted = self.history.newest();
-        let changed = async {
-            let entries = etcd.bootstrap_entries().await?;
-            let old = self.history.all().skip(1).map(Passwords::id).filter(|id| entries.contains_key(id));
-            let old: Vec<String> = old.collect();
-            match step {
-                TokenStep::AddPassword if !entries.contains_key(&wanted.id()) => {
-                    let value = bootstrap::entry_for(wanted, &entries, &self.history)?;
-                    etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
-                }
-                TokenStep::RemoveOldPasswords if !old.is_empty() => {
-                    etcd.remove_bootstrap_entries(&old, &wanted.id()).await.map(|()| Outcome::Done)
-                }
-                _ => Ok(Outcome::AlreadySo),
+        let entries = etcd.bootstrap_entries().await?;
+        let old = self.history.all().skip(1).map(Passwords::id).filter(|id| entries.contains_key(id));
+        let old: Vec<String> = old.collect();
+        match step {
+            TokenStep::AddPassword if !entries.contains_key(&wanted.id()) => {
+                let value = bootstrap::entry_for(wanted, &entries, &self.history)?;
+                etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
             }
-        };
-        changed.await.unwrap_or_else(Outcome::failed)
+            TokenStep::RemoveOldPasswords if !old.is_empty() => {
+                etcd.remove_bootstrap_entries(&old, &wanted.id()).await.map(|()| Outcome::Done)
+            }
+            _ => Ok(Outcome::AlreadySo),
+        }
     }
 }

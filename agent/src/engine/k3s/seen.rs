@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::K3s;
 use crate::decide::gate::may_start;
 use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
+use crate::edge::fs::any_there;
 use crate::edge::systemd::UnitState;
 use crate::k3s::Paths;
 use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember};
@@ -69,38 +70,22 @@ pub(crate) fn member(member: &ListedMember) -> MemberSeen {
 }
 
 fn unit(state: &Known<UnitState>) -> Known<UnitSeen> {
-    match state {
+    let seen = |state: &UnitState| match state.active.as_str() {
         // systemd calls a unit "activating" while the gate holds it back.
-        Known::Yes(state) if state.active == "activating" && state.is_down() => {
-            Known::Yes(UnitSeen::Inactive)
-        }
-        Known::Yes(state) => Known::Yes(match state.active.as_str() {
-            "active" | "reloading" => UnitSeen::Active,
-            "activating" | "deactivating" => UnitSeen::Starting,
-            "failed" => UnitSeen::Failed,
-            _ => UnitSeen::Inactive,
-        }),
-        // A unit that is not installed does not run.
-        Known::Absent => Known::Yes(UnitSeen::Inactive),
-        Known::Unknown(unread) => Known::Unknown(unread.clone()),
-    }
-}
-
-/// Whether any of several things is there: yes as soon as one is, absent only when all are known to be.
-fn any(parts: &[&Known<()>]) -> Known<()> {
-    if parts.iter().any(|part| part.yes().is_some()) {
-        return Known::Yes(());
-    }
-    match parts.iter().find(|part| part.is_unknown()) {
-        Some(unknown) => (*unknown).clone(),
-        None => Known::Absent,
-    }
+        "activating" if state.is_down() => UnitSeen::Inactive,
+        "active" | "reloading" => UnitSeen::Active,
+        "activating" | "deactivating" => UnitSeen::Starting,
+        "failed" => UnitSeen::Failed,
+        _ => UnitSeen::Inactive,
+    };
+    // A unit that is not installed does not run.
+    state.as_ref().map(seen).or_else(|| Known::Yes(UnitSeen::Inactive))
 }
 
 fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
-    let disk_ca = disk.ca.as_ref().map(|_| ());
     let healthy = facts.live.as_ref().and_then(|live| live.etcd_healthy.clone());
+    let members = facts.live.as_ref().and_then(|live| live.members.as_ref());
     // A learner's etcd calls itself healthy, and a voter without a quorum is still listed as one: both must
     // say yes.
     let voter = match (facts.voter(), healthy) {
@@ -121,16 +106,12 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         binary,
         server_unit: unit(&facts.server_unit),
         agent_unit: unit(&facts.agent_unit),
-        server_data: any(&[&disk.wal, &disk.sqlite, &disk_ca]),
+        server_data: any_there([disk.wal.clone(), disk.sqlite.clone(), disk.ca.as_ref().map(drop)]),
         agent_data: disk.kubelet_certificate.clone(),
         disk_ca: disk.ca.clone(),
         served_ca: facts.live.as_ref().and_then(|live| live.ca.clone()),
         voter,
-        members: facts
-            .live
-            .as_ref()
-            .and_then(|live| live.members.as_ref())
-            .map(|list| list.iter().map(member).collect()),
+        members: members.map(|list| list.iter().map(member).collect()),
         api: facts.api_ready(),
         ready: facts.node_ready(),
         configuration: config.as_ref().map(drop),
@@ -178,14 +159,8 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let role = ledger.role?;
     facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
     let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
-    let unsaid = || {
-        Why::new(
-            Rule::GateRefused,
-            "the gate refused the last start",
-            "started again by itself; journalctl -u k3s",
-        )
-    };
-    Some(asked.err().unwrap_or_else(unsaid))
+    let (detail, next) = ("the gate refused the last start", "started again by itself; journalctl -u k3s");
+    Some(asked.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next)))
 }
 
 /// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and

@@ -23,6 +23,7 @@ use crate::types::{CaHash, Known, MemberSeen, Secret};
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The latest answers, and when they came.
+#[derive(Default)]
 pub(crate) struct Supervisors {
     http: Arc<Http>,
     checks: BTreeMap<IpAddr, (Duration, Known<CaBundle>)>,
@@ -33,13 +34,7 @@ pub(crate) struct Supervisors {
 
 impl Supervisors {
     pub(crate) fn new(http: &Arc<Http>) -> Self {
-        Self {
-            http: Arc::clone(http),
-            checks: BTreeMap::new(),
-            members: None,
-            members_are_fresh: false,
-            api: BTreeMap::new(),
-        }
+        Self { http: Arc::clone(http), ..Self::default() }
     }
 
     /// Asks a machine, possibly this one, for its CA. Another local address never counts as another machine.

@@ -16,6 +16,7 @@ use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files
 use crate::types::{Rule, Why, chain};
 
 /// The decision log, and the state that keeps a decision from being written twice.
+#[derive(Default)]
 pub(crate) struct Decisions {
     directory: PathBuf,
     log: Option<DecisionLog>,
@@ -32,16 +33,7 @@ pub(crate) struct Decisions {
 impl Decisions {
     /// Opens the log; one that cannot be opened is tried again with each decision.
     pub(crate) fn new(state_dir: &Path) -> Self {
-        Self {
-            directory: state_dir.to_owned(),
-            log: None,
-            filter: DecisionFilter::default(),
-            failing: None,
-            missed: 0,
-            lost: 0,
-            by_kind: BTreeMap::new(),
-            verdicts: BTreeMap::new(),
-        }
+        Self { directory: state_dir.to_owned(), ..Self::default() }
     }
 
     /// Writes a decision, and syncs it where its kind requires that. False when it may not be on the disk.

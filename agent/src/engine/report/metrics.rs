@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::page;
 use crate::edge::clock;
-use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now};
+use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
 use crate::report::decisions::chain::Entry;
 use crate::report::findings::{FindingContext, findings};
 use crate::report::{Status, metrics};
@@ -88,17 +88,17 @@ fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
 }
 
 fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Response<Body> {
-    let mut answer = Response::new(Body::default());
     if path != PATH {
-        *answer.status_mut() = StatusCode::NOT_FOUND;
-        *answer.body_mut() = format!("there is nothing here; the metrics are at {PATH}\n").into();
-    } else if method == Method::GET || method == Method::HEAD {
-        answer.headers_mut().insert(CONTENT_TYPE, PROMETHEUS_TEXT);
-        *answer.body_mut() = page().into();
-    } else {
-        *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return response(
+            StatusCode::NOT_FOUND,
+            format!("there is nothing here; the metrics are at {PATH}\n"),
+        );
     }
+    let (mut answer, header, value) = match *method {
+        Method::GET | Method::HEAD => (response(StatusCode::OK, page()), CONTENT_TYPE, PROMETHEUS_TEXT),
+        _ => (response(StatusCode::METHOD_NOT_ALLOWED, ""), ALLOW, HeaderValue::from_static("GET, HEAD")),
+    };
+    answer.headers_mut().insert(header, value);
     answer
 }
 

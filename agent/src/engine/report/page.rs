@@ -6,7 +6,7 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
 
-use crate::edge::http::serve::{Body, CallerAddress};
+use crate::edge::http::serve::{Body, CallerAddress, response};
 use crate::report::page::policy;
 
 pub(crate) const PATH: &str = "/";
@@ -49,8 +49,7 @@ pub(crate) fn answer<T>(
 }
 
 fn plain_response(status: StatusCode, line: String) -> Response<Body> {
-    let mut answer = Response::new(line.into());
-    *answer.status_mut() = status;
+    let mut answer = response(status, line);
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     answer
 }

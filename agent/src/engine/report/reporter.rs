@@ -9,22 +9,23 @@ use std::time::Duration;
 use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
-use crate::config::{ConfigWatcher, FoundingMode, HealingMode};
+use crate::config::ConfigWatcher;
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::{Outcome, Report};
-use crate::gossip::RefusalClaim;
+use crate::gossip::{RefusalClaim, Role};
 use crate::ledger::{Data, Record};
 use crate::report::discarded::{self, Discarded};
 use crate::report::file::{status_path, write_status};
-use crate::report::{Status, StatusInputs, StatusWanted, Timeline, status};
+use crate::report::{Status, Timeline, status};
 use crate::types::{Phase, Rule, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Writes the status, and remembers the last one.
+#[derive(Default)]
 pub(crate) struct Reporter {
     path: PathBuf,
     last: Option<(Duration, Phase, Vec<Why>, u64)>,
@@ -46,18 +47,7 @@ impl Reporter {
         if let Some(why) = &unit {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
-        Self {
-            path: status_path(run_dir),
-            last: None,
-            ready: false,
-            unit,
-            settings: None,
-            aside: DiscardedSize::default(),
-            metrics: Metrics::default(),
-            timeline: Timeline::new(started),
-            events: EventWriter::default(),
-            refusal: None,
-        }
+        Self { path: status_path(run_dir), unit, timeline: Timeline::new(started), ..Self::default() }
     }
 
     /// Whether the agent must reload its settings. This applies only to a machine that is in no cluster.
@@ -188,15 +178,14 @@ impl Real {
         self.decisions.after(now, &self.node.name, report);
         self.reporter.refusal = crate::report::refusal(&self.node.name, report, &seen.host.short);
         let record = lock(&self.ledger).record().clone();
-        let inputs = self.status_inputs(now, seen, &record);
-        let status = status::status(seen, &report.plan, &record, &self.reporter.timeline, &inputs);
+        let status = self.status(now, seen, report, &record);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
         self.reporter.show(now, status, report, entered, &self.decisions);
     }
 
-    /// The parts of the status that come from neither the observation nor the plan.
-    fn status_inputs(&mut self, now: Duration, seen: &Observed, record: &Record) -> StatusInputs {
+    /// The status of a tick, with the parts that come from neither the observation nor the plan.
+    fn status(&mut self, now: Duration, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
@@ -214,35 +203,18 @@ impl Real {
             let other = claims.find(|claim| claim.owner.as_str() == id).map(|claim| claim.name.clone());
             other.or_else(|| (id == self.node.id.as_str()).then(|| self.node.name.clone()))
         };
-        StatusInputs {
-            floating: self.floating.status(now, name),
+        let shows_address = report.plan.role == Role::Server || self.settings.balances;
+        let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
+        Status {
+            written_unix: clock::wall_seconds(),
+            floating_address: self.floating.status(now, name).filter(|_| shows_address),
             vitals: self.vitals(now),
             backup: self.backups.status(seen, self.claim.as_ref()),
             refusal: self.reporter.refusal.clone(),
-            balances: self.settings.balances,
-            cluster: self.settings.cluster.clone(),
-            zone: seen.zone(&self.settings).to_owned(),
-            k3s_version: self.k3s.version(),
-            wanted: StatusWanted {
-                muster: None,
-                api: self.settings.api_addresses.clone(),
-                founders: match self.settings.founding {
-                    FoundingMode::Auto => self.settings.listed_founders.iter().copied().collect(),
-                    FoundingMode::Never => Vec::new(),
-                },
-                servers: self.settings.servers,
-                heals: self.settings.healing.mode == HealingMode::Auto,
-                grace_seconds: self.settings.healing.grace.as_secs(),
-                spares: 0,
-                k3s: None,
-                backup_seconds: Some(&self.settings.backups)
-                    .filter(|backups| backups.on)
-                    .map_or(0, |backups| backups.every.as_secs()),
-            },
-            wall_seconds: clock::wall_seconds(),
             notes: notes.into_iter().flatten().chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),
             discarded,
+            ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
         }
     }
 }

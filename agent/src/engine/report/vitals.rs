@@ -116,12 +116,7 @@ impl Sensor for Vitals {
     async fn read(&mut self, output: &Output<VitalsSeen>) -> Duration {
         let surveyor = &self.0;
         let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
-        let state = async {
-            match &etcd {
-                Known::Yes(etcd) => etcd.state().await.ok(),
-                Known::Absent | Known::Unknown(_) => None,
-            }
-        };
+        let state = async { etcd.yes()?.state().await.ok() };
         let kube = surveyor.kube();
         let cluster = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };

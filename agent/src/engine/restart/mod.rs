@@ -18,7 +18,7 @@ use crate::engine::Outcome;
 use crate::gossip::{PeerView, Role};
 use crate::k3s::K3sRole;
 use crate::ledger::Record;
-use crate::types::{Rule, chain};
+use crate::types::Rule;
 
 /// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
@@ -67,36 +67,32 @@ impl Real {
     }
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
-    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> Outcome {
+    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
         if role == K3sRole::Server && !self.ready.may_stop() {
-            return Outcome::Begun;
+            return Ok(Outcome::Begun);
         }
         self.floating.stop().await;
         self.ready.stopped();
         self.k3s.restart(role, next).await
     }
 
-    pub(super) async fn reboot(&mut self, role: Role) -> Outcome {
+    pub(super) async fn reboot(&mut self, role: Role) -> anyhow::Result<Outcome> {
         if self.is_rebooting() || role == Role::Server && !self.ready.may_stop() {
-            return Outcome::Begun;
+            return Ok(Outcome::Begun);
         }
         // Before version 257, systemd lets root reboot in spite of an inhibitor.
         if let Some(obstacle) = inhibitor::of_reboot(Path::new("/")) {
-            return Outcome::Refused(obstacle);
+            return Ok(Outcome::Refused(obstacle));
         }
-        if let Err(error) = recent_reboots::record(&self.settings.state_dir, clock::wall_seconds()) {
-            return Outcome::failed(error);
-        }
+        recent_reboots::record(&self.settings.state_dir, clock::wall_seconds())?;
         self.floating.stop().await;
         let (program, args): (_, &[_]) = match self.k3s.init.kind() {
             InitKind::Systemd => ("systemctl", &["reboot"]),
             InitKind::OpenRc => ("reboot", &[]),
         };
-        if let Err(error) = exec::run(program, args, Duration::from_secs(30)).await {
-            return Outcome::Failed(chain(&error));
-        }
+        exec::run(program, args, Duration::from_secs(30)).await?;
         self.reboot_began = Some(clock::since_boot());
-        Outcome::Done
+        Ok(Outcome::Done)
     }
 
     pub(super) fn is_rebooting(&self) -> bool {

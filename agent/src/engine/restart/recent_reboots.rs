@@ -19,7 +19,7 @@ pub(super) fn read(state_dir: &Path, now_unix: i64) -> PastReboots {
 pub(super) fn record(state_dir: &Path, now_unix: i64) -> anyhow::Result<()> {
     let mut times = read(state_dir, now_unix).within_a_day()?;
     times.push(now_unix);
-    Ok(fs::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(&times)?, 0o600)?)
+    Ok(fs::write_json(&state_dir.join(FILE), &times)?)
 }
 
 #[cfg(test)]

@@ -16,20 +16,17 @@ const WORKING_FILE: &str = "k3s-working.json";
 impl Real {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let check = self.check.poll().map(|check| {
-            let text = fs::known_text(&self.settings.state_dir.join(WORKING_FILE));
-            (check, text.yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default())
-        });
+        let working = || fs::read_json(&self.settings.state_dir.join(WORKING_FILE)).unwrap_or_default();
+        let check = self.check.poll().map(|check| (check, working()));
         let (untried, settings_version) = (self.k3s.last_good.untried(), self.k3s.last_good.version);
         TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
     }
 
     pub(crate) fn steer_trial(&mut self, seen: &Observed) {
-        if let Some(working) = self.memory.unsaved_workloads.take() {
-            let text = serde_json::to_vec(&working).unwrap_or_default();
-            if let Err(error) = fs::write_atomic(&self.settings.state_dir.join(WORKING_FILE), &text, 0o600) {
-                tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
-            }
+        if let Some(working) = self.memory.unsaved_workloads.take()
+            && let Err(error) = fs::write_json(&self.settings.state_dir.join(WORKING_FILE), &working)
+        {
+            tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
         }
         if self.check.runs() || !self.memory.wants_check(seen.now) {
             return;
@@ -42,10 +39,8 @@ impl Real {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),
             };
-            Check {
-                began,
-                found: found.map_err(|cause| Unread { what: "the workloads".into(), cause: cause.into() }),
-            }
+            let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
+            Check { began, found: found.map_err(unread) }
         });
     }
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::NextToken;
 use crate::edge::http::challenge::{Challenges, challenge};
-use crate::edge::http::serve::Body;
+use crate::edge::http::serve::{Body, response};
 use crate::edge::http::{Credentials, Http, HttpRequest};
 use crate::gossip::{Signer, signed};
 use crate::types::{NodeId, lock};
@@ -96,11 +96,7 @@ impl Handover {
         if request.uri().path() != PATH {
             return None;
         }
-        let nothing = || {
-            let mut answer = Response::new(Body::from("there is no token for this machine\n"));
-            *answer.status_mut() = StatusCode::NOT_FOUND;
-            Some(answer)
-        };
+        let nothing = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
         let asked = request.uri().query().and_then(read);
         let (Some((of, key)), Some(next)) = (asked, lock(&self.offer).clone()) else { return nothing() };
         if !next.members.contains(&of) {

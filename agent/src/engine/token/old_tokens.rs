@@ -47,6 +47,7 @@ pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
 }
 
 /// The old tokens, on a machine with the cluster token.
+#[derive(Default)]
 pub(crate) struct OldTokens {
     path: PathBuf,
     name: String,
@@ -66,9 +67,7 @@ impl OldTokens {
             name: settings.cluster.clone(),
             keys: settings.token.cluster().map(|_| gossip_keys(settings)),
 
-            memory: None,
-            written: false,
-            turned: false,
+            ..Self::default()
         }
     }
 
@@ -105,8 +104,7 @@ impl OldTokens {
         }
         if memory != before || !self.written {
             // The next tick retries. The ledger reports what is wrong with the disk.
-            let text = serde_json::to_vec(&memory).unwrap_or_default();
-            let written = fs::write_atomic(&self.path, &text, 0o600);
+            let written = fs::write_json(&self.path, &memory);
             if let (Err(error), true) = (&written, self.written) {
                 tracing::warn!(error = %chain(error), "the retired tokens could not be written");
             }
@@ -126,8 +124,7 @@ impl OldTokens {
 
     /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
     fn read(&self, cluster: &ClusterId) -> StoredKeys {
-        let text = fs::known_text(&self.path).yes().map(ToOwned::to_owned);
-        let memory = text.and_then(|text| serde_json::from_str::<StoredKeys>(&text).ok());
+        let memory = fs::read_json::<StoredKeys>(&self.path);
         let none =
             || StoredKeys { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
         memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)

@@ -14,8 +14,6 @@ pub struct ActiveSwap {
     pub path: String,
     /// `partition` or `file`.
     pub kind: String,
-    pub size_kib: u64,
-    pub used_kib: u64,
     /// Priority; negative means that the kernel chose it.
     pub priority: i32,
 }
@@ -26,8 +24,8 @@ pub fn parse_swaps(text: &str) -> anyhow::Result<Vec<ActiveSwap>> {
         let [path, kind, size, used, priority] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
-        let (size_kib, used_kib, priority) = (size.parse().ok()?, used.parse().ok()?, priority.parse().ok()?);
-        Some(ActiveSwap { path: unescape(path), kind: kind.to_owned(), size_kib, used_kib, priority })
+        size.parse::<u64>().and(used.parse::<u64>()).ok()?;
+        Some(ActiveSwap { path: unescape(path), kind: kind.to_owned(), priority: priority.parse().ok()? })
     };
     let lines = text.lines().skip(1).filter(|line| !line.trim().is_empty());
     lines.map(|line| area(line).with_context(|| format!("not a line of /proc/swaps: {line:?}"))).collect()

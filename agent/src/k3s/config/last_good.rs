@@ -129,17 +129,11 @@ impl LastGood {
         else {
             return;
         };
-        let write = |name: &str, text: serde_json::Result<Vec<u8>>| {
-            fs::write_atomic(&self.paths.state_dir.join(name), &text.unwrap_or_default(), 0o600)
-        };
         let saved = match verdict {
-            SettingsVerdict::Good => {
-                write(GOOD_FILE, serde_json::to_vec(&flags)).map(|()| self.good = Some(flags))
-            }
-            SettingsVerdict::Failed(cause) => {
-                write(FAILED_FILE, serde_json::to_vec(&Failed { flags, cause }))
-                    .map(|()| self.runs_failed = true)
-            }
+            SettingsVerdict::Good => fs::write_json(&self.paths.state_dir.join(GOOD_FILE), &flags)
+                .map(|()| self.good = Some(flags)),
+            SettingsVerdict::Failed(cause) => fs::write_json(&self.failed_file(), &Failed { flags, cause })
+                .map(|()| self.runs_failed = true),
         };
         if let Err(error) = saved {
             tracing::warn!(error = %chain(&error), "the result of k3s's changed settings could not be saved; tried again");

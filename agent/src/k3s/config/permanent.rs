@@ -54,8 +54,7 @@ impl Permanent {
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<(), FsError> {
-        let text = serde_json::to_vec(self).unwrap_or_default();
-        fs::write_atomic(&state_dir.join(FILE), &text, 0o600)
+        fs::write_json(&state_dir.join(FILE), self)
     }
 
     /// Whether it describes the cluster whose certificate has this CA.

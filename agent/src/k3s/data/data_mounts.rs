@@ -40,9 +40,7 @@ pub fn record(paths: &Paths) {
     if holding == recorded(paths) || missing(paths).is_some_and(|mount| mount.recorded_in.is_some()) {
         return;
     }
-    let written =
-        serde_json::to_vec(&holding).map(|text| fs::write_atomic(&paths.state_dir.join(FILE), &text, 0o600));
-    if let Ok(Err(error)) = written {
+    if let Err(error) = fs::write_json(&paths.state_dir.join(FILE), &holding) {
         tracing::debug!(error = %chain(&error), "the mounts of k3s's data could not be recorded");
     }
 }

@@ -43,10 +43,7 @@ impl MachineState {
 }
 
 struct MachineRow<'a> {
-    name: &'a str,
-    zone: &'a str,
-    role: Role,
-    balances: bool,
+    peer: &'a StatusPeer,
     votes: bool,
     mark: MachineState,
     state: String,
@@ -54,8 +51,8 @@ struct MachineRow<'a> {
 
 impl MachineRow<'_> {
     fn role(&self) -> &'static str {
-        match (self.role, self.votes) {
-            _ if self.balances => "balancer",
+        match (self.peer.role, self.votes) {
+            _ if self.peer.balances => "balancer",
             (Role::Server, true) => "server, votes",
             (Role::Server, false) => "server",
             (Role::Agent, _) => "agent",
@@ -81,7 +78,7 @@ fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, Stri
 
 /// All machines that belong to the cluster or are joining it. Gossip still knows those that were replaced or
 /// have left, so these are filtered out.
-fn machines(status: &Status) -> Vec<MachineRow<'_>> {
+fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
     let cluster = Cluster::of(status);
     let away = cluster.servers_away.iter().chain(&cluster.agents_away);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
@@ -91,21 +88,10 @@ fn machines(status: &Status) -> Vec<MachineRow<'_>> {
         let back = live.contains(&*peer.name);
         peer.live || away.contains(&*peer.name) || !(served || peer.why == "leaving" || back)
     };
-    let rule = status.why.first().map_or("", |why| &*why.rule);
     let etcd = status.vitals.datastore.is_none();
     // A balancer has no Node.
     let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
-    let (mark, state) = describe(status.phase, ready(status.k3s.ready, status.node.balances), rule);
-    let own = MachineRow {
-        name: &status.node.name,
-        zone: &status.node.zone,
-        role: status.node.role,
-        balances: status.node.balances,
-        votes: etcd && status.k3s.voter == Some(true),
-        mark,
-        state,
-    };
-    let others = status.peers.iter().filter(|peer| known(peer)).map(|peer| {
+    let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| known(peer))).map(|peer| {
         let (mark, state) = match (peer.live, peer.silent_seconds) {
             (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
             (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
@@ -113,29 +99,22 @@ fn machines(status: &Status) -> Vec<MachineRow<'_>> {
         };
         // The last report of a silent machine may be outdated.
         let votes = etcd && peer.live && peer.voter == Some(true);
-        MachineRow {
-            name: &peer.name,
-            zone: &peer.zone,
-            role: peer.role,
-            balances: peer.balances,
-            votes,
-            mark,
-            state,
-        }
+        MachineRow { peer, votes, mark, state }
     });
-    let mut machines: Vec<_> = std::iter::once(own).chain(others).collect();
-    machines.sort_by(|a, b| (a.role != Role::Server, a.name).cmp(&(b.role != Role::Server, b.name)));
+    let mut machines: Vec<_> = rows.collect();
+    machines.sort_by_key(|row| (row.peer.role != Role::Server, &row.peer.name));
     machines
 }
 
 pub(super) fn section(status: &Status) -> Markup {
-    let machines = machines(status);
-    let servers = machines.iter().filter(|machine| machine.role == Role::Server).count();
-    let agents = machines.iter().filter(|machine| machine.role == Role::Agent).count();
-    let balancers = machines.iter().filter(|machine| machine.balances).count();
+    let own = status.own();
+    let machines = machines(status, &own);
+    let servers = machines.iter().filter(|machine| machine.peer.role == Role::Server).count();
+    let agents = machines.iter().filter(|machine| machine.peer.role == Role::Agent).count();
+    let balancers = machines.iter().filter(|machine| machine.peer.balances).count();
     let mut zones: BTreeMap<&str, Vec<&MachineRow<'_>>> = BTreeMap::new();
     for machine in &machines {
-        zones.entry(machine.zone).or_default().push(machine);
+        zones.entry(&machine.peer.zone).or_default().push(machine);
     }
     let roles = [
         (servers, ["server", "servers"]),
@@ -176,7 +155,7 @@ fn cards(machines: &[&MachineRow<'_>]) -> Markup {
                 @let (class, sign, _) = machine.mark.shown();
                 li class=(class) {
                     i aria-hidden="true" { (sign) }
-                    div { b { (name(machine.name)) } " " span { (machine.role()) } p { (sentence(&machine.state)) } }
+                    div { b { (name(&machine.peer.name)) } " " span { (machine.role()) } p { (sentence(&machine.state)) } }
                 }
             }
         }
@@ -188,9 +167,9 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
         div.squares role="img" aria-label=(counted(machines)) {
             @for machine in machines {
                 @let (class, sign, _) = machine.mark.shown();
-                @let is_server = machine.role == Role::Server;
+                @let is_server = machine.peer.role == Role::Server;
                 i class={ (class) @if is_server { " server" } }
-                    title={ (name(machine.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
+                    title={ (name(&machine.peer.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
                     @if machine.mark != MachineState::Well { (sign) } @else if is_server { "S" }
                 }
             }
@@ -230,8 +209,8 @@ fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
     html! {
         @if !others.is_empty() { h3 { "Exceptions" } }
         (listed("exceptions", &others, EXCEPTIONS, "muster status", |machine| html! {
-            b { (name(machine.name)) } " "
-            span { (machine.role()) @if !machine.zone.is_empty() { " in zone " (name(machine.zone)) } } " "
+            b { (name(&machine.peer.name)) } " "
+            span { (machine.role()) @if !machine.peer.zone.is_empty() { " in zone " (name(&machine.peer.zone)) } } " "
             (sentence(&machine.state))
         }))
     }
