@@ -400,11 +400,9 @@ pub fn disk(paths: &Paths) -> DiskFacts {
         wal: there(&db.join("etcd/member/wal")),
         sqlite: there(&db.join("state.db")),
         tombstone: there(&db.join("etcd/tombstone")),
-        reset_flag: there(&db.join("reset-flag")),
         ca: ca_of_servers(paths).map(|bundle| bundle.hash().clone()),
         etcd_name: fs::known_text(&db.join("etcd/name")).map(|text| text.trim().to_owned()),
         kubelet_certificate: there(&data.join("agent/client-kubelet.crt")),
-        node_password: fs::known_there(&paths.node_password()),
     }
 }
 

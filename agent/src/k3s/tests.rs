@@ -29,11 +29,9 @@ fn empty_disk() -> DiskFacts {
         wal: Known::Absent,
         sqlite: Known::Absent,
         tombstone: Known::Absent,
-        reset_flag: Known::Absent,
         ca: Known::Absent,
         etcd_name: Known::Absent,
         kubelet_certificate: Known::Absent,
-        node_password: Known::Absent,
     }
 }
 

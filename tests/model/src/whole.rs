@@ -534,11 +534,9 @@ impl State {
                 wal: there(machine.data.is_some()),
                 sqlite: Known::Absent,
                 tombstone: Known::Absent,
-                reset_flag: Known::Absent,
                 ca: machine.data.map_or(Known::Absent, |c| Known::Yes(ca(c))),
                 etcd_name: Known::Absent,
                 kubelet_certificate: Known::Absent,
-                node_password: Known::Absent,
             },
             foreign: Known::Yes(Vec::new()),
         };

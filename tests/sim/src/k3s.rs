@@ -82,11 +82,9 @@ impl World {
             wal: there(server.is_some()),
             sqlite: Known::Absent,
             tombstone: there(machine.disk.tombstone),
-            reset_flag: Known::Absent,
             ca: server.map_or(Known::Absent, Known::Yes),
             etcd_name: Known::Absent,
             kubelet_certificate: there(matches!(machine.disk.data, Data::Agent { .. })),
-            node_password: Known::Absent,
         };
         let config = match &machine.disk.config {
             None => Known::Absent,

@@ -6,7 +6,6 @@ use super::heal::{Holder, Off};
 use super::observed::{AddressSeen, Observed, UnitSeen};
 use super::plan::Act;
 use crate::config::Settings;
-use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::types::Known;
 
@@ -20,8 +19,7 @@ pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {
 /// Whether this machine may hold the address. `None` if that is unknown: it then keeps the address for as
 /// long as it renews the Lease.
 fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Option<bool> {
-    let data = &seen.record.data;
-    if settings.balances && *data == Data::None {
+    if settings.balances && seen.record.data == Data::None {
         let stays = seen.heal.requests.leave.is_none() && seen.discovery.ending.is_none();
         return Some(stays && seen.record.certificate.is_some());
     }
@@ -33,10 +31,9 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
     if seen.serves() {
         return Some(true);
     }
-    let server = matches!(data, Data::Member { role: Role::Server, .. });
     let runs =
         matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_));
-    (!server || !runs).then_some(false)
+    (!seen.record.is_member_server() || !runs).then_some(false)
 }
 
 /// How long this machine keeps the address, according to its last read of the Lease; absent if another
@@ -57,6 +54,7 @@ mod tests {
     use super::*;
     use crate::decide::heal::{Hold, LeaveRequest};
     use crate::decide::tests::{certified, heal_of, record, settings};
+    use crate::gossip::Role;
 
     /// Facts, and whether this machine may hold the address.
     type Row = (&'static str, fn(&mut Observed), Option<bool>);

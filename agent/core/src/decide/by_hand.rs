@@ -13,11 +13,8 @@ pub(super) fn stays_stopped(case: &Case<'_>) -> Option<Says> {
     }
     let next = format!("it stays stopped until you start it, or reboot: {}", start_command(case.role));
     let phase = if case.seen.record.served { Phase::Degraded } else { Phase::Joining };
-    Says::plan(waits(
-        phase,
-        Why::new(Rule::K3sStopped, "k3s was stopped by hand on this machine", next),
-        WAITING_TICK,
-    ))
+    let why = Why::new(Rule::K3sStopped, "k3s was stopped by hand on this machine", next);
+    Says::plan(waits(phase, why, WAITING_TICK))
 }
 
 /// The other machines on which k3s was stopped by hand.

@@ -7,14 +7,14 @@
 use ring::digest::{SHA256, digest};
 
 use super::heal::VACANCY_DELAY;
-use super::observed::{Observed, UnitSeen};
-use super::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, commits, discards, waits};
+use super::observed::Observed;
+use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, configure, discards, waits};
 use super::rules::{Case, Says};
 use crate::config::{HealingMode, Settings};
 use crate::database::{DatabaseSeen, Fault, Keys};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
-use crate::ledger::{Data, Record};
+use crate::ledger::Data;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, Phase, Rule, Why};
 
 /// The id of the cluster whose `kube-system` has this UID.
@@ -30,10 +30,7 @@ pub fn complete(seen: &mut Observed) {
     if let Some(uid) = seen.database.yes().and_then(|database| database.cluster.as_deref()) {
         seen.fresh_cluster = cluster_of(uid);
     }
-    let cluster = seen.record.certificate.as_ref().map(|certificate| &certificate.cluster_id);
-    let servers =
-        seen.live().filter(|claim| claim.votes() && cluster.is_some_and(|cluster| claim.is_of(cluster)));
-    let members = servers.map(|claim| MemberSeen {
+    let members = seen.live_in_own().filter(|claim| claim.votes()).map(|claim| MemberSeen {
         node: claim.name.clone(),
         learner: false,
         address: Some(claim.address),
@@ -117,11 +114,8 @@ fn replaced(found: Option<&str>) -> Why {
 fn taken(seen: &Observed, node: &str, name: &str) -> Why {
     if seen.live().any(|claim| claim.owner.as_str() == node) {
         let detail = format!("{name} is creating the cluster in this database");
-        return Why::new(
-            Rule::DatastoreFounder,
-            detail,
-            "continues when that cluster serves, or when that machine gives up",
-        );
+        let next = "continues when that cluster serves, or when that machine gives up";
+        return Why::new(Rule::DatastoreFounder, detail, next);
     }
     let detail = format!("{name} began to create a cluster in this database, and does not answer");
     let next = "start that machine: it then continues. Only if it is destroyed: muster founding open --yes";
@@ -212,8 +206,7 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
     match seen.record.data {
         Data::Provisional { .. } => {
             let reason = "another machine creates the cluster: this one had not started one in the database";
-            let mut next = Record::clone(&seen.record);
-            next.data = Data::Discarding { reason: reason.to_owned() };
+            let next = seen.record.with_data(Data::Discarding { reason: reason.to_owned() });
             Some(commits(Phase::Electing, Why::new(Rule::Discarding, reason, "k3s is stopped here"), next))
         }
         Data::None => {
@@ -227,14 +220,10 @@ pub(super) fn gives_way(seen: &Observed) -> Option<Plan> {
 
 /// The plan of a server whose database is not the cluster's, or does not answer while k3s is down.
 pub(super) fn parked(seen: &Observed) -> Option<Plan> {
-    let server = match &seen.record.data {
-        Data::Joining { role, .. } | Data::Member { role, .. } => *role == Role::Server,
-        _ => false,
-    };
-    if !server {
+    if seen.record.role() != Some(Role::Server) {
         return None;
     }
-    let running = matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
+    let running = seen.runs(Role::Server);
     match bar(seen)? {
         Blocker::Silent(_) if running => None,
         Blocker::Silent(why) => Some(waits(Phase::Degraded, why, FAST_TICK)),
@@ -321,8 +310,7 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     if !saved || running {
         return None;
     }
-    let wanted = K3sWanted::InCluster { role: Role::Server, server: None, ca: certificate.ca_hash.clone() };
-    let steps = vec![Act::Configure { wanted }, Act::Start { role: Role::Server }];
+    let steps = [configure(certificate, Role::Server, None), Act::Start { role: Role::Server }];
     let detail = "no server serves now, and the whole cluster is in the database";
     let mut plan =
         acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);

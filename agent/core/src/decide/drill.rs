@@ -17,7 +17,7 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
     let steps = case.runs().then_some(Act::Pause { costs_quorum });
-    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), FAST_TICK))
+    Says::plan(acts(Phase::Degraded, why, steps, FAST_TICK))
 }
 
 #[cfg(test)]

@@ -13,12 +13,13 @@ use std::path::Path;
 
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::gate::{GateFacts, GateLedger};
-use crate::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use crate::k3s::{ConfigFile, K3sRole, TokenForm};
 use crate::types::{CaHash, Datastore, Known, Rule, Unread, Why};
 
 const PARKED: &str = "nothing starts until a person has looked; see `muster why`";
 const UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \
                           ExecCondition=, then systemctl start k3s. Never do so on a copy of another machine's disk";
+const LEDGER_NEEDED: &str = "no cluster is created or joined while the ledger cannot be read";
 const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's role is known";
 
 /// Decides whether k3s may start in this role.
@@ -66,6 +67,11 @@ fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) 
 
 fn no_record() -> Result<(), Why> {
     refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES)
+}
+
+fn undecided() -> Result<(), Why> {
+    let detail = "Muster has not decided yet whether this machine creates or joins a cluster";
+    refuse(Rule::GateNoWord, detail, MUSTER_WRITES)
 }
 
 /// Refuses keys that Muster never writes, whatever the role and the data.
@@ -177,12 +183,7 @@ fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) ->
             refuse(Rule::GateDataWithoutCertificate, detail, PARKED)
         }
         (None, false) if ledger.provisional_armed => founding(config, facts),
-        (None, false) => refuse(
-            Rule::GateNoWord,
-            "Muster has not decided yet whether this machine creates or joins a \
-                                      cluster",
-            MUSTER_WRITES,
-        ),
+        (None, false) => undecided(),
     }
 }
 
@@ -203,8 +204,7 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
         Known::Yes(ledger) => ledger,
         Known::Absent => return no_record(),
         Known::Unknown(unread) => {
-            let next = "no cluster is created or joined while the ledger cannot be read";
-            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), next);
+            return refuse(Rule::GateLedgerUnreadable, unread.to_string(), LEDGER_NEEDED);
         }
     };
     if ledger.role != Some(K3sRole::Server) {
@@ -216,13 +216,7 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     }
     match (&ledger.certificate, &facts.disk.ca) {
         (Some(ca), Known::Yes(found)) if found != ca => other_cluster(ca, found)?,
-        (None, _) if !ledger.provisional_armed => {
-            return refuse(
-                Rule::GateNoWord,
-                "Muster has not decided yet whether this machine creates or joins a cluster",
-                MUSTER_WRITES,
-            );
-        }
+        (None, _) if !ledger.provisional_armed => return undecided(),
         _ => {}
     }
     if !facts.database_is_right {
@@ -236,20 +230,11 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
 /// member. So an unreadable ledger does not block it. Muster writes `server:`, and a token that pins a CA,
 /// only when it has a certificate.
 fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
-    let pinned = match (&facts.token, &facts.disk.ca) {
-        (Known::Yes(TokenFile { form: TokenForm::Full { ca, user }, .. }), Known::Yes(found)) => {
-            ca == found && user == "server"
-        }
-        _ => false,
-    };
+    let pinned = pin(facts).is_some_and(|(ca, user)| facts.disk.ca.yes() == Some(ca) && user == "server");
     if wal && !config.cluster_init && (config.server.is_some() || pinned) {
         return Ok(());
     }
-    refuse(
-        Rule::GateLedgerUnreadable,
-        unread.to_string(),
-        "no cluster is created or joined while the ledger cannot be read",
-    )
+    refuse(Rule::GateLedgerUnreadable, unread.to_string(), LEDGER_NEEDED)
 }
 
 fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why> {
@@ -310,46 +295,29 @@ fn founding(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
 }
 
 fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
-    let empty = "k3s treats an empty token as no token, and may then run alone";
-    match &facts.token {
-        Known::Yes(token) if token.form == TokenForm::Empty => {
-            refuse(Rule::GateTokenMissing, empty, MUSTER_WRITES)
+    let missing = |detail: &str| refuse(Rule::GateTokenMissing, detail.to_owned(), MUSTER_WRITES);
+    match facts.token.as_ref().map(|token| &token.form) {
+        Known::Yes(TokenForm::Empty) => {
+            missing("k3s treats an empty token as no token, and may then run alone")
         }
-        Known::Yes(token) if token.form == TokenForm::Broken => refuse(
-            Rule::GateTokenMissing,
-            "the token file does not hold a token that k3s can read",
-            MUSTER_WRITES,
-        ),
-        Known::Absent => refuse(
-            Rule::GateTokenMissing,
-            "config.yaml names no token file, or it is not there",
-            MUSTER_WRITES,
-        ),
-        Known::Unknown(unread) if !has_data => {
-            refuse(Rule::GateTokenMissing, unread.to_string(), MUSTER_WRITES)
-        }
+        Known::Yes(TokenForm::Broken) => missing("the token file does not hold a token that k3s can read"),
+        Known::Absent => missing("config.yaml names no token file, or it is not there"),
+        Known::Unknown(unread) if !has_data => missing(&unread.to_string()),
         Known::Yes(_) | Known::Unknown(_) => Ok(()),
     }
 }
 
 /// A first join pins the CA: a bare password joins whatever cluster answers.
 fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
-    match &facts.token {
-        Known::Yes(TokenFile { form: TokenForm::Full { ca: pinned, user: named }, .. })
-            if pinned == ca && named == user =>
-        {
-            Ok(())
-        }
-        Known::Yes(TokenFile { form: TokenForm::Full { ca: pinned, user: named }, .. }) => {
-            let detail = format!(
-                "the token is {named}'s for the CA {}, wanted {user}'s for {}",
-                pinned.short(),
-                ca.short()
-            );
-            refuse(Rule::GateTokenNotPinned, detail, MUSTER_WRITES)
-        }
-        _ => refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", MUSTER_WRITES),
+    let Some((pinned, named)) = pin(facts) else {
+        return refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", MUSTER_WRITES);
+    };
+    if pinned == ca && named == user {
+        return Ok(());
     }
+    let detail =
+        format!("the token is {named}'s for the CA {}, wanted {user}'s for {}", pinned.short(), ca.short());
+    refuse(Rule::GateTokenNotPinned, detail, MUSTER_WRITES)
 }
 
 /// An agent cannot create a cluster. The only risk is that it joins the wrong one.
@@ -366,7 +334,7 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     let ledger = match &facts.ledger {
         Known::Yes(ledger) => ledger,
         // The pinned token came from a certificate, and k3s checks it against the server that answers.
-        Known::Unknown(_) if pins_something(facts) => return Ok(()),
+        Known::Unknown(_) if pin(facts).is_some_and(|(_, user)| user == "node") => return Ok(()),
         Known::Unknown(unread) => return refuse(Rule::GateLedgerUnreadable, unread.to_string(), PARKED),
         Known::Absent => return no_record(),
     };
@@ -388,6 +356,10 @@ fn agent(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     }
 }
 
-fn pins_something(facts: &GateFacts) -> bool {
-    matches!(&facts.token, Known::Yes(TokenFile { form: TokenForm::Full { user, .. }, .. }) if user == "node")
+/// The CA that the token pins, and the token's user.
+fn pin(facts: &GateFacts) -> Option<(&CaHash, &str)> {
+    match &facts.token.yes()?.form {
+        TokenForm::Full { ca, user } => Some((ca, user)),
+        _ => None,
+    }
 }

@@ -17,11 +17,7 @@ const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this machine gossips before it has seen any peer.
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
-    let worker = matches!(
-        record.data,
-        Data::Member { role: Role::Agent, .. } | Data::Joining { role: Role::Agent, .. }
-    );
-    settings.may_found(own) && !worker
+    settings.may_found(own) && record.role() != Some(Role::Agent)
 }
 
 /// Whether this machine should gossip now.
@@ -31,13 +27,8 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return false;
     }
     let speaks_now = !seen.peers.asks;
-    let worker = match &seen.record.data {
-        Data::Member { role, .. } | Data::Joining { role, .. } => *role == Role::Agent,
-        Data::None => false,
-        Data::Provisional { .. } | Data::Recovering { .. } | Data::Discarding { .. } => return true,
-    };
     let undecided = seen.record.data == Data::None;
-    if !worker && !undecided {
+    if seen.record.role() != Some(Role::Agent) && !undecided {
         return true;
     }
     let live = || seen.live();

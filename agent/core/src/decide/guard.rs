@@ -107,9 +107,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
 }
 
 /// Checks whether a step may be done. `record` is the ledger as it is on disk now, regardless of the plan.
-///
-/// # Errors
-/// Returns the reason for a refusal. An unknown fact causes a refusal.
+/// An unknown fact causes a refusal.
 pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     let data = &record.data;
     let ledger = |allows: bool| {
@@ -171,7 +169,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Mark => ledger(record.is_member_server()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
-            ledger(matches!(data, Data::Joining { role: Role::Server, .. }))?;
+            ledger(record.is_joining_server())?;
             let started = facts.learner.is_some_and(|own| own.member == *member && own.has_started());
             if started { Ok(()) } else { Err(Refusal::no("k3s has not shown that it can run here")) }
         }

@@ -8,7 +8,6 @@ use super::plan::{Plan, WAITING_TICK, discards, waits};
 use super::rules::Says;
 use crate::founding::Certificate;
 use crate::gossip::Role;
-use crate::ledger::Data;
 use crate::types::{Phase, Rule};
 
 /// The wait for a disk that has never held k3s's data. systemd gives a device 90 s to appear.
@@ -18,8 +17,8 @@ const NEW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
 /// late mount would hide what k3s has written.
 pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
     let mount = seen.k3s.missing_mount.as_ref()?;
-    let is_member = matches!(seen.record.data, Data::Member { .. } | Data::Recovering { .. });
-    let has_data = !seen.k3s.server_data.is_absent() || !seen.k3s.agent_data.is_absent();
+    let is_member = seen.record.is_member();
+    let has_data = !seen.k3s.has_no_data();
     let may_come = !has_data && seen.age(seen.watch.started) < NEW_DISK_TIMEOUT;
     if !mount.hides_data(is_member, has_data) && !may_come {
         return None;

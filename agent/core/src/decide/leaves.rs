@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, Remedy};
-use super::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, discards, waits};
+use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, Says, Step};
 use crate::gossip::{Ask, Role};
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
@@ -45,8 +45,7 @@ fn reason<'a>(case: &Case<'a>) -> &'a str {
 }
 
 fn discard(case: &Case<'_>, reason: String) -> Option<Says> {
-    let then = "k3s is stopped and its data moved aside, not deleted";
-    Says::plan(discards(&case.seen.record, Rule::Leaving, reason, then))
+    Says::plan(discards(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
 }
 
 fn is_drained(case: &Case<'_>) -> bool {
@@ -78,7 +77,7 @@ fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
     let idle = seen.heal.draining.as_ref() != Some(&seen.node.name);
     let steps = idle.then(|| Act::Heal { remedy, why: why.clone() });
-    Says::plan(acts(Phase::Degraded, why, steps.into_iter().collect(), WAITING_TICK))
+    Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
 fn is_free(case: &Case<'_>) -> Option<Says> {
@@ -91,10 +90,6 @@ fn own_list_counts(case: &Case<'_>) -> bool {
     case.seen.datastore() == Datastore::Database
 }
 
-fn lists(case: &Case<'_>, members: &[MemberSeen]) -> bool {
-    members.iter().any(|member| member.node == case.seen.node.name)
-}
-
 fn has_left(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
     let members = if own_list_counts(case) {
@@ -103,7 +98,7 @@ fn has_left(case: &Case<'_>) -> Option<Says> {
         seen.target(case.certificate)?;
         seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
     };
-    if lists(case, members) {
+    if quorum::lists(members, &seen.node.name) {
         return None;
     }
     discard(case, format!("this server has left: {}", reason(case)))
@@ -156,20 +151,20 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<Says> {
 
 /// Its own list does not count, because this server may be the one that was left behind.
 fn is_not_listed(case: &Case<'_>) -> Option<Says> {
-    if lists(case, case.seen.k3s.members.yes()?) {
+    if quorum::lists(case.seen.k3s.members.yes()?, &case.seen.node.name) {
         return None;
     }
     let ask = case.seen.target(case.certificate).map(|server| ask_members(server, case.certificate));
     let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
-    Says::plan(acts(Phase::Degraded, why, ask.into_iter().collect(), FAST_TICK))
+    Says::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
 }
 
 /// Two servers that rely on each other must not both leave. One that is already being removed goes first, or
 /// else the lower identity.
 fn waits_for_another_one(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
-    let deleting = seen.heal.nodes.yes().into_iter().flatten().filter(|node| node.server && node.deleting);
+    let deleting = seen.heal.listed_nodes().filter(|node| node.server && node.deleting);
     let leaves = seen.live().filter(|claim| claim.asks() == Some(Ask::Leaving) && claim.owner < seen.node.id);
     let mut others = deleting
         .map(|node| node.name.as_str())
@@ -198,11 +193,11 @@ fn is_removed(case: &Case<'_>) -> Option<Says> {
     let detail = format!("this server leaves: {}", reason(case));
     let next = "its pods move away, its member is removed, then k3s is stopped here";
     let why = Why::new(Rule::Leaving, detail, next);
-    let mine = seen.heal.nodes.yes().into_iter().flatten().find(|node| node.name == seen.node.name);
+    let mine = seen.heal.node(&seen.node.name);
     let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Demote { name: seen.node.name.clone(), uid: String::new(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
-    let steps = [Act::Heal { remedy, why: why.clone() }].into_iter().chain(ask).collect();
+    let steps = [Act::Heal { remedy, why: why.clone() }].into_iter().chain(ask);
     // Not `serving`: the others must see what its cordon is for.
     Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

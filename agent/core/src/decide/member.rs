@@ -5,7 +5,7 @@ use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
 use super::plan::{
-    Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, discards, waits,
+    Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, discards, waits,
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
@@ -65,13 +65,8 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
         return Says::plan(waits(Phase::Degraded, Why::new(Rule::DataMissing, detail, next), WAITING_TICK));
     }
-    let then = "k3s is stopped and its data moved aside, not deleted";
-    Says::plan(discards(
-        &seen.record,
-        Rule::Discarding,
-        "its k3s data is gone from the disk".to_owned(),
-        then,
-    ))
+    let reason = "its k3s data is gone from the disk".to_owned();
+    Says::plan(discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
 }
 
 /// Without data, k3s knows only one server and waits for it forever. So the agent rejoins through a live one.
@@ -80,14 +75,9 @@ fn has_lost_an_agents_data(case: &Case<'_>) -> Option<Says> {
     if role != Role::Agent || !seen.k3s.agent_data.is_absent() || seen.is_ready(role) {
         return None;
     }
-    let mut next = Record::clone(&seen.record);
-    next.data = Data::Joining { role, cluster: certificate.cluster_id.clone() };
-    let detail = "its k3s data is gone from the disk";
-    Says::plan(commits(
-        Phase::Joining,
-        Why::new(Rule::JoiningAgain, detail, "it joins again as an agent"),
-        next,
-    ))
+    let why =
+        Why::new(Rule::JoiningAgain, "its k3s data is gone from the disk", "it joins again as an agent");
+    Says::plan(commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate))))
 }
 
 /// Plans for a member that is Ready.
@@ -194,10 +184,8 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
     let server =
         server::running_through(seen, role, case.runs()).or_else(|| server::stable_server(seen, certificate));
-    let wanted = K3sWanted::InCluster { role, server, ca: certificate.ca_hash.clone() };
-    let stands = seen.is_stopped(role);
-    let start = stands.then_some(Act::Start { role });
-    [Act::Configure { wanted }, Act::Enable { role }].into_iter().chain(start).collect()
+    let start = seen.is_stopped(role).then_some(Act::Start { role });
+    [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
 }
 
 /// Servers that disagree about the members, or about the keys for Secrets.

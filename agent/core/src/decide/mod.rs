@@ -41,8 +41,7 @@ mod view;
 
 use std::collections::BTreeMap;
 
-pub use database::bar;
-pub use database::{cluster_of, complete as complete_by_database};
+pub use database::{bar, cluster_of, complete as complete_by_database};
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub use observed::{
@@ -120,12 +119,9 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if seen.host.due || begins && !seen.host.prepared {
         plan.acts.insert(0, Act::PrepareHost);
     }
-    if begins {
-        let runs_none = settings.balances && seen.record.data == Data::None;
-        if matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. }) && !runs_none {
-            plan.acts.push(Act::FetchK3s);
-        }
-    }
+    let runs_none = settings.balances && seen.record.data == Data::None;
+    let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
+    plan.acts.extend((begins && lacks_k3s && !runs_none).then_some(Act::FetchK3s));
     plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
     // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
     let backup = backups::next_step(seen, settings, &plan);
@@ -135,8 +131,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
 
 /// Saves the node name in the write that ends a membership. Until then k3s's configuration holds it.
 fn keep_node_name(seen: &Observed, plan: &mut Plan) {
-    let is_member = |record: &Record| matches!(record.data, Data::Member { .. } | Data::Recovering { .. });
-    if let Some(next) = plan.commit.as_mut().filter(|next| is_member(&seen.record) && !is_member(next)) {
+    if let Some(next) = plan.commit.as_mut().filter(|next| seen.record.is_member() && !next.is_member()) {
         next.node_name = Some(seen.node.name.clone());
     }
 }
@@ -181,13 +176,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
     if peers == *known {
         return;
     }
-    match &mut plan.commit {
-        Some(record) => record.peers = peers,
-        None if plan.phase == Phase::Serving => {
-            plan.commit = Some(Box::new(Record { peers, ..Record::clone(&seen.record) }));
-        }
-        None => {}
-    }
+    plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))).peers = peers;
 }
 
 /// Whether configuration and host allow this node to vote and to create the cluster.

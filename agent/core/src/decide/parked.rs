@@ -69,7 +69,7 @@ fn has_left(seen: &Observed, _: &Settings) -> Option<Says> {
 
 /// A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
 fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
-    let bare = seen.k3s.server_data.is_absent() && seen.k3s.agent_data.is_absent();
+    let bare = seen.k3s.has_no_data();
     if seen.record.data != Data::None && !(matches!(seen.record.data, Data::Joining { .. }) && bare) {
         return None;
     }

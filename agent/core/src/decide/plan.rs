@@ -245,20 +245,32 @@ pub(super) fn commits(phase: Phase, why: Why, record: Record) -> Plan {
     Plan { commit: Some(Box::new(record)), ..waits(phase, why, Duration::ZERO) }
 }
 
-pub(super) fn acts(phase: Phase, why: Why, acts: Vec<Act>, wake: Duration) -> Plan {
-    Plan { acts, ..waits(phase, why, wake) }
+pub(super) fn acts(phase: Phase, why: Why, acts: impl IntoIterator<Item = Act>, wake: Duration) -> Plan {
+    Plan { acts: acts.into_iter().collect(), ..waits(phase, why, wake) }
 }
+
+/// What happens to discarded data.
+pub(super) const MOVED_ASIDE: &str = "k3s is stopped and its data moved aside, not deleted";
 
 /// A plan that discards this machine's cluster data, under the given rule.
 pub(super) fn discards(record: &Record, rule: Rule, reason: String, then: &'static str) -> Plan {
-    let mut next = Record::clone(record);
-    next.data = Data::Discarding { reason: reason.clone() };
+    let next = record.with_data(Data::Discarding { reason: reason.clone() });
     commits(Phase::Joining, Why::new(rule, reason, then), next)
+}
+
+/// Configures k3s for the certificate's cluster.
+pub(super) fn configure(certificate: &Certificate, role: Role, server: Option<IpAddr>) -> Act {
+    Act::Configure { wanted: K3sWanted::InCluster { role, server, ca: certificate.ca_hash.clone() } }
 }
 
 /// Asks a server for the cluster's members.
 pub(super) fn ask_members(server: &Claim, certificate: &Certificate) -> Act {
     Act::AskMembers { address: server.address, ca: certificate.ca_hash.clone() }
+}
+
+/// Why a nominee discards its provisional cluster.
+pub(super) fn not_chosen(certificate: &Certificate) -> String {
+    format!("{} created the cluster; this machine's provisional one was not chosen", certificate.founder_name)
 }
 
 /// Stores a certificate, which ends the founding for this node.
@@ -269,26 +281,16 @@ pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     if matches!(next.data, Data::Provisional { .. }) && certificate.founder != seen.node.id {
         next.data = match seen.datastore() {
             // In the same write, so that the gate refuses the provisional cluster from this moment on.
-            Datastore::Etcd => Data::Discarding {
-                reason: format!(
-                    "{} created the cluster; this machine's provisional one was not chosen",
-                    certificate.founder_name
-                ),
-            },
+            Datastore::Etcd => Data::Discarding { reason: not_chosen(&certificate) },
             // A database holds only one cluster, so this machine is its server no matter which machine
             // created it.
-            Datastore::Database => {
-                Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() }
-            }
+            Datastore::Database => Data::joining(Role::Server, &certificate),
         };
     }
     next.certificate = Some(certificate);
     next.ever_certified = true;
     next.proposal = None;
     next.restores = None;
-    commits(
-        Phase::Joining,
-        Why::new(Rule::CertificateStored, detail, "this machine will never create another one"),
-        next,
-    )
+    let why = Why::new(Rule::CertificateStored, detail, "this machine will never create another one");
+    commits(Phase::Joining, why, next)
 }

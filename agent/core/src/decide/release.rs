@@ -95,9 +95,9 @@ pub struct OwnRelease<'a> {
 
 /// Chooses a machine's release from its ledger and its peers' claims.
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
-    let live = || peers.live();
     let cluster = record.certificate.is_some();
-    let servers: Vec<Option<String>> = live()
+    let servers: Vec<Option<String>> = peers
+        .live()
         .filter(|claim| !cluster || claim.role == Role::Server)
         // Before a cluster exists, only machines that report no release count. They run their program's
         // default.
@@ -116,10 +116,10 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     {
         return Aim::Have(release.to_owned());
     }
-    let number = record.wanted().map_or(0, |wanted| wanted.number);
+    let number = record.wanted_number();
     let own = halted(record, peers).map(|halted| {
         let others = || servers.iter().flatten().cloned();
-        let etcd = live().filter_map(|claim| claim.restart.etcd).max();
+        let etcd = peers.live().filter_map(|claim| claim.restart.etcd).max();
         let back = record.ran.as_deref().filter(|ran| match place {
             DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
             _ => may_go_back(ran, &halted.release, others(), etcd),
@@ -127,7 +127,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         Halted { on: here.node, release: &halted.release, back }
     });
     let told = || {
-        let mut servers = live().filter(|claim| claim.role == Role::Server);
+        let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
         let back = here.runs.or(here.installed);
         servers.find_map(|claim| {
             if place == DataRole::Follows {
@@ -255,8 +255,7 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
 fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let Some(wanted) = newest(scene) else { return Aim::Keep(None) };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == wanted) {
-        let back = halted.back.filter(|back| *back != kept);
-        if let Some(back) = back {
+        if let Some(back) = halted.back.filter(|back| *back != kept) {
             return Aim::Have(back.to_owned());
         }
         let detail = format!("k3s {wanted} did not work on {}", halted.on);
@@ -288,8 +287,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
 /// binary on disk, which may be newer. `listed` are the servers that the local k3s balancer knows; without
 /// them, gossip counts.
 pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
-    let claims = || peers.live();
-    let servers = || claims().filter(|claim| claim.role == Role::Server);
+    let servers = || peers.live().filter(|claim| claim.role == Role::Server);
     if let Some(address) = listed.iter().find(|address| servers().all(|claim| claim.address != **address)) {
         return Some(format!("the server at {address}"));
     }
@@ -297,10 +295,10 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
         return Some("every server".to_owned());
     }
     // Muster 0.1.0 does not report it at all.
-    let mut silent = servers().filter(|claim| {
+    let silent = servers().find(|claim| {
         claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unwell.is_some()
     });
-    silent.next().map(|claim| claim.name.clone())
+    silent.map(|claim| claim.name.clone())
 }
 
 /// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new

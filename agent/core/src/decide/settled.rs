@@ -2,10 +2,10 @@
 
 use super::database;
 use super::observed::Observed;
-use super::plan::{Act, FAST_TICK, STEADY_TICK, acts, commits, waits};
+use super::plan::{Act, FAST_TICK, MOVED_ASIDE, STEADY_TICK, acts, commits, waits};
 use super::rules::Says;
 use crate::config::Settings;
-use crate::ledger::{Data, Record};
+use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
 /// An era has one certificate, so two of them need an operator.
@@ -30,15 +30,10 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
     let Data::Discarding { reason } = &seen.record.data else { return None };
     // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote
     // any data.
-    let gone = seen.k3s.server_data.is_absent()
-        && seen.k3s.agent_data.is_absent()
-        && seen.k3s.configuration.is_absent();
-    let why = |rule: Rule| {
-        Why::new(rule, reason.to_owned(), "k3s is stopped and its data moved aside, not deleted")
-    };
+    let gone = seen.k3s.has_no_data() && seen.k3s.configuration.is_absent();
+    let why = |rule: Rule| Why::new(rule, reason.to_owned(), MOVED_ASIDE);
     if gone {
-        let mut next = Record::clone(&seen.record);
-        next.data = Data::None;
+        let mut next = seen.record.with_data(Data::None);
         next.kept_against = None;
         // The list of voters belongs to the old cluster: this machine may vote again at another address.
         next.voters.clear();

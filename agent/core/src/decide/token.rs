@@ -122,8 +122,7 @@ pub fn is_used_by_most(seen: &Observed, settings: &Settings) -> bool {
 
 /// The live machines of the cluster that have a cluster token.
 fn holders(seen: &Observed) -> impl Iterator<Item = &Claim> {
-    let ours = seen.record.certificate.iter().flat_map(|certificate| seen.of_cluster(certificate));
-    ours.filter(|(claim, live)| *live && !claim.token.worker).map(|(claim, _)| claim)
+    seen.live_in_own().filter(|claim| !claim.token.worker)
 }
 
 fn awaited<'a>(seen: &'a Observed, next: &TokenChange) -> Vec<&'a Claim> {

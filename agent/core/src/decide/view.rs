@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::heal::quorum::{self, has_vote, voters};
 use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
-use crate::founding::Certificate;
+use crate::founding::{Certificate, OpenRequest};
 use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
@@ -55,6 +55,11 @@ impl Observed {
 
     pub(super) fn live_in<'a>(&'a self, certificate: &'a Certificate) -> impl Iterator<Item = &'a Claim> {
         self.peers.live_in(&certificate.cluster_id)
+    }
+
+    /// The live machines of this machine's own cluster; none without a certificate.
+    pub(super) fn live_in_own(&self) -> impl Iterator<Item = &Claim> {
+        self.record.certificate.iter().flat_map(|certificate| self.live_in(certificate))
     }
 
     /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
@@ -130,20 +135,17 @@ impl Observed {
 
     /// The other live servers of this machine's cluster.
     pub(super) fn other_servers(&self) -> impl Iterator<Item = &Claim> {
-        let is_ours = |claim: &Claim| {
-            self.record.certificate.as_ref().is_some_and(|ours| claim.is_of(&ours.cluster_id))
-        };
-        self.live()
-            .filter(move |claim| claim.role == Role::Server && is_ours(claim) && self.is_current(claim))
+        self.live_in_own().filter(|claim| claim.role == Role::Server && self.is_current(claim))
     }
 
     /// Addresses of the cluster's live servers.
     pub fn servers(&self) -> BTreeSet<IpAddr> {
-        let Some(certificate) = &self.record.certificate else { return BTreeSet::new() };
-        self.live_in(certificate)
-            .filter(|claim| claim.role == Role::Server)
-            .map(|claim| claim.address)
-            .collect()
+        self.live_in_own().filter(|claim| claim.role == Role::Server).map(|claim| claim.address).collect()
+    }
+
+    /// Since when a peer has been silent.
+    pub(super) fn silent_since(&self, claim: &Claim) -> Option<Duration> {
+        self.heal.since.silent.get(&claim.owner).copied()
     }
 
     /// Whether the cluster lists this machine as a voter; `None` if that is unknown.
@@ -154,13 +156,17 @@ impl Observed {
         Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
     }
 
+    /// The request with which an operator allowed this era's founding on this machine.
+    pub(super) fn open_request(&self) -> Option<&OpenRequest> {
+        self.permission.opened.as_ref().filter(|request| request.era == self.record.era)
+    }
+
     /// The machine on which an operator allowed this founding, if any: this one or a live peer.
     pub(super) fn opened(&self) -> Option<&str> {
-        let era = self.record.era;
-        if self.permission.opened.as_ref().is_some_and(|request| request.era == era) {
+        if self.open_request().is_some() {
             return Some(&self.node.name);
         }
-        self.live().find(|claim| claim.opens(era)).map(|claim| &*claim.name)
+        self.live().find(|claim| claim.opens(self.record.era)).map(|claim| &*claim.name)
     }
 
     /// Whether an operator is restoring this era's cluster, here or on a live peer.
@@ -244,11 +250,7 @@ impl Observed {
     /// etcd that learns of it during its start may exit silently, and k3s then waits forever.
     pub(super) fn is_voteless(&self) -> bool {
         // This applies while joining, too: its etcd has run, so it was added and may have been removed since.
-        let member = matches!(
-            self.record.data,
-            Data::Member { role: Role::Server, .. } | Data::Joining { role: Role::Server, .. }
-        );
-        member && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
+        self.record.role() == Some(Role::Server) && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
     }
 
     /// Whether this member cannot take part: k3s reports that, or it has run without a vote for a long time.
@@ -261,6 +263,11 @@ impl K3sSeen {
     /// Whether the local etcd member is known to vote.
     pub fn votes(&self) -> bool {
         self.voter == Known::Yes(true)
+    }
+
+    /// Whether the disk is known to have neither a server's nor an agent's data.
+    pub(super) fn has_no_data(&self) -> bool {
+        self.server_data.is_absent() && self.agent_data.is_absent()
     }
 
     /// k3s's message that the cluster has removed this member, or never admitted it. If k3s does not run and
@@ -283,13 +290,8 @@ fn has_new_password(seen: &Observed, claim: &Claim) -> bool {
 
 /// Whether a ledger belongs to a server, or to a machine that is becoming one.
 pub(super) fn is_server(record: &Record) -> bool {
-    matches!(
-        record.data,
-        Data::Provisional { .. }
-            | Data::Recovering { .. }
-            | Data::Member { role: Role::Server, .. }
-            | Data::Joining { role: Role::Server, .. }
-    )
+    record.role() == Some(Role::Server)
+        || matches!(record.data, Data::Provisional { .. } | Data::Recovering { .. })
 }
 
 /// Whether a peer is a server, or a first server that has not taken its role yet.
@@ -299,17 +301,17 @@ pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> boo
 }
 
 /// Whether a claim shows that the machine has started k3s to join.
-pub(super) fn claims_it_began(role: Role, voter: Option<bool>, ready: Option<bool>) -> bool {
-    role != Role::Undecided && (voter.is_some() || ready.is_some())
+pub(super) fn claims_it_began(claim: &Claim) -> bool {
+    claim.role != Role::Undecided && (claim.voter.is_some() || claim.ready.is_some())
 }
 
 /// Whether a claim shows data in use. Doubtful cases count as in use.
-pub(super) fn claims_data(role: Role, phase: Phase, voter: Option<bool>, ready: Option<bool>) -> bool {
-    let by_phase = match phase {
+pub(super) fn claims_data(claim: &Claim) -> bool {
+    let by_phase = match claim.phase {
         Phase::Serving | Phase::Degraded => true,
         // A booting or parked member reports only its role.
-        Phase::Preparing | Phase::Parked | Phase::Unknown => role != Role::Undecided,
+        Phase::Preparing | Phase::Parked | Phase::Unknown => claim.role != Role::Undecided,
         Phase::Seeking | Phase::Electing | Phase::Founding | Phase::Joining => false,
     };
-    by_phase || voter == Some(true) || ready == Some(true)
+    by_phase || claim.voter == Some(true) || claim.ready == Some(true)
 }

@@ -32,7 +32,7 @@ pub fn build_claim(
 ) -> Claim {
     let fact = |known: &Known<bool>| known.yes().copied();
     let role = claimed_role(record);
-    let in_cluster = matches!(record.data, Data::Joining { .. } | Data::Member { .. });
+    let in_cluster = record.role().is_some();
     let server = in_cluster && role == Role::Server;
     // A machine that was configured to join counts as having begun, whatever is on its disk: the
     // founder's member list may show it.
@@ -91,14 +91,9 @@ pub fn build_claim(
 }
 
 pub(super) fn claimed_role(record: &Record) -> Role {
-    match &record.data {
-        Data::Joining { role, .. } | Data::Member { role, .. } => *role,
-        // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
-        // for a server that is being reset to a cluster of one, which nobody may join yet.
-        Data::Provisional { .. } | Data::Recovering { .. } | Data::None | Data::Discarding { .. } => {
-            Role::Undecided
-        }
-    }
+    // Do not announce a provisional cluster: others could mistake it for a real one. The same goes
+    // for a server that is being reset to a cluster of one, which nobody may join yet.
+    record.role().unwrap_or(Role::Undecided)
 }
 
 /// The part of the claim about planned restarts.

@@ -59,6 +59,13 @@ pub struct Register {
     pub accepted: Option<Accepted>,
 }
 
+impl Register {
+    /// The certificate of the latest vote.
+    pub fn voted(&self) -> Option<&Certificate> {
+        self.accepted.as_ref().map(|vote| &*vote.certificate)
+    }
+}
+
 /// A nominee's request: for promises while `certificate` is `None`, then for votes. It is durable before it
 /// is published. The certificate of a ballot is written once and never changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -64,10 +64,7 @@ impl fmt::Debug for Signer {
     }
 }
 
-/// Verifies a signed value and returns its owner and its text.
-///
-/// # Errors
-/// Fails if the value is malformed, or was not signed for this cluster and key by the owner that it names.
+/// Verifies that the owner that a value names signed it for this cluster and key. Returns the owner and the text.
 pub fn open<'a>(cluster: &str, key: &str, value: &'a str) -> Result<(NodeId, &'a str), SignatureError> {
     let mut parts = value.splitn(3, '.');
     let (Some(public), Some(signature), Some(text)) = (parts.next(), parts.next(), parts.next()) else {

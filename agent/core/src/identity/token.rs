@@ -84,10 +84,6 @@ pub enum TokenError {
 }
 
 /// Parses the cluster token. Only the line ending is dropped; everything else must be valid as written.
-///
-/// # Errors
-/// Fails if the token is empty, too short or too long, contains a blank, or has a form that means something
-/// else.
 pub fn parse(text: &str) -> Result<Secret, TokenError> {
     let token = one_line(text)?;
     if token.starts_with("K10") {
@@ -184,10 +180,7 @@ pub enum K3sUser {
 
 /// Reads the token of an existing k3s cluster, short or full, and returns its password part. The two forms
 /// are interchangeable to k3s once the CA hash is put in front (`clientaccess.ParseAndValidateToken`).
-///
-/// # Errors
-/// Fails if k3s would read it as something else, or not at all. A short password is the operator's own choice
-/// and is accepted.
+/// A short password is the operator's own choice and is accepted.
 pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
     let token = one_line(text)?;
     if names_worker(token) {

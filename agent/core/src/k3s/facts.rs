@@ -36,16 +36,12 @@ pub struct DiskFacts {
     pub sqlite: Known<()>,
     /// `server/db/etcd/tombstone`: this member was removed.
     pub tombstone: Known<()>,
-    /// `server/db/reset-flag`: a cluster-reset was started. It may not have succeeded.
-    pub reset_flag: Known<()>,
     /// Hash of `server/tls/server-ca.crt`.
     pub ca: Known<CaHash>,
     /// `server/db/etcd/name`: this member's name.
     pub etcd_name: Known<String>,
     /// `agent/client-kubelet.crt`: the node has registered once.
     pub kubelet_certificate: Known<()>,
-    /// `/etc/rancher/node/password`.
-    pub node_password: Known<()>,
 }
 
 /// A file system for k3s's data that is not mounted.

@@ -44,7 +44,7 @@ impl GateLedger {
             fenced: unfinished,
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             provisional_armed: matches!(record.data, Data::Provisional { .. }),
-            member: matches!(record.data, Data::Member { .. } | Data::Recovering { .. }),
+            member: record.is_member(),
             // A provisional cluster after an annulment belongs to the next era. The write that opened that
             // era also marked the old data for discarding.
             annulled: record.certificate.is_none()

@@ -55,6 +55,16 @@ pub enum Data {
     },
 }
 
+impl Data {
+    pub fn joining(role: Role, certificate: &Certificate) -> Self {
+        Self::Joining { role, cluster: certificate.cluster_id.clone() }
+    }
+
+    pub fn member(role: Role, certificate: &Certificate) -> Self {
+        Self::Member { role, cluster: certificate.cluster_id.clone() }
+    }
+}
+
 /// The progress of a recovery on the surviving server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -184,6 +194,28 @@ impl Record {
         self.certificate.is_none() && self.data == Data::None
     }
 
+    /// The same record with another state of the data.
+    pub fn with_data(&self, data: Data) -> Self {
+        Self { data, ..self.clone() }
+    }
+
+    /// The role in which this machine is a member, or is joining.
+    pub fn role(&self) -> Option<Role> {
+        match self.data {
+            Data::Joining { role, .. } | Data::Member { role, .. } => Some(role),
+            _ => None,
+        }
+    }
+
+    /// Whether this machine is a member. The survivor of a recovery remains one.
+    pub fn is_member(&self) -> bool {
+        matches!(self.data, Data::Member { .. } | Data::Recovering { .. })
+    }
+
+    pub fn is_joining_server(&self) -> bool {
+        matches!(self.data, Data::Joining { role: Role::Server, .. })
+    }
+
     pub fn is_member_server(&self) -> bool {
         matches!(self.data, Data::Member { role: Role::Server, .. })
     }
@@ -194,10 +226,9 @@ impl Record {
         self.upgrade.as_ref().filter(|wanted| wanted.cluster == *cluster)
     }
 
-    /// The release that did not become ready here, until an operator's later request.
-    pub fn halted(&self) -> Option<&Upgrade> {
-        let number = self.wanted().map_or(0, |wanted| wanted.number);
-        self.halted.as_ref().filter(|halted| halted.number >= number)
+    /// The number of that request; 0 for none.
+    pub fn wanted_number(&self) -> u64 {
+        self.wanted().map_or(0, |wanted| wanted.number)
     }
 
     /// The number of the next directory for discarded data.

@@ -117,11 +117,9 @@ fn serving() -> K3sFacts {
             wal: Known::Yes(()),
             sqlite: Known::Absent,
             tombstone: Known::Absent,
-            reset_flag: Known::Absent,
             ca: Known::Absent,
             etcd_name: Known::Yes("node1-0badcafe".into()),
             kubelet_certificate: Known::Yes(()),
-            node_password: Known::Yes(()),
         },
         live: Known::Yes(EndpointFacts {
             ping: Known::Yes(()),

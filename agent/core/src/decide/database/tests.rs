@@ -4,6 +4,7 @@ use crate::database::Founder;
 use crate::decide::K3sWanted;
 use crate::decide::guard::{GuardFacts, Quorum, holds};
 use crate::decide::heal::NodeSeen;
+use crate::decide::observed::UnitSeen;
 use crate::decide::tests::{
     address, alone, certified, claim, decide, heal_of, hears, record, server, settings, view,
 };

@@ -89,20 +89,15 @@ impl fmt::Display for Objectors {
         if self.own {
             parts.push("this machine holds data of the cluster that is in use".to_owned());
         }
-        match self.live.len() {
-            0 => {}
-            1 => parts.push(format!("{} is live and holds data of the cluster", list(&self.live))),
-            _ => parts.push(format!("{} are live and hold data of the cluster", list(&self.live))),
-        }
-        match self.silent.len() {
-            0 => {}
-            1 => parts.push(format!("{} is silent and may hold data of the cluster", list(&self.silent))),
-            _ => parts.push(format!("{} are silent and may hold data of the cluster", list(&self.silent))),
-        }
-        match self.agents.len() {
-            0 => {}
-            1 => parts.push(format!("{} is a live agent of the cluster", list(&self.agents))),
-            _ => parts.push(format!("{} are live agents of the cluster", list(&self.agents))),
+        for (names, one, several) in [
+            (&self.live, "is live and holds data", "are live and hold data"),
+            (&self.silent, "is silent and may hold data", "are silent and may hold data"),
+            (&self.agents, "is a live agent", "are live agents"),
+        ] {
+            if !names.is_empty() {
+                let state = if names.len() == 1 { one } else { several };
+                parts.push(format!("{} {state} of the cluster", list(names)));
+            }
         }
         f.write_str(&parts.join("; "))
     }
@@ -110,8 +105,7 @@ impl fmt::Display for Objectors {
 
 /// Whether this machine has begun to join.
 fn began(seen: &Observed) -> bool {
-    let k3s = &seen.k3s;
-    let bare = k3s.server_data.is_absent() && k3s.agent_data.is_absent() && k3s.configured_server.is_absent();
+    let bare = seen.k3s.has_no_data() && seen.k3s.configured_server.is_absent();
     matches!(seen.record.data, Data::Joining { .. }) && !bare
 }
 
@@ -171,8 +165,7 @@ fn is_replaced(gone: &AnnulPeer, me: &NodeFacts, others: &[AnnulPeer]) -> bool {
 
 /// The founder of this era's cluster, according to the certificate or this machine's own vote.
 fn founder(record: &Record) -> Option<&NodeId> {
-    let voted = || record.register.accepted.as_ref().map(|accepted| &accepted.certificate);
-    record.certificate.as_ref().or_else(voted).map(|certificate| &certificate.founder)
+    record.certificate.as_deref().or(record.register.voted()).map(|certificate| &certificate.founder)
 }
 
 /// Machines that are in the ledger but not in gossip. Their state is unknown.
@@ -198,10 +191,9 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
 
 /// Whether the claim's machine holds data of a cluster of this era or an earlier one.
 fn holds(claim: &Claim, era: u64) -> bool {
-    let says = claims_data(claim.role, claim.phase, claim.voter, claim.ready);
     // The founder counts as holding data even before its k3s starts.
     let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
-    of_era(claim, era) && (says || claim.role == Role::Server && founder())
+    of_era(claim, era) && (claims_data(claim) || claim.role == Role::Server && founder())
 }
 
 fn of_era(claim: &Claim, era: u64) -> bool {
@@ -210,16 +202,15 @@ fn of_era(claim: &Claim, era: u64) -> bool {
 
 fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
     let known = seen.peers.peers.keys().collect();
-    let heard = seen.peers.peers.values().map(|peer| AnnulPeer {
-        id: peer.claim.owner.clone(),
-        name: peer.claim.name.clone(),
-        address: Some(peer.claim.address),
-        live: peer.live,
-        holds: holds(&peer.claim, era),
-        begun: of_era(&peer.claim, era)
-            && claims_it_began(peer.claim.role, peer.claim.voter, peer.claim.ready),
-        may_join: peer.claim.era <= era && peer.claim.role != Role::Agent,
-        agent: peer.claim.role == Role::Agent,
+    let heard = seen.claims().map(|(claim, live)| AnnulPeer {
+        id: claim.owner.clone(),
+        name: claim.name.clone(),
+        address: Some(claim.address),
+        live,
+        holds: holds(claim, era),
+        begun: of_era(claim, era) && claims_it_began(claim),
+        may_join: claim.era <= era && claim.role != Role::Agent,
+        agent: claim.role == Role::Agent,
     });
     heard.chain(remembered(&seen.record, &known)).collect()
 }
@@ -330,13 +321,10 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     }));
     next.era = theirs.era;
     next.served = record.served;
-    next.data = Data::Member { role: Role::Agent, cluster: theirs.cluster_id.clone() };
+    next.data = Data::member(Role::Agent, theirs);
     next.certificate = Some(theirs.clone());
-    Some(commits(
-        Phase::Degraded,
-        Why::new(Rule::ClusterRestored, detail, "this machine continues there"),
-        next,
-    ))
+    let why = Why::new(Rule::ClusterRestored, detail, "this machine continues there");
+    Some(commits(Phase::Degraded, why, next))
 }
 
 /// Whether this machine is an agent of a cluster of which no server is live.
@@ -371,12 +359,12 @@ pub(in crate::decide) struct Refused {
 fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = others(seen, era);
     let mut against = against(seen, &others, &BTreeSet::new());
-    let claims = || seen.peers.peers.values();
     let is_over = is_over(seen, era);
     // A machine that began to join may be in the founder's member list, so an operator must confirm here.
     against.own = in_use(seen, settings, &others) && !is_superseded(seen) || (began(seen) && !is_over);
-    let founder = claims()
-        .filter_map(|peer| peer.claim.certificate.as_ref())
+    let founder = seen
+        .heard()
+        .filter_map(|claim| claim.certificate.as_ref())
         .find(|certificate| certificate.era == era)
         .map(|certificate| &certificate.founder)
         .or(founder(&seen.record));
@@ -388,7 +376,7 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     // server objects.
     if seen.is_restored(era) {
         let server =
-            |name: &String| claims().any(|peer| peer.claim.name == *name && peer.claim.role == Role::Server);
+            |name: &String| seen.heard().any(|claim| claim.name == *name && claim.role == Role::Server);
         against.silent.clear();
         against.agents.clear();
         against.live.retain(server);
@@ -404,12 +392,10 @@ fn is_over(seen: &Observed, era: u64) -> bool {
 /// Whether this server has lost its data, and a new cluster has followed its own. That cluster must have
 /// another CA: then the gate refuses the old data, should it come back.
 fn is_superseded(seen: &Observed) -> bool {
-    let (Data::Member { role: Role::Server, .. }, Some(own)) = (&seen.record.data, &seen.record.certificate)
-    else {
-        return false;
-    };
+    let Some(own) = &seen.record.certificate else { return false };
     let is_new = |theirs: &Certificate| theirs.era > own.era && theirs.ca_hash != own.ca_hash;
-    seen.lacks_server_data()
+    seen.record.is_member_server()
+        && seen.lacks_server_data()
         && !seen.k3s.votes()
         && seen.live().any(|claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_new))
 }
@@ -516,9 +502,6 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
 
 /// The final check on every plan that discards k3s's data. A server's data in use may go only if another
 /// server was seen serving the same cluster, or if there is nothing to lose.
-///
-/// # Errors
-/// Returns the reason if no other machine is known to have the data.
 pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &Record) -> Result<(), Why> {
     let record = &seen.record;
     let kept = match &record.data {
@@ -529,12 +512,12 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
         | Data::Joining { .. }
         | Data::Discarding { .. } => None,
     };
-    let Some(certificate) = kept.filter(|_| matches!(next.data, Data::Discarding { .. })) else {
+    let (Some(certificate), Data::Discarding { reason }) = (kept, &next.data) else {
         return Ok(());
     };
     let nothing =
         seen.lacks_server_data() || seen.k3s.disk_ca.yes().is_some_and(|ca| *ca != certificate.ca_hash);
-    let served = seen.live().any(|claim| claim.is_of(&certificate.cluster_id) && claim.serves());
+    let served = seen.live_in(certificate).any(Claim::serves);
     let survives = next.recovery.as_ref().filter(|_| next.recovery != record.recovery);
     let survives = survives.is_some_and(|recovery| recovery.survivor != seen.node.id);
     let later = next.era > record.era;
@@ -544,10 +527,6 @@ pub(in crate::decide) fn gives_up(seen: &Observed, settings: &Settings, next: &R
     if nothing || served || survives || annulled || folded {
         return Ok(());
     }
-    let reason = match &next.data {
-        Data::Discarding { reason } => reason.as_str(),
-        _ => "",
-    };
     let detail =
         format!("this may be the only copy of the cluster's data, and it was to be moved aside: {reason}");
     Err(Why::new(Rule::DataInUse, detail, "the data stays where it is. Continues when another server serves"))

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use crate::config::Settings;
 use crate::decide::observed::Observed;
-use crate::gossip::{Peer, WantedRole};
+use crate::gossip::WantedRole;
 use crate::types::{NodeId, Rule, Why};
 
 /// How many founders the advice names. With three, two may be replaced before the cluster exists.
@@ -72,9 +72,8 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut
         // A machine that has seen too many voters stops taking part, so the others may never reach that count
         // themselves.
         (true, false) => {
-            let parked = |peer: &&Peer| peer.live && peer.claim.why == Rule::TooManyFounders;
-            if let Some(peer) = seen.peers.peers.values().find(parked) {
-                let (name, founders) = (&peer.claim.name, settings.founders);
+            if let Some(parked) = seen.live().find(|claim| claim.why == Rule::TooManyFounders) {
+                let (name, founders) = (&parked.name, settings.founders);
                 let cause = format!("{name} heard of more machines than founders = {founders} is safe for");
                 why.detail = format!("{}; {cause}", why.detail).into();
                 why.next = advice(seen, settings).into();

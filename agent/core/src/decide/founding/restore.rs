@@ -32,12 +32,10 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)
     if record.certificate.is_some() && !seen.is_bare() {
         return None;
     }
-    let request = seen
-        .permission
-        .opened
-        .as_ref()
-        .filter(|request| request.restores.is_some() && request.era > record.era);
-    if let Some(request) = request {
+    if let Some(request) = &seen.permission.opened
+        && request.restores.is_some()
+        && request.era > record.era
+    {
         return Some((request.era - 1, request.reason.clone()));
     }
     if record.certificate.is_some() {
@@ -49,22 +47,17 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)
 
 /// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
 pub(super) fn backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
-    let request = seen
-        .permission
-        .opened
-        .as_ref()
-        .filter(|request| request.era > era)
-        .and_then(|request| request.restores.clone());
+    let request = seen.permission.opened.as_ref().filter(|request| request.era > era);
     let heard =
         || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
     let allowed = || automatic(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
-    request.or_else(heard).or_else(allowed)
+    request.and_then(|request| request.restores.clone()).or_else(heard).or_else(allowed)
 }
 
 /// The backup that an operator named on this machine for the founding of this era, or that this machine began
 /// the era with.
 pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
-    match seen.permission.opened.as_ref().filter(|request| request.era == seen.record.era) {
+    match seen.open_request() {
         Some(request) => request.restores.clone(),
         None => seen.record.restores.clone(),
     }
@@ -72,11 +65,10 @@ pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
 
 /// The backup that a new cluster starts from. An operator's request takes precedence over the configuration.
 pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
-    let era = seen.record.era;
-    if seen.permission.opened.as_ref().is_some_and(|request| request.era == era) {
-        return requested_backup(seen);
+    if let Some(request) = seen.open_request() {
+        return request.restores.clone();
     }
-    match seen.live().find(|claim| claim.opens(era)) {
+    match seen.live().find(|claim| claim.opens(seen.record.era)) {
         Some(claim) => claim.restores.clone(),
         None => {
             seen.record.restores.clone().or_else(|| automatic(seen, settings).map(|found| found.id.clone()))

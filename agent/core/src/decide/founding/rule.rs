@@ -28,8 +28,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
 
     // The number of votes that a certificate needs is a parameter. Votes cast under other parameters are
     // counted only by machines that share them.
-    let voted =
-        |register: &Register| register.accepted.as_ref().is_some_and(|a| fits(&a.certificate, own, terms));
+    let voted = |register: &Register| register.voted().is_some_and(|voted| fits(voted, own, terms));
     let ours: Registers = registers.iter().filter(|(_, r)| voted(r)).map(|(id, r)| (*id, *r)).collect();
     if let Some(certificate) = quorum::chosen(&ours, terms.founders) {
         let detail = format!("{} accepted {}", counted(terms.founders, "voter"), certificate.founder_name);
@@ -76,8 +75,7 @@ fn begun(
     let heard = eligible.chain([&own.id]).chain(known);
     // A machine without a vote under these parameters counts only if it cast one.
     let voted = |other: &Other| {
-        let accepted = other.register.as_ref().and_then(|register| register.accepted.as_ref());
-        accepted.is_some_and(|accepted| fits(&accepted.certificate, own, terms))
+        other.register.as_ref().and_then(Register::voted).is_some_and(|voted| fits(voted, own, terms))
     };
     let voteless: BTreeSet<&NodeId> =
         others.iter().filter(|other| other.unlisted && !voted(other)).map(|other| &other.id).collect();
@@ -181,6 +179,9 @@ fn vote(
         return None;
     }
     let address = certificate.founder_address;
+    let unproven = |detail, next| {
+        Some(Judgement::go(Phase::Electing, Move::Check(address), Rule::FounderUnproven, detail, next))
+    };
     match check.served(address) {
         Known::Yes(served) if served == certificate.ca_hash => {
             let accepted = Accepted { ballot: ballot.clone(), certificate: Arc::clone(certificate) };
@@ -193,24 +194,15 @@ fn vote(
                 "the vote is published",
             ))
         }
-        Known::Yes(served) => Some(Judgement::go(
-            Phase::Electing,
-            Move::Check(address),
-            Rule::FounderUnproven,
-            format!(
-                "{address} shows CA {}, and the proposed one is {}",
-                served.short(),
-                certificate.ca_hash.short()
-            ),
-            "no vote; the address is asked again",
-        )),
-        Known::Absent | Known::Unknown(_) => Some(Judgement::go(
-            Phase::Electing,
-            Move::Check(address),
-            Rule::FounderUnproven,
-            format!("{} at {address} has not shown its CA yet", certificate.founder_name),
-            "the address is asked again",
-        )),
+        Known::Yes(served) => {
+            let (shown, proposed) = (served.short(), certificate.ca_hash.short());
+            let detail = format!("{address} shows CA {shown}, and the proposed one is {proposed}");
+            unproven(detail, "no vote; the address is asked again")
+        }
+        Known::Absent | Known::Unknown(_) => {
+            let detail = format!("{} at {address} has not shown its CA yet", certificate.founder_name);
+            unproven(detail, "the address is asked again")
+        }
     }
 }
 
@@ -399,17 +391,14 @@ fn value(
             );
         };
         let (name, address) = (&first.founder_name, first.founder_address);
+        let detail =
+            format!("{name} at {address} has votes and may have created the cluster, but does not answer");
+        let next = "waits for it, or for one more machine that has not voted. Only if that machine is \
+                    destroyed: muster founding annul";
+        let moves = adopt.iter().map(|c| Move::Check(c.founder_address)).collect();
         return Judgement {
-            moves: adopt.iter().map(|c| Move::Check(c.founder_address)).collect(),
-            phase: Phase::Electing,
-            why: vec![Why::new(
-                Rule::VotedFounderSilent,
-                format!(
-                    "{name} at {address} has votes and may have created the cluster, but does not answer"
-                ),
-                "waits for it, or for one more machine that has not voted. Only if that machine is \
-                 destroyed: muster founding annul",
-            )],
+            moves,
+            ..Judgement::wait(Phase::Electing, Rule::VotedFounderSilent, detail, next)
         };
     }
     own_value(own, voters, terms)

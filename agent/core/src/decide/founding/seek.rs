@@ -49,11 +49,8 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if settings.founds.is_some()
         && let Some(name) = seen.opened()
     {
-        let reason = seen
-            .permission
-            .opened
-            .as_ref()
-            .map_or_else(String::new, |request| format!(": {}", request.reason));
+        let request = seen.permission.opened.as_ref();
+        let reason = request.map_or_else(String::new, |request| format!(": {}", request.reason));
         let detail = format!("somebody allowed one new cluster on {name}{reason}");
         let next = "this ends by itself after an hour, or when there is a cluster";
         plan.why.push(Why::new(Rule::FoundingOpened, detail, next));

@@ -134,16 +134,11 @@ impl Judgement {
         self.moves.iter().any(Move::is_durable)
     }
 
-    pub(in crate::decide) fn wait(phase: Phase, rule: Rule, detail: String, next: &'static str) -> Self {
+    pub(super) fn wait(phase: Phase, rule: Rule, detail: String, next: &'static str) -> Self {
         Self { moves: Vec::new(), phase, why: vec![Why::new(rule, detail, next)] }
     }
-    pub(in crate::decide) fn go(
-        phase: Phase,
-        step: Move,
-        rule: Rule,
-        detail: String,
-        next: &'static str,
-    ) -> Self {
-        Self { moves: vec![step], phase, why: vec![Why::new(rule, detail, next)] }
+
+    pub(super) fn go(phase: Phase, step: Move, rule: Rule, detail: String, next: &'static str) -> Self {
+        Self { moves: vec![step], ..Self::wait(phase, rule, detail, next) }
     }
 }

@@ -54,11 +54,8 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
                 "this machine listens for {} s, in case others know of another cluster",
                 LISTEN_PERIOD.as_secs()
             );
-            return Some(waits(
-                Phase::Seeking,
-                unproven(by, certificate, &cause, "then it joins"),
-                FAST_TICK,
-            ));
+            let why = unproven(by, certificate, &cause, "then it joins");
+            return Some(waits(Phase::Seeking, why, FAST_TICK));
         }
         return Some(store(seen, certificate.clone()));
     }
@@ -134,7 +131,7 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
         proposal.certificate.as_deref() == Some(certificate)
             && record.register.promised.as_ref() == Some(&proposal.ballot)
     };
-    let voted = record.register.accepted.as_ref().is_some_and(|vote| *vote.certificate == *certificate);
+    let voted = record.register.voted() == Some(certificate);
     // Only the owner of a ballot proposes under it.
     let theirs =
         seen.heard().filter_map(|claim| claim.proposal.as_ref().filter(|one| one.ballot.node == claim.owner));
@@ -144,7 +141,7 @@ fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
 /// Whether this machine voted for a founder that claims to be chosen. A founder that lies misleads only its
 /// own voters.
 fn voted_for_claimant(seen: &Observed, certificate: &Certificate) -> bool {
-    let voted = seen.record.register.accepted.as_ref().is_some_and(|vote| *vote.certificate == *certificate);
+    let voted = seen.record.register.voted() == Some(certificate);
     let founder = seen.peers.peers.get(&certificate.founder);
     voted && founder.is_some_and(|peer| peer.claim.certificate.as_deref() == Some(certificate))
 }
@@ -155,9 +152,8 @@ fn is_voted_on(seen: &Observed, certificate: &Certificate) -> bool {
     let others = seen.live().filter(|claim| claim.era == certificate.era && claim.certificate.is_none());
     let others = others.filter_map(|claim| Some((claim.register.as_ref()?, claim.proposal.as_ref())));
     others.chain([own]).any(|(register, proposal)| {
-        let voted = register.accepted.as_ref().map(|vote| &*vote.certificate);
         let proposed = proposal.and_then(|proposal| proposal.certificate.as_deref());
-        voted == Some(certificate) || proposed == Some(certificate)
+        register.voted() == Some(certificate) || proposed == Some(certificate)
     })
 }
 

@@ -61,15 +61,12 @@ fn choose(healer: &Healer<'_>) -> Advice {
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
     let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
-    match (idle, &advice.remedy) {
-        (Some(node), None) if healer.seen.heal.draining.is_none() => {
-            Advice { remedy: Some(cordon_left(&node.name)), ..advice }
-        }
-        (Some(node), Some((_, remedy))) if remedy.subject().0 != node.name => {
-            Advice { remedy: Some(cordon_left(&node.name)), ..advice }
-        }
-        _ => advice,
-    }
+    let is_over = |node: &&NodeSeen| match &advice.remedy {
+        None => healer.seen.heal.draining.is_none(),
+        Some((_, remedy)) => remedy.subject().0 != node.name,
+    };
+    let uncordon = idle.filter(is_over).map(|node| cordon_left(&node.name));
+    Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
 }
 
 fn cordon_left(name: &str) -> (Why, Remedy) {
@@ -141,18 +138,15 @@ fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
 /// Follows up open orders: completed, overdue or in progress.
 fn orders(healer: &Healer<'_>) -> Option<Advice> {
     let votes = |name: &str| quorum::has_vote(healer.members, name);
-    let nodes = || healer.seen.heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
+    let nodes = || healer.seen.heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
         if votes(&node.name) && node.is_ready() {
-            let why = Why::new(
-                Rule::OrderDone,
-                format!("{} is a server now", node.name),
-                "pods may run there again",
-            );
+            let detail = format!("{} is a server now", node.name);
+            let why = Why::new(Rule::OrderDone, detail, "pods may run there again");
             return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
         }
         let waited = healer.waited(&node.name);
-        let listed = healer.members.iter().any(|member| member.node == node.name);
+        let listed = quorum::lists(healer.members, &node.name);
         // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
         // etcd removes a slow learner itself.
         let dead = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
@@ -211,11 +205,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
             continue;
         }
-        if let Err(refusal) = quorum::allows(
-            healer.members,
-            &healer.seen.alive(healer.certificate),
-            &MemberChange::RemoveDead(name),
-        ) {
+        if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {
             let why =
                 Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
             return Some(Advice::wait(why));

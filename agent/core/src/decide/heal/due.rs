@@ -47,16 +47,12 @@ pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
 /// The staged release, if it failed on some server.
 fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.next.as_ref()?;
-    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
+    let number = seen.record.wanted_number();
     let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
-    let mut all = seen.other_servers();
-    let by = all.find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?;
+    let by = &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?.name;
     Some(
-        format!(
-            "waits: {} did not work with {next}. When that is settled: muster upgrade k3s {next}",
-            by.name
-        )
-        .into(),
+        format!("waits: {by} did not work with {next}. When that is settled: muster upgrade k3s {next}")
+            .into(),
     )
 }
 

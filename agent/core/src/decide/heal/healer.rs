@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::NodeSeen;
-use super::quorum::voters;
+use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
 use super::remedy::Remedy;
 use super::verdict::Judged;
 use crate::config::Settings;
@@ -61,7 +61,12 @@ impl Healer<'_> {
     }
 
     pub(super) fn node(&self, name: &str) -> Option<&NodeSeen> {
-        self.seen.heal.nodes.yes()?.iter().find(|node| node.name == name)
+        self.seen.heal.node(name)
+    }
+
+    /// Checks that a majority of voters is live both before and after a change.
+    pub(super) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
+        allows(self.members, &self.seen.alive(self.certificate), change)
     }
 
     /// The cluster's other live machines.
@@ -126,7 +131,6 @@ pub fn on_their_way<'a>(
     members: &'a [MemberSeen],
     there: impl Fn(&Peer) -> bool,
 ) -> impl Iterator<Item = &'a Claim> {
-    let listed = |name: &str| members.iter().any(|member| member.node == name);
     seen.peers
         .peers
         .values()
@@ -135,5 +139,5 @@ pub fn on_their_way<'a>(
         .filter(|claim| claim.is_of(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))
         // A machine that is leaving does not count as joining.
-        .filter(move |claim| claim.asks() != Some(Ask::Leaving) && !listed(&claim.name))
+        .filter(move |claim| claim.asks() != Some(Ask::Leaving) && !lists(members, &claim.name))
 }

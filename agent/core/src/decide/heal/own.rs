@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::quorum::voters;
+use super::quorum::{lists, voters};
 use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, volumes};
 use crate::config::{HealingMode, Settings};
@@ -14,7 +14,7 @@ use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
-use crate::ledger::{Data, Record};
+use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// Handles an agent that was ordered to become a server.
@@ -30,16 +30,11 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     }
     if let Some(why) = give_up::unfit(seen) {
         let detail = format!("this machine was told to become a server, and cannot be one: {}", why.detail);
-        let next = "another machine is tried soon";
-        return Says::plan(waits(
-            Phase::Serving,
-            Why::new(Rule::HostUnfitForServer, detail, next),
-            STEADY_TICK,
-        ));
+        let why = Why::new(Rule::HostUnfitForServer, detail, "another machine is tried soon");
+        return Says::plan(waits(Phase::Serving, why, STEADY_TICK));
     }
     let server = seen.target(certificate)?;
-    let mut next = Record::clone(&seen.record);
-    next.data = Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
+    let next = seen.record.with_data(Data::joining(Role::Server, certificate));
     let detail = format!("this machine was told to become a server; it joins through {}", server.name);
     let why = Why::new(Rule::Promoted, detail, "k3s changes its role on this machine");
     Says::plan(commits(Phase::Joining, why, next))
@@ -57,7 +52,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says>
     }
     let members = seen.members.yes()?;
     let voters = voters(members).count();
-    if voters < settings.servers || members.iter().any(|member| member.node == seen.node.name) {
+    if voters < settings.servers || lists(members, &seen.node.name) {
         return None;
     }
     let reason = format!("there are {voters} of {} servers without this one", settings.servers);
@@ -90,10 +85,8 @@ pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Op
         );
         return Some(Why::new(Rule::MembersSplit, detail, next));
     }
-    let told = seen.live().find(|claim| {
-        let ours = claim.is_of(&certificate.cluster_id) && seen.is_current(claim);
-        ours && claim.asks() == Some(Ask::Split)
-    })?;
+    let told =
+        seen.live_in(certificate).find(|claim| seen.is_current(claim) && claim.asks() == Some(Ask::Split))?;
     let detail = format!("{} reports a server that votes and is not in its member list", told.name);
     Some(Why::new(Rule::MembersSplitTold, detail, next))
 }

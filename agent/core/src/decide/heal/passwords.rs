@@ -99,8 +99,7 @@ pub(in crate::decide) fn change(seen: &Observed, certificate: &Certificate, plan
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
     let (why, step) = if !stored.contains(wanted) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
-        if seen.heal.requests.keys.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
-        {
+        if super::secrets::is_driven(seen) {
             (report(detail, "continues when the key for Secrets is changed"), None)
         } else {
             (report(detail, "they are being stored"), Some(TokenStep::AddPassword))

@@ -57,6 +57,11 @@ pub fn voters(members: &[MemberSeen]) -> impl Iterator<Item = &MemberSeen> {
     members.iter().filter(|member| !member.learner)
 }
 
+/// Whether there is a member of this name, with or without a vote.
+pub fn lists(members: &[MemberSeen], name: &str) -> bool {
+    members.iter().any(|member| member.node == name)
+}
+
 pub fn has_vote(members: &[MemberSeen], name: &str) -> bool {
     voters(members).any(|member| member.node == name)
 }
@@ -102,7 +107,7 @@ pub fn allows(
 /// after another votes.
 pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
     let others = voters(members).any(|member| member.node != name);
-    others && members.iter().any(|member| member.node == name)
+    others && lists(members, name)
 }
 
 #[cfg(test)]

@@ -54,31 +54,23 @@ fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
 
 /// How long a server has been silent.
 fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
-    let known = seen.peers.peers.values().find(|peer| peer.claim.name == name);
-    match known.and_then(|peer| seen.heal.since.silent.get(&peer.claim.owner)) {
-        Some(since) => silent_for(name, address, seen.age(*since)),
-        None => unheard(name, address),
+    let claim = seen.heard().find(|claim| claim.name == name);
+    silent_for(seen, name, address, claim.and_then(|claim| seen.silent_since(claim)))
+}
+
+fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Duration>) -> String {
+    match since {
+        Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
+        None => format!("{name} at {address}, not heard since this agent started"),
     }
-}
-
-fn silent_for(name: &str, address: IpAddr, time: Duration) -> String {
-    format!("{name} at {address}, silent for {} s", time.as_secs())
-}
-
-fn unheard(name: &str, address: IpAddr) -> String {
-    format!("{name} at {address}, not heard since this agent started")
 }
 
 /// Reports that this agent sees no server. The servers that went silent last are the current ones, because
 /// replaced servers went silent earlier.
-fn nobody_left<'a>(
-    seen: &'a Observed,
-    claims: impl Iterator<Item = &'a Claim>,
-    servers: usize,
-) -> Option<Why> {
-    let since = |claim: &Claim| seen.heal.since.silent.get(&claim.owner).copied();
+fn nobody_left(seen: &Observed, certificate: &Certificate, servers: usize) -> Option<Why> {
+    let since = |claim: &Claim| seen.silent_since(claim);
     let mut latest: BTreeMap<&str, &Claim> = BTreeMap::new();
-    for claim in claims.filter(|claim| claim.role == Role::Server) {
+    for (claim, _) in seen.of_cluster(certificate).filter(|(claim, _)| claim.role == Role::Server) {
         let known = latest.entry(&claim.name).or_insert(claim);
         if since(known) < since(claim) {
             *known = claim;
@@ -91,10 +83,7 @@ fn nobody_left<'a>(
     if silent.is_empty() {
         return None;
     }
-    let one = |claim: &&Claim| match since(claim) {
-        Some(since) => silent_for(&claim.name, claim.address, seen.age(since)),
-        None => unheard(&claim.name, claim.address),
-    };
+    let one = |claim: &&Claim| silent_for(seen, &claim.name, claim.address, since(claim));
     let silent: Vec<String> = silent.iter().map(one).collect();
     let detail = format!("no server of the cluster answers: {}", silent.join("; "));
     let next = match seen.datastore() {
@@ -114,24 +103,22 @@ pub(in crate::decide) fn servers_lost(
     certificate: &Certificate,
     servers: usize,
 ) -> Option<Why> {
-    let of_it = || seen.peers.peers.values().filter(|peer| peer.claim.is_of(&certificate.cluster_id));
-    let live = || of_it().filter(|peer| peer.live && peer.claim.role == Role::Server);
-    if live().any(|peer| peer.claim.serves()) {
+    let live = || seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
+    if live().any(Claim::serves) {
         return None;
     }
     if live().next().is_none() {
-        return nobody_left(seen, of_it().map(|peer| &*peer.claim), servers);
+        return nobody_left(seen, certificate, servers);
     }
     // The text is only for display. No decision depends on it.
-    let told = live().find(|peer| peer.claim.why == Rule::QuorumLost)?;
-    let missing: Vec<String> = of_it()
-        .filter(|peer| !peer.live && peer.claim.role == Role::Server)
-        .filter(|peer| !seen.could_vote(&peer.claim.name))
-        .map(|peer| silence(seen, &peer.claim.name, peer.claim.address))
+    let told = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
+    let missing: Vec<String> = seen
+        .of_cluster(certificate)
+        .filter(|(claim, live)| !live && claim.role == Role::Server && !seen.could_vote(&claim.name))
+        .map(|(claim, _)| silence(seen, &claim.name, claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };
-    let detail = format!("{} reports that too few servers are alive; missing: {missing}", told.claim.name);
-    let next =
-        format!("start the missing servers. On {}, muster why says how many are needed", told.claim.name);
+    let detail = format!("{told} reports that too few servers are alive; missing: {missing}");
+    let next = format!("start the missing servers. On {told}, muster why says how many are needed");
     Some(Why::new(Rule::QuorumLost, detail, next))
 }

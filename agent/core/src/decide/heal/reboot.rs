@@ -144,7 +144,7 @@ pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
 }
 
 fn ordered<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
-    let nodes = healer.seen.heal.nodes.yes().into_iter().flatten();
+    let nodes = healer.seen.heal.listed_nodes();
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
 }
 

@@ -60,8 +60,7 @@ pub fn is_due(seen: &Observed) -> bool {
 /// Whether this server requests its turn. It does not while it waits for something else, so that it blocks no
 /// other server.
 pub fn wants_turn(seen: &Observed) -> bool {
-    let server = seen.record.is_member_server();
-    server && is_due(seen) && !goes_last(seen)
+    seen.record.is_member_server() && is_due(seen) && !goes_last(seen)
 }
 
 /// etcd's leader restarts after the others, so that it changes only once.
@@ -82,13 +81,8 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     }
     let due: Vec<Due> = due(seen, role).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
-    let waits = is_barred(seen)
-        .or_else(|| {
-            patience
-                .filter(|_| role == Role::Server)
-                .and_then(|patience| waits_for(seen, certificate, patience))
-        })
-        .or_else(|| waits_for_unwell(seen, role, &due));
+    let for_servers = || waits_for(seen, certificate, patience.filter(|_| role == Role::Server)?);
+    let waits = is_barred(seen).or_else(for_servers).or_else(|| waits_for_unwell(seen, role, &due));
     if patience.is_some() && waits.is_none() {
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
@@ -113,14 +107,9 @@ fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'sta
         return None;
     }
     if role == Role::Server {
-        let unwell = |claim: &Claim| {
-            Some(format!(
-                "waits until {} is well: {}",
-                claim.name,
-                brief(&claim.restart.unwell.as_ref()?.cause)
-            ))
-        };
-        return seen.other_servers().find_map(unwell).map(Cow::Owned);
+        let (name, unwell) =
+            seen.other_servers().find_map(|claim| Some((&claim.name, claim.restart.unwell.as_ref()?)))?;
+        return Some(format!("waits until {name} is well: {}", brief(&unwell.cause)).into());
     }
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
@@ -180,7 +169,8 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
             (true, _) => Patience::Nobody,
             (_, true) => Patience::Majority,
             _ => Patience::All,
-        }, act: None,
+        },
+act: None,
     })
 }
 
@@ -198,7 +188,8 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
             let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
             leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
         },
-        patience: Patience::All, act: None,
+        patience: Patience::All,
+act: None,
     })
     // Never advise a restart that would do harm.
     .map(|due| Due { hold: is_barred(seen).or(due.hold), ..due })

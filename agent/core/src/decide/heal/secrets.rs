@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::HealSeen;
 use super::due::{Due, Patience, just_restarted};
-use super::quorum::voters;
+use super::quorum::{has_vote, lists, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
@@ -80,6 +80,11 @@ pub fn keys_are_rotated(seen: &Observed) -> bool {
         .is_some_and(|state| state.is_finished_since(&request.from) && straggler(seen, state).is_none())
 }
 
+/// Whether this server or another one drives a change.
+pub(super) fn is_driven(seen: &Observed) -> bool {
+    seen.heal.requests.keys.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
+}
+
 /// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server
 /// drives.
 fn awaiting_driver(seen: &Observed) -> Option<&KeyState> {
@@ -87,9 +92,7 @@ fn awaiting_driver(seen: &Observed) -> Option<&KeyState> {
     let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
     // Every later change has two keys until it ends.
     let begun = keys.count == Some(1) && state.next_step() != Some(KeyStep::Prepare);
-    let driven =
-        seen.heal.requests.keys.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some());
-    (!driven && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
+    (!is_driven(seen) && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
 }
 
 /// Why no server starts as the driver for the first key.
@@ -112,8 +115,7 @@ pub fn first_key_request(seen: &Observed) -> Option<KeysRequest> {
 
 /// Whether this server's Node shows that k3s is rewriting the Secrets.
 pub(in crate::decide) fn rewrites_secrets(seen: &Observed, heal: &HealSeen) -> bool {
-    let own = heal.nodes.yes().into_iter().flatten().find(|node| node.name == seen.node.name);
-    own.and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
+    heal.node(&seen.node.name).and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
 }
 
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
@@ -123,8 +125,7 @@ pub(in crate::decide) fn with_other_keys<'a>(
 ) -> Option<(&'a str, Option<&'a KeyState>)> {
     let keys = &heal.restart.keys;
     let own = keys.on_disk.as_ref().filter(|_| keys.count > Some(0))?;
-    let is_voter =
-        |name: &str| name != seen.node.name && voters(seen.own_members()).any(|one| one.node == name);
+    let is_voter = |name: &str| name != seen.node.name && has_vote(seen.own_members(), name);
     let others = heal.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
         // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves
@@ -164,8 +165,7 @@ fn straggler(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.heal.nodes.yes()) else {
         return Some("waits until the servers are listed".into());
     };
-    let keys_of = |name: &str| nodes.iter().find(|node| node.name == name)?.keys.as_ref();
-    let is_member = |name: &str| members.iter().any(|member| member.node == name);
+    let keys_of = |name: &str| seen.heal.node(name)?.keys.as_ref();
     if let Some(member) =
         members.iter().find(|one| keys_of(&one.node).is_some_and(|keys| keys.next_step().is_none()))
     {
@@ -195,7 +195,7 @@ fn straggler(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str>> {
         );
     }
     // k3s compares the Nodes of former servers, too.
-    let former = nodes.iter().filter(|node| node.server && !is_member(&node.name));
+    let former = nodes.iter().filter(|node| node.server && !lists(members, &node.name));
     let name = &former.into_iter().find(|node| node.keys.as_ref().is_some_and(|keys| keys != state))?.name;
     Some(
         format!(

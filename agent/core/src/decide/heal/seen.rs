@@ -286,6 +286,15 @@ pub struct RestoreSeen {
 }
 
 impl HealSeen {
+    /// The Nodes; none while they cannot be read.
+    pub fn listed_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
+        self.nodes.yes().into_iter().flatten()
+    }
+
+    pub fn node(&self, name: &str) -> Option<&NodeSeen> {
+        self.listed_nodes().find(|node| node.name == name)
+    }
+
     /// Whether this machine must stay drained. Pods may return once a request to leave is withdrawn.
     pub fn needs_own_drain(&self) -> bool {
         self.requests.leave.is_some() || self.restart.reboot

@@ -29,9 +29,7 @@ fn offered(seen: &Observed, role: Role) -> Option<&MusterRelease> {
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
     let finished = |release| {
         let is_over = |claim| matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped));
-        let is_gone = |claim: &Claim| {
-            seen.heal.since.silent.get(&claim.owner).is_some_and(|at| seen.age(*at) >= TRIAL_SILENCE_LIMIT)
-        };
+        let is_gone = |claim: &Claim| seen.age(seen.silent_since(claim)) >= TRIAL_SILENCE_LIMIT;
         seen.heard().filter(|claim| claim.role == Role::Server && !is_gone(claim)).all(is_over)
     };
     let trusted = offers.filter(|&(claim, release)| match role {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::healer::{Advice, Healer, is_spare, keeps_place};
-use super::quorum::{self, MemberChange};
+use super::quorum::MemberChange;
 use super::remedy::Remedy;
 use super::verdict::Verdict;
 use crate::config::HealingMode;
@@ -50,24 +50,11 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
             None if nodeless(&claim.name) => String::new(),
             _ => continue,
         };
-        match quorum::allows(
-            healer.members,
-            &healer.seen.alive(healer.certificate),
-            &MemberChange::RemoveLiving(&claim.name),
-        ) {
-            Ok(()) => {
-                let remedy = Remedy::Demote { name: claim.name.clone(), uid, stuck: false };
-                let why = Why::new(
-                    Rule::SurplusDemoted,
-                    format!("{detail}: {}", claim.name),
-                    "it becomes an agent",
-                );
-                return Advice::act(why, remedy);
-            }
-            Err(refusal) => {
-                return Advice::wait(Why::new(Rule::RemovalRefused, format!("{detail}; {refusal}"), "waits"));
-            }
+        if let Err(refusal) = healer.allows(&MemberChange::RemoveLiving(&claim.name)) {
+            return Advice::wait(Why::new(Rule::RemovalRefused, format!("{detail}; {refusal}"), "waits"));
         }
+        let why = Why::new(Rule::SurplusDemoted, format!("{detail}: {}", claim.name), "it becomes an agent");
+        return Advice::act(why, Remedy::Demote { name: claim.name.clone(), uid, stuck: false });
     }
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }

@@ -145,14 +145,11 @@ pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
 /// from servers.
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
-    let number = seen.record.wanted().map_or(0, |wanted| wanted.number);
+    let number = seen.record.wanted_number();
     let runs = seen.heal.restart.release.runs.as_ref();
     let gave_up = |claim: &Claim| {
-        claim
-            .restart
-            .halted
-            .as_ref()
-            .is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
+        let halted = claim.restart.halted.as_ref();
+        halted.is_some_and(|halted| halted.number >= number && Some(&halted.release) == runs)
     };
     let agents = || seen.live_in(certificate).filter(|claim| claim.role == Role::Agent);
     let waits = |claim: &Claim, first| AgentsWait { name: claim.name.clone(), halted: gave_up(claim), first };
@@ -168,7 +165,7 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
 pub(super) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
     let wellness = &seen.heal.restart.wellness;
     let own = wellness.unwell.as_ref().map(|unwell| (&*seen.node.name, unwell));
-    let others = seen.record.certificate.iter().flat_map(|certificate| seen.live_in(certificate));
+    let others = seen.live_in_own();
     own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unwell.as_ref()?))))
 }
 

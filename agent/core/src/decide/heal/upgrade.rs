@@ -11,8 +11,7 @@ use super::RestartSeen;
 use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
-use super::quorum::majority;
-use super::quorum::voters;
+use super::quorum::{majority, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -82,12 +81,7 @@ fn would_fail(seen: &Observed, role: Role, next: &str) -> Option<Cow<'static, st
         return Some(unfit.clone().into());
     }
     // A server applies the release's manifests, and their pods may go to any machine.
-    let others = seen
-        .record
-        .certificate
-        .iter()
-        .filter(|_| role == Role::Server)
-        .flat_map(|certificate| seen.live_in(certificate));
+    let others = seen.live_in_own().filter(|_| role == Role::Server);
     let others = others.map(|claim| (&claim.name, &claim.restart.images));
     let lacks = |images: &String| Release::parse(images) < Release::parse(next);
     let mut all = [(&seen.node.name, &restart.images)].into_iter().chain(others);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::quorum::lists;
 use super::{HealSeen, NodeSeen, Reach, volumes};
 use crate::gossip::{Ask, Claim, Peer, Role};
 use crate::types::recovery::number;
@@ -92,25 +93,28 @@ pub struct Evidence {
 impl Evidence {
     /// One line per witness, for display and the decision log.
     pub fn lines(&self) -> Vec<String> {
+        let gossip = match self.gossip {
+            Some(true) => "live",
+            Some(false) => "silent",
+            None => "never heard",
+        };
+        let reach = match self.reach {
+            Some(Reach::Answers) => "answers",
+            Some(Reach::Refuses) => "nothing listens",
+            Some(Reach::Silent) => "no answer",
+            None => "not yet",
+        };
+        let node: &str = match &self.node {
+            Known::Yes(NodeReady::Ready) => "Ready",
+            Known::Yes(NodeReady::NotReady) => "not Ready",
+            Known::Yes(NodeReady::Unheard(reason)) => reason,
+            Known::Absent => "no such Node",
+            Known::Unknown(unread) => &unread.cause,
+        };
         let mut lines = vec![
-            match self.gossip {
-                Some(true) => "gossip: live".to_owned(),
-                Some(false) => "gossip: silent".to_owned(),
-                None => "gossip: never heard".to_owned(),
-            },
-            match self.reach {
-                Some(Reach::Answers) => "asked directly: answers".to_owned(),
-                Some(Reach::Refuses) => "asked directly: nothing listens".to_owned(),
-                Some(Reach::Silent) => "asked directly: no answer".to_owned(),
-                None => "asked directly: not yet".to_owned(),
-            },
-            match &self.node {
-                Known::Yes(NodeReady::Ready) => "Kubernetes: Ready".to_owned(),
-                Known::Yes(NodeReady::NotReady) => "Kubernetes: not Ready".to_owned(),
-                Known::Yes(NodeReady::Unheard(reason)) => format!("Kubernetes: {reason}"),
-                Known::Absent => "Kubernetes: no such Node".to_owned(),
-                Known::Unknown(unread) => format!("Kubernetes: {}", unread.cause),
-            },
+            format!("gossip: {gossip}"),
+            format!("asked directly: {reach}"),
+            format!("Kubernetes: {node}"),
         ];
         let etcd = self.etcd.map(|seat| match seat {
             Seat::Voter => "etcd: voter",
@@ -149,11 +153,10 @@ pub fn judge(
     seen: &HealSeen,
 ) -> Vec<Judged> {
     let mut judged: Vec<Judged> = members.iter().map(|member| of_member(own, member, peers, seen)).collect();
-    let listed = |name: &str| members.iter().any(|member| member.node == name);
     let datastore = Datastore::of(members);
     for peer in peers.values().filter(|peer| peer.live && peer.claim.role == Role::Server) {
         let claim = &peer.claim;
-        if listed(&claim.name) {
+        if lists(members, &claim.name) {
             continue;
         }
         judged.push(Judged {
@@ -169,21 +172,13 @@ pub fn judge(
                 gossip: Some(true),
                 reach: seen.reach.get(&claim.address).copied(),
                 node: Known::Absent,
-                etcd: seat(datastore, Seat::None),
+                etcd: (datastore == Datastore::Etcd).then_some(Seat::None),
                 terminated: None,
                 replaced: None,
             },
         });
     }
     judged
-}
-
-/// The seat, if the datastore is etcd.
-fn seat(datastore: Datastore, seat: Seat) -> Option<Seat> {
-    match datastore {
-        Datastore::Etcd => Some(seat),
-        Datastore::Database => None,
-    }
 }
 
 /// Live servers of this certificate that claim to vote but are not in this server's own list: one list is
@@ -202,7 +197,7 @@ pub fn strangers<'a>(
         .filter(move |claim| claim.is_of(cluster) && number(claim.recovery.as_ref()) >= recovery)
         .filter(|claim| claim.votes() && Datastore::of(members) == Datastore::Etcd)
         .map(|claim| claim.name.as_str())
-        .filter(|name| members.iter().all(|member| member.node != *name))
+        .filter(|name| !lists(members, name))
 }
 
 fn of_member(
@@ -211,7 +206,7 @@ fn of_member(
     peers: &BTreeMap<NodeId, Peer>,
     seen: &HealSeen,
 ) -> Judged {
-    let node = seen.nodes.yes().and_then(|nodes| nodes.iter().find(|node| node.name == member.node));
+    let node = seen.node(&member.node);
     let identity = node.and_then(|node| node.identity.as_deref());
     // Find the member's machine by the identity on its Node, or else by name and address in gossip.
     let was = |claim: &Claim| match identity {
@@ -276,11 +271,12 @@ fn of_member(
     let replaced = in_place
         .filter(|_| identity.is_some())
         .map(|peer| format!("{} at {} is another machine", peer.claim.name, peer.claim.address));
+    let seat = if member.learner { Seat::Learner } else { Seat::Voter };
     let evidence = Evidence {
         gossip,
         reach,
         node: node_ready(seen, node),
-        etcd: seat(member.datastore, if member.learner { Seat::Learner } else { Seat::Voter }),
+        etcd: (member.datastore == Datastore::Etcd).then_some(seat),
         terminated: member
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())

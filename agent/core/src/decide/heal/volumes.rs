@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::quorum::lists;
 use super::{HealSeen, NodeSeen, Remedy};
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
@@ -38,7 +39,7 @@ pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
 /// machine returns.
 pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
-    let nodes = || heal.nodes.yes().into_iter().flatten().filter(|node| !node.deleting);
+    let nodes = || heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.held.destroyed && node.is_ready()) {
         let detail = format!("{} was reported as destroyed, but it is running", node.name);
         let why = Why::new(Rule::CordonLeft, detail, "it takes pods again");
@@ -69,9 +70,7 @@ pub fn hold_volumes(seen: &Observed) -> Vec<String> {
         .filter(|node| node.server && node.is_left_behind() && node.held.volumes && !node.held.freed);
     holding
         .map(|node| node.name.clone())
-        .filter(|name| {
-            members.iter().all(|member| member.node != *name) && seen.live().all(|claim| claim.name != *name)
-        })
+        .filter(|name| !lists(members, name) && seen.live().all(|claim| claim.name != *name))
         .collect()
 }
 

@@ -10,8 +10,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
-use crate::gossip::Role;
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 use crate::types::{Rule, Why};
 
 /// Added to the healer's patience, so that the healer withdraws its order first.
@@ -25,7 +24,7 @@ const GAVE_UP: &str = "this machine could not become a server";
 
 /// Whether this machine has tried to become a server for long enough.
 pub(in crate::decide) fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
-    matches!(seen.record.data, Data::Joining { role: Role::Server, .. })
+    seen.record.is_joining_server()
         && !seen.k3s.votes()
         && seen.watch.trying_for >= settings.healing.patience + PATIENCE_MARGIN
 }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{give_up, removed, roles, server};
-use crate::decide::plan::{
-    Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, acts, ask_members, commits, discards, waits,
-};
+use super::{discard, give_up, removed, roles, server};
+use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, Says, Step, first};
 use crate::decide::{by_hand, database, heal};
@@ -91,27 +89,19 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
         voters.insert(certificate.founder_name.clone(), certificate.founder_address);
     }
     voters.insert(seen.node.name.clone(), seen.node.address);
-    let mut next = Record::clone(&seen.record);
-    next.data = Data::Member { role, cluster: certificate.cluster_id.clone() };
-    next.voters = voters;
-    next.fold = None;
-    Says::plan(commits(Phase::Joining, starting(seen, role), next))
+    Says::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
 fn was_asked_to_leave(case: &Case<'_>) -> Option<Says> {
     case.seen.heal.requests.leave.as_ref()?;
-    discard(case, "asked to leave while it was joining".to_owned())
+    Says::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
 }
 
 fn has_joined(case: &Case<'_>) -> Option<Says> {
-    let Case { seen, certificate, role, .. } = *case;
-    if !seen.is_ready(role) {
+    if !case.seen.is_ready(case.role) {
         return None;
     }
-    let mut next = Record::clone(&seen.record);
-    next.data = Data::Member { role, cluster: certificate.cluster_id.clone() };
-    next.served = true;
-    next.fold = None;
+    let next = Record { served: true, ..as_member(case) };
     let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
     Says::plan(commits(Phase::Joining, why, next))
 }
@@ -119,13 +109,14 @@ fn has_joined(case: &Case<'_>) -> Option<Says> {
 /// After its first vote, the others may be unable to continue without it. The ledger must record that, in
 /// case they are lost before it serves.
 fn votes_before_it_serves(case: &Case<'_>) -> Option<Says> {
-    let Case { seen, certificate, role, .. } = *case;
+    let Case { seen, role, .. } = *case;
     let voters = heal::voters_changed(seen).filter(|_| case.is_server())?;
-    let mut next = Record::clone(&seen.record);
-    next.data = Data::Member { role, cluster: certificate.cluster_id.clone() };
-    next.voters = voters;
-    next.fold = None;
-    Says::plan(commits(Phase::Joining, starting(seen, role), next))
+    Says::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
+}
+
+/// The ledger of this machine once it is a member.
+fn as_member(case: &Case<'_>) -> Record {
+    Record { fold: None, ..case.seen.record.with_data(Data::member(case.role, case.certificate)) }
 }
 
 /// Whether k3s joins through a server that is gone.
@@ -134,12 +125,11 @@ fn is_left(case: &Case<'_>) -> bool {
 }
 
 fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
-    let Case { seen, certificate, role, .. } = *case;
+    let Case { seen, certificate, .. } = *case;
     if !case.runs() || !seen.k3s.trouble.is_empty() || is_left(case) {
         return None;
     }
-    let steps = removed::asks(seen, certificate).into_iter().collect();
-    let mut plan = acts(Phase::Joining, starting(seen, role), steps, FAST_TICK);
+    let mut plan = starts(case, removed::asks(seen, certificate));
     if seen.target(certificate).is_none() {
         plan.why.insert(0, server::no_server(seen, certificate));
     }
@@ -153,15 +143,13 @@ fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<Says> {
 
 fn takes_its_name(case: &Case<'_>) -> Option<Says> {
     let step = database::takes_its_name(case.seen).filter(|_| case.is_server() && case.runs())?;
-    Says::plan(after_trouble(
-        case,
-        acts(Phase::Joining, starting(case.seen, case.role), vec![step], FAST_TICK),
-    ))
+    Says::plan(after_trouble(case, starts(case, [step])))
 }
 
 fn has_data_of_another_cluster(case: &Case<'_>) -> Option<Says> {
     let ca = case.seen.k3s.disk_ca.yes().filter(|ca| **ca != case.certificate.ca_hash)?;
-    discard(case, format!("the disk holds CA {}, which is not the certificate's", ca.short()))
+    let reason = format!("the disk holds CA {}, which is not the certificate's", ca.short());
+    Says::plan(discard(case.seen, reason))
 }
 
 /// A machine that lost power while joining may already be a voter that the others need. With data of this
@@ -172,9 +160,8 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<Says> {
     if !case.is_server() || case.runs() || !begun || k3s.disk_ca.yes().is_none() {
         return None;
     }
-    let start = vec![Act::Start { role: case.role }];
     // A member that the cluster has removed waits for an operator here.
-    Says::plan(after_trouble(case, acts(Phase::Joining, starting(case.seen, case.role), start, FAST_TICK)))
+    Says::plan(after_trouble(case, starts(case, [Act::Start { role: case.role }])))
 }
 
 fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
@@ -216,11 +203,8 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<Says> {
     let check = Act::Check { address: server.address };
     let plan = match seen.checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
-            let wanted =
-                K3sWanted::InCluster { role, server: Some(server.address), ca: certificate.ca_hash.clone() };
             let start = (!case.runs()).then_some(Act::Start { role });
-            let steps = [Act::Configure { wanted }].into_iter().chain(start).collect();
-            acts(Phase::Joining, starting(seen, role), steps, FAST_TICK)
+            starts(case, [configure(certificate, role, Some(server.address))].into_iter().chain(start))
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(
@@ -253,13 +237,13 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     plan
 }
 
+/// A plan that waits for k3s to start.
+fn starts(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
+    acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK)
+}
+
 /// Puts the reasons of k3s and the gate first, because they are what blocks.
 fn after_trouble(case: &Case<'_>, mut plan: Plan) -> Plan {
     plan.why.splice(0..0, case.seen.k3s.trouble.iter().cloned());
     plan
-}
-
-fn discard(case: &Case<'_>, reason: String) -> Option<Says> {
-    let then = "k3s is stopped and its data moved aside, not deleted";
-    Says::plan(discards(&case.seen.record, Rule::Discarding, reason, then))
 }

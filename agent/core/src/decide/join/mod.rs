@@ -7,7 +7,10 @@ pub(super) mod roles;
 pub(super) mod server;
 
 use super::observed::Observed;
-use super::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, discards, waits};
+use super::plan::{
+    FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, discards,
+    not_chosen, waits,
+};
 use super::ready::waits_to_run;
 use super::rules::Case;
 use super::{database, late_disk, member, progress};
@@ -16,8 +19,8 @@ use roles::Choice;
 use crate::config::Settings;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
-use crate::ledger::{Data, Record};
-use crate::types::{Datastore, Known, Phase, Rule, Why};
+use crate::ledger::Data;
+use crate::types::{Datastore, Known, Phase, Rule, Unread, Why};
 
 pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     if let Some(plan) = database::parked(seen) {
@@ -52,19 +55,12 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
 /// A nominee whose certificate was chosen is a founder. Any other nominee discards its provisional cluster.
 fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id && seen.datastore() == Datastore::Database {
-        let mut next = Record::clone(&seen.record);
-        next.data = Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
+        let next = seen.record.with_data(Data::joining(Role::Server, certificate));
         let detail = "the cluster in the database was chosen, and this machine is a server of it";
         return commits(Phase::Joining, Why::new(Rule::CertificateStored, detail, "it joins"), next);
     }
     if certificate.founder != seen.node.id {
-        return discard(
-            seen,
-            format!(
-                "{} created the cluster; this machine's provisional one was not chosen",
-                certificate.founder_name
-            ),
-        );
+        return discard(seen, not_chosen(certificate));
     }
     // No machine can join a provisional cluster. So a server whose etcd has run has joined a copy of this
     // disk.
@@ -78,29 +74,23 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     }
     match &seen.k3s.disk_ca {
         Known::Yes(ca) if *ca == certificate.ca_hash => {
-            let mut next = Record::clone(&seen.record);
-            next.data = Data::Member { role: Role::Server, cluster: certificate.cluster_id.clone() };
             let detail = "this machine's provisional cluster was chosen";
-            commits(
-                Phase::Founding,
-                Why::new(Rule::Founded, detail, "from now on this machine can only join"),
-                next,
-            )
+            let why = Why::new(Rule::Founded, detail, "from now on this machine can only join");
+            commits(Phase::Founding, why, seen.record.with_data(Data::member(Role::Server, certificate)))
         }
         Known::Yes(_) | Known::Absent => {
             discard(seen, "the CA on this disk is not the one on the certificate".to_owned())
         }
-        Known::Unknown(unread) => waits(
-            Phase::Founding,
-            Why::new(Rule::DataUnknown, unread.to_string(), "checked again"),
-            WAITING_TICK,
-        ),
+        Known::Unknown(unread) => waits_for_the_disk(Phase::Founding, unread),
     }
 }
 
+fn waits_for_the_disk(phase: Phase, unread: &Unread) -> Plan {
+    waits(phase, Why::new(Rule::DataUnknown, unread.to_string(), "checked again"), WAITING_TICK)
+}
+
 fn discard(seen: &Observed, reason: String) -> Plan {
-    let then = "k3s is stopped and its data moved aside, not deleted";
-    discards(&seen.record, Rule::Discarding, reason, then)
+    discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE)
 }
 
 /// Plans for a node that has a certificate but no data of its own yet.
@@ -115,13 +105,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
                             data any more, make this machine a new node: muster reset";
                 return waits(Phase::Parked, Why::new(Rule::ForeignData, detail, next), STEADY_TICK);
             }
-            Known::Unknown(unread) => {
-                return waits(
-                    Phase::Joining,
-                    Why::new(Rule::DataUnknown, unread.to_string(), "checked again"),
-                    WAITING_TICK,
-                );
-            }
+            Known::Unknown(unread) => return waits_for_the_disk(Phase::Joining, unread),
         }
     }
     if settings.balances {
@@ -133,9 +117,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
     }
     match roles::choose(seen, settings, certificate) {
         Choice::Take(role, why) => {
-            let mut next = Record::clone(&seen.record);
-            next.data = Data::Joining { role, cluster: certificate.cluster_id.clone() };
-            commits(Phase::Joining, why, next)
+            commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate)))
         }
         Choice::Ask => match seen.target(certificate) {
             Some(server) => {
@@ -148,7 +130,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         },
         Choice::Wait(why) => {
             let step = seen.target(certificate).map(|server| ask_members(server, certificate));
-            acts(Phase::Joining, why, step.into_iter().collect(), WAITING_TICK)
+            acts(Phase::Joining, why, step, WAITING_TICK)
         }
     }
 }

@@ -39,9 +39,8 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     }
     if let Some(why) = recover::renumbered(seen, certificate) {
         // The others may still reach a machine that kept its address.
-        let stands = seen.is_stopped(Role::Server);
-        let start = stands.then_some(Act::Start { role: Role::Server });
-        return Says::plan(acts(Phase::Degraded, why, start.into_iter().collect(), WAITING_TICK));
+        let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
+        return Says::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
     }
     let says = seen.k3s.removal_notice();
     let tombstone = seen.has_tombstone();

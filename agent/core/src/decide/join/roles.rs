@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::give_up;
 use crate::config::Settings;
 use crate::decide::database;
-use crate::decide::heal::quorum::has_vote;
+use crate::decide::heal::quorum::{has_vote, lists};
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
@@ -62,7 +62,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
         return Choice::Wait(why);
     }
     // A live first server that is not listed yet keeps its place.
-    let coming = servers().filter(|claim| members.iter().all(|member| member.node != claim.name)).count();
+    let coming = servers().filter(|claim| !lists(members, &claim.name)).count();
     let taken = members.len() + coming;
     // A first server loses its place if it was removed and the place was filled. As a server it would be
     // demoted again, in an endless loop.

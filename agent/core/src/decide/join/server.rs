@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::decide::founding::annul;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, FAST_TICK, K3sWanted, acts};
+use crate::decide::plan::{Act, FAST_TICK, acts, configure};
 use crate::decide::rules::{Case, Says};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Peer, Role};
@@ -54,9 +54,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
     let steps = if case.runs() {
         vec![Act::Stop { role }]
     } else {
-        let wanted =
-            K3sWanted::InCluster { role, server: Some(server.address), ca: certificate.ca_hash.clone() };
-        vec![Act::Configure { wanted }, Act::Start { role }]
+        vec![configure(certificate, role, Some(server.address)), Act::Start { role }]
     };
     let detail = format!(
         "its k3s was configured with the server {through}, which has been gone for {} s, and its Node is not Ready",
@@ -88,10 +86,7 @@ fn serves(seen: &Observed, address: IpAddr) -> bool {
 /// this is how long the view has been stable.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let settled = seen.watch.settled_since;
-    let since = |peer: &Peer| {
-        let silent = seen.heal.since.silent.get(&peer.claim.owner).filter(|_| !peer.live);
-        silent.copied().unwrap_or(settled)
-    };
+    let since = |peer: &Peer| seen.silent_since(&peer.claim).filter(|_| !peer.live).unwrap_or(settled);
     let since = at(seen, address).map(since).max().unwrap_or(settled);
     seen.age(since)
 }
@@ -144,11 +139,11 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
     let name = &certificate.founder_name;
     let address = certificate.founder_address;
     let against = annul::stands(seen);
-    let stands_still = |claim: &&Claim| {
-        claim.is_of(&certificate.cluster_id) && claim.role == Role::Server && claim.phase == Phase::Degraded
-    };
-    let servers: Vec<&str> = seen.live().filter(stands_still).map(|claim| &*claim.name).collect();
-    let quorum_lost = seen.live().filter(stands_still).any(|claim| claim.why == Rule::QuorumLost);
+    let stands_still = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
+    let servers: Vec<&str> =
+        seen.live_in(certificate).filter(stands_still).map(|claim| &*claim.name).collect();
+    let quorum_lost =
+        seen.live_in(certificate).filter(stands_still).any(|claim| claim.why == Rule::QuorumLost);
     let founder = seen.peers.peers.get(&certificate.founder).filter(|peer| peer.live);
     if servers.is_empty() && founder.is_some() {
         let detail = format!("{name} at {address} created the cluster and is not ready yet");
@@ -216,10 +211,10 @@ fn missing(seen: &Observed, certificate: &Certificate, silent: &BTreeSet<String>
     }
     let since = |name: &String| {
         let peers = seen.peers.peers.values().filter(|peer| peer.claim.name == *name && !peer.live);
-        peers.filter_map(|peer| seen.heal.since.silent.get(&peer.claim.owner)).max()
+        peers.filter_map(|peer| seen.silent_since(&peer.claim)).max()
     };
     let words = |name: String| match since(&name) {
-        Some(since) => format!("{name}, silent for {} s", seen.age(*since).as_secs()),
+        Some(since) => format!("{name}, silent for {} s", seen.age(since).as_secs()),
         None => name,
     };
     names.into_iter().map(words).collect()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::EXPIRES;
+use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, commits};
 use crate::decide::rules::Says;
@@ -85,12 +86,8 @@ fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
-        let lists_me = theirs.iter().any(|member| member.node == seen.node.name);
-        let apart = seen
-            .k3s
-            .members
-            .yes()
-            .is_some_and(|mine| !mine.is_empty() && mine.iter().all(|member| member.node != server.name));
+        let lists_me = lists(theirs, &seen.node.name);
+        let apart = seen.k3s.members.yes().is_some_and(|mine| !mine.is_empty() && !lists(mine, &server.name));
         if lists_me && !apart {
             return refused(format!(
                 "{} lists this machine among its members, and no list of this machine's own shows another cluster: muster leave \

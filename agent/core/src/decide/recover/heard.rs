@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 
 use super::ResetSeen;
+use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
 use crate::decide::rules::Says;
@@ -135,11 +136,8 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
                 );
                 let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into the one that \
                             stays";
-                return Says::plan(waits(
-                    Phase::Parked,
-                    Why::new(Rule::TwoRecoveries, detail, next),
-                    STEADY_TICK,
-                ));
+                let why = Why::new(Rule::TwoRecoveries, detail, next);
+                return Says::plan(waits(Phase::Parked, why, STEADY_TICK));
             }
         }
     } else if highest <= number(own) {
@@ -219,51 +217,40 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
     let signed = is_signed(recovery, &record.cluster);
     // A claim is signed by its owner, so the survivor's own announcement needs no other signature.
     let itself = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
-    let doubted = |cause: String, next: String| {
+    let doubted = |cause: &str, next: &str| {
         let speaker =
             by.iter().max_by_key(|(_, live)| *live).map_or("somebody", |(claim, _)| claim.name.as_str());
         let detail = format!(
             "{speaker} reports that {name} recovered the cluster (recovery {}). {cause}",
             recovery.number
         );
-        Err(Why::new(Rule::RecoveryUnproven, detail, next))
+        Err(Why::new(Rule::RecoveryUnproven, detail, next.to_owned()))
     };
     if recovery.survivor == seen.node.id {
-        return if signed {
-            Ok(())
-        } else {
-            doubted("This server never decided that".to_owned(), "nothing is changed".to_owned())
-        };
+        return if signed { Ok(()) } else { doubted("This server never decided that", "nothing is changed") };
     }
+    let unsigned = format!("{name} has neither signed nor confirmed that");
     let fold =
         format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
     // A server whose data is gone has as little to lose as one that never had any.
     if seen.holds_data() && !seen.k3s.server_data.is_absent() {
         if !signed && !itself {
-            return doubted(format!("{name} has neither signed nor confirmed that"), fold);
+            return doubted(&unsigned, &fold);
         }
         if !knew(record, certificate, recovery) {
-            return doubted(
-                format!("This server never knew {name} ({}) as a voter", recovery.survivor.short()),
-                fold,
-            );
+            let cause = format!("This server never knew {name} ({}) as a voter", recovery.survivor.short());
+            return doubted(&cause, &fold);
         }
         return Ok(());
     }
     let servers = || voting(seen, certificate);
     if let Some(server) = servers().find(|claim| number(claim.recovery.as_ref()) < recovery.number) {
-        return doubted(
-            format!("{} votes, and does not know of it", server.name),
-            "nothing is changed".to_owned(),
-        );
+        return doubted(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
     }
     if signed || itself || servers().next().is_some() {
         return Ok(());
     }
-    doubted(
-        format!("{name} has neither signed nor confirmed that"),
-        "continues when a server votes".to_owned(),
-    )
+    doubted(&unsigned, "continues when a server votes")
 }
 
 /// Whether this node's ledger knew the survivor as a voter of this cluster.
@@ -359,7 +346,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         }
     }
     let listed = seen.k3s.members.yes();
-    if recovery.keeps && listed.is_some_and(|members| members.iter().any(|member| member.node == *name)) {
+    if recovery.keeps && listed.is_some_and(|members| lists(members, name)) {
         return None;
     }
     // Without etcd's list, use the one in the ledger.
@@ -396,7 +383,7 @@ pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) ->
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
     let others: Vec<&str> = voting(seen, certificate)
         .filter(|claim| number(claim.recovery.as_ref()) < recovery.number)
-        .filter(|claim| members.iter().all(|member| member.node != claim.name))
+        .filter(|claim| !lists(members, &claim.name))
         .map(|claim| claim.name.as_str())
         .collect();
     let first = others.first()?;

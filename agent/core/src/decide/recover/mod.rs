@@ -132,11 +132,7 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says>
 /// Whether another server holds data of this cluster, or has begun to join it. A disk that was copied before
 /// then lists only its own member.
 fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
-    let shares = |claim: &Claim| {
-        let Claim { role, phase, voter, ready, .. } = *claim;
-        role == Role::Server
-            && (claims_data(role, phase, voter, ready) || claims_it_began(role, voter, ready))
-    };
+    let shares = |claim: &Claim| claim.role == Role::Server && (claims_data(claim) || claims_it_began(claim));
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 

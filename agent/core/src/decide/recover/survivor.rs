@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::{LISTEN_PERIOD, ResetSeen};
 use crate::decide::observed::{Observed, UnitSeen};
-use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
+use crate::decide::plan::{Act, FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, waits};
 use crate::decide::rules::Says;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
-use crate::ledger::{Data, Record, RecoveryStep};
+use crate::ledger::{Data, RecoveryStep};
 use crate::types::{Known, Phase, Rule, Why};
 
 /// The delay before a failed reset is retried.
@@ -35,10 +35,12 @@ fn survive(
         Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
     };
     let moved = |attempt: u32, step: RecoveryStep, why: Why| {
-        let mut next = Record::clone(&seen.record);
         let cluster = certificate.cluster_id.clone();
-        next.data = Data::Recovering { cluster, number, attempt, step };
-        commits(Phase::Degraded, why, next)
+        commits(
+            Phase::Degraded,
+            why,
+            seen.record.with_data(Data::Recovering { cluster, number, attempt, step }),
+        )
     };
     if step == RecoveryStep::Starting {
         return starts(seen, certificate, attempt, &at(3, "k3s starts as a cluster of one"), moved);
@@ -69,11 +71,11 @@ fn survive(
         let why = at(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
+    let doing = at(2, "k3s resets the members of etcd to this one");
     if step == RecoveryStep::Fencing {
-        return moved(attempt, RecoveryStep::Resetting, at(2, "k3s resets the members of etcd to this one"));
+        return moved(attempt, RecoveryStep::Resetting, doing);
     }
     let reset = Act::ResetEtcd { number, attempt };
-    let doing = at(2, "k3s resets the members of etcd to this one");
     match &seen.heal.restore.reset {
         ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], FAST_TICK),
         ResetSeen::Running => waits(Phase::Degraded, doing, FAST_TICK),
@@ -87,7 +89,7 @@ fn survive(
             );
             let why = Why::new(Rule::RecoveryResetFailed, cause.clone(), next);
             let due = since.is_none_or(|since| since >= RESET_RETRY_DELAY);
-            acts(Phase::Degraded, why, if due { vec![reset] } else { Vec::new() }, WAITING_TICK)
+            acts(Phase::Degraded, why, due.then_some(reset), WAITING_TICK)
         }
         ResetSeen::Unknown(cause) => {
             let next = "Muster changes nothing while it cannot tell, and looks again";
@@ -123,24 +125,16 @@ fn starts(
             return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
         }
         if seen.k3s.serves() {
-            let mut next = Record::clone(&seen.record);
-            next.data = Data::Member { role: Role::Server, cluster: certificate.cluster_id.clone() };
+            let mut next = seen.record.with_data(Data::member(Role::Server, certificate));
             next.served = true;
             next.voters = BTreeMap::from([(seen.node.name.clone(), seen.node.address)]);
             let detail = "this server is the only member, votes, and its API is ready";
-            return commits(
-                Phase::Degraded,
-                Why::new(Rule::Recovered, detail, "the others join it one at a time"),
-                next,
-            );
+            let why = Why::new(Rule::Recovered, detail, "the others join it one at a time");
+            return commits(Phase::Degraded, why, next);
         }
     }
-    let ca = certificate.ca_hash.clone();
-    let mut steps =
-        vec![Act::Configure { wanted: K3sWanted::InCluster { role: Role::Server, server: None, ca } }];
-    if seen.is_stopped(Role::Server) {
-        steps.push(Act::Start { role: Role::Server });
-    }
+    let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
+    let steps = [configure(certificate, Role::Server, None)].into_iter().chain(start);
     let mut plan = acts(Phase::Degraded, why.clone(), steps, FAST_TICK);
     plan.why.extend(seen.k3s.trouble.iter().cloned());
     plan

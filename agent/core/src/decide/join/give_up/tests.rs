@@ -3,6 +3,7 @@
 use super::*;
 use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings};
 use crate::decide::{Plan, UnitSeen, decide};
+use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::types::Known;
 use crate::types::{Datastore, MemberSeen};
