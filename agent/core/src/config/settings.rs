@@ -18,7 +18,6 @@ use crate::types::{Secret, url_host};
 /// The program that forwards connections on a dedicated balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Engine {
-    /// Muster itself.
     #[default]
     Muster,
     /// HAProxy. Muster maintains its configuration file and manages the floating address.
@@ -40,7 +39,6 @@ pub enum FoundingMode {
 /// Where to look for peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seed {
-    /// A literal address.
     Address(SocketAddr),
     /// A host name, which is resolved repeatedly, and a port.
     Name(String, u16),
@@ -100,7 +98,6 @@ pub struct K3sSettings {
     pub data_dir: PathBuf,
     /// Pod CIDRs.
     pub cluster_cidr: String,
-    /// Service CIDRs.
     pub service_cidr: String,
     /// Cluster DNS address, when not k3s's default.
     pub cluster_dns: Option<String>,
@@ -162,7 +159,6 @@ impl fmt::Debug for K3sSettings {
 /// Pace of the protocol. Time only decides when to try; nothing here is needed for safety.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Gossip interval in milliseconds.
     pub gossip_interval_ms: u64,
     /// How long the set of eligible nodes must be unchanged before a node nominates itself, in milliseconds.
     pub settle_ms: u64,
@@ -211,7 +207,6 @@ pub struct HostSettings {
     pub packages: BTreeSet<String>,
     /// Whether to open an active firewall for k3s. Otherwise it is only reported.
     pub open_firewall: bool,
-    /// Limits of the measurements.
     pub limits: Limits,
 }
 
@@ -267,7 +262,6 @@ impl Default for Healing {
     }
 }
 
-/// Backups of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSettings {
     /// Whether this machine makes and keeps backups.
@@ -317,7 +311,6 @@ pub struct Settings {
     /// The machines that vote, by address, where the configuration lists them; empty where every machine
     /// does.
     pub listed_founders: BTreeSet<IpAddr>,
-    /// Wanted role.
     pub role: WantedRole,
     /// Whether this machine runs no k3s and forwards connections to the API servers. Its role is then that of
     /// an agent.
@@ -360,7 +353,6 @@ pub struct Settings {
     /// The address that moves between servers. It is the first entry of `api_addresses`.
     pub floating_address: Option<IpAddr>,
     pub timing: Timing,
-    /// Healing of the membership.
     pub healing: Healing,
     pub backups: BackupSettings,
     /// Labels that the healer sets on Nodes.

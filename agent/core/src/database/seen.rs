@@ -50,7 +50,6 @@ pub enum Fault {
 /// The result of one inspection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseSeen {
-    /// The keys of its cluster.
     pub keys: Keys,
     /// The UID of the namespace `kube-system`, which identifies the cluster. An emptied database gets another
     /// UID under the same CA.

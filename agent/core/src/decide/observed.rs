@@ -30,7 +30,6 @@ pub struct Observed {
     pub annul: Option<AnnulRequest>,
     /// The facts that decide whether a founding may begin.
     pub permission: PermissionSeen,
-    /// The host's fitness.
     pub host: HostSeen,
     /// The floating address, and a balancer's own; none where there is neither.
     pub address: Option<AddressSeen>,
@@ -135,14 +134,12 @@ pub struct AddressSeen {
 pub struct AnnulRequest {
     /// The era to end; a request for another one is stale and does nothing.
     pub era: u64,
-    /// The operator's reason.
     pub reason: String,
     /// Silent machines that the operator declared destroyed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub destroyed: BTreeSet<String>,
 }
 
-/// Facts about this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
     pub id: NodeId,
@@ -153,7 +150,6 @@ pub struct NodeFacts {
     pub generation: u64,
     /// The counter of its latest published claim.
     pub counter: u64,
-    /// Its fitness class.
     pub fitness: u8,
 }
 
@@ -211,7 +207,6 @@ pub struct Watch {
 pub enum Binary {
     /// Missing, or not the wanted one. Fetching has not begun.
     Wanted,
-    /// Being fetched.
     Fetching {
         /// The current step and its progress.
         progress: String,
@@ -250,7 +245,6 @@ pub struct K3sSeen {
     pub agent_unit: Known<UnitSeen>,
     /// Server data on disk (an etcd log, a sqlite database, or a server's TLS directory).
     pub server_data: Known<()>,
-    /// Agent data on disk.
     pub agent_data: Known<()>,
     /// The hash of the CA on disk, for server data.
     pub disk_ca: Known<CaHash>,

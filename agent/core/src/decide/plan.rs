@@ -203,7 +203,6 @@ pub enum Act {
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]
 pub struct Plan {
-    /// The node's phase.
     pub phase: Phase,
     /// The reasons, the blocking one first.
     pub why: Vec<Why>,

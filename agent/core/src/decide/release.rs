@@ -29,7 +29,6 @@ pub enum DataRole {
     Server,
 }
 
-/// The facts that decide the release.
 #[derive(Debug, Clone)]
 pub struct ReleaseFacts<'a> {
     /// `k3s.version`.
@@ -38,7 +37,6 @@ pub struct ReleaseFacts<'a> {
     pub named: bool,
     /// The version of the installed binary, if there is one and it reports a version.
     pub installed: Option<&'a str>,
-    /// This machine's role.
     pub place: DataRole,
     /// The versions that the cluster's live servers report; `None` for those of Muster 0.1.0. Before a
     /// cluster exists, the entries are for machines that report no version.
@@ -85,7 +83,6 @@ pub struct OwnRelease<'a> {
     pub named: bool,
     /// The release of the installed binary.
     pub installed: Option<&'a str>,
-    /// The release that runs.
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub listed: &'a [IpAddr],

@@ -13,18 +13,15 @@ use crate::types::{Known, MemberSeen};
 /// An etcd member, with the ID needed to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdMember {
-    /// etcd's member ID.
     pub id: u64,
     pub seen: MemberSeen,
 }
 
-/// A change to a Node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
     Order(Order),
     /// Removes Muster's order and cordon.
     Settle,
-    /// Sets these labels.
     Labels(&'a BTreeMap<String, String>),
     /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
     Gone(bool),

@@ -35,7 +35,6 @@ pub struct Certificate {
     pub founder: NodeId,
     /// The founder's host name, for display.
     pub founder_name: String,
-    /// The founder's address.
     pub founder_address: IpAddr,
     /// The initial servers, founder first, in the order in which they join.
     pub first_servers: Vec<NodeId>,

@@ -41,7 +41,6 @@ pub struct OpenRequest {
     /// When it expires, in milliseconds since boot. The file does not outlive a boot either: no wall clock is
     /// needed.
     pub until_ms: u64,
-    /// The operator's reason.
     pub reason: String,
     /// The backup that the cluster starts from; `None` for an empty cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,7 +53,6 @@ pub struct OpenRequest {
 /// The newest backup in the store of a cluster with this group's name and token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewestBackup {
-    /// The backup's id.
     pub id: String,
     /// The era of its cluster.
     pub era: u64,

@@ -53,7 +53,6 @@ pub fn chosen<'a>(registers: &Registers<'a>, founders: usize) -> Option<&'a Arc<
 pub enum Free<'a> {
     /// Too few promises so far, with their count.
     Promises(usize),
-    /// Enough promises.
     Enough {
         /// Whether a quorum of the promises carries no vote, so that the proposer's own certificate may be
         /// proposed.

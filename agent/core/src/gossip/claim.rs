@@ -266,7 +266,6 @@ pub struct Claim {
     pub zone: String,
     /// Hash of its parameters; the values travel under their own key.
     pub parameters: ParametersHash,
-    /// The era it is in.
     pub era: u64,
     /// Its acceptor's register; left out once it knows the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -319,7 +318,6 @@ pub struct Claim {
     pub muster_version: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
-    /// Its planned restarts.
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
     /// Its token, by public IDs only.

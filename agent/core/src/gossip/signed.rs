@@ -19,7 +19,6 @@ const SIGNATURE_CHARS: usize = 86;
 /// Why a signed value is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    /// It does not have the form of a signed value.
     #[error("the value is not in the form of a signed value")]
     Malformed,
     /// The signature does not match the value's public key, or this cluster, key and text.

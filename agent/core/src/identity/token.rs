@@ -22,18 +22,13 @@ pub const WORKER_PREFIX: &str = "muster-worker.";
 /// An invalid token. Nothing was changed; the user must provide another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The text is empty except for the line ending.
     #[error("the token is empty; `muster token new` makes one")]
     Empty,
-    /// The token is short enough to be guessed.
     #[error(
         "the token has {found} characters, at least {SHORTEST} are needed, so that nobody can guess it; \
          `muster token new` makes one"
     )]
-    Short {
-        /// Its length in characters.
-        found: usize,
-    },
+    Short { found: usize },
     #[error("the token is longer than {LONGEST} bytes: is this the right file?")]
     Long,
     /// The token contains a blank, a control character or a non-ASCII character. Two machines, or k3s, might
@@ -47,26 +42,22 @@ pub enum TokenError {
         /// Position, counted from 1.
         at: usize,
     },
-    /// A full k3s token given as cluster token.
     #[error(
         "this is a full k3s token (K10<CA hash>::user:password): the CA hash of a cluster that does not \
          exist yet cannot be known; to keep the token of an existing cluster name its file as \
          `k3s.token-file`, and give a cluster token as well"
     )]
     FullForm,
-    /// k3s reads everything that begins with K10 as a full token.
     #[error(
         "the token starts with K10 and is not a full k3s token (K10<64 hexadecimal digits>::user:password): k3s takes every \
          token that starts with K10 for a full one"
     )]
     BrokenFullForm,
-    /// Six and sixteen characters with a dot between.
     #[error(
         "the token has the shape of a bootstrap token (six characters, a dot, sixteen characters of a-z and 0-9): k3s takes it \
          for one, and such a token cannot join servers"
     )]
     Bootstrap,
-    /// A worker token given as the cluster token.
     #[error(
         "this is a worker token. It is for `token-file` of machines with role = \"agent\" or \"balancer\": set such a role here, or give this machine \
          the cluster token"
@@ -78,7 +69,6 @@ pub enum TokenError {
          with the cluster token, `muster token worker` prints it"
     )]
     NotWorker,
-    /// The token of k3s agents given as the servers' token.
     #[error("this is a token of k3s agents (user `node`); servers need the one of user `server`")]
     AgentForm,
 }
@@ -151,7 +141,6 @@ impl fmt::Debug for WorkerToken {
     }
 }
 
-/// Reads a worker token.
 pub fn parse_worker(text: &str) -> Result<WorkerToken, TokenError> {
     let token = one_line(text)?;
     let parts = token.strip_prefix(WORKER_PREFIX).and_then(|rest| rest.split_once('.'));

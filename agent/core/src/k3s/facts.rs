@@ -92,9 +92,7 @@ pub struct ConfigFile {
     pub argument: Option<String>,
     /// The datastore: an external database if `datastore-endpoint` is set.
     pub datastore: Datastore,
-    /// `data-dir`.
     pub data_dir: Option<PathBuf>,
-    /// `node-name`.
     pub node_name: Option<String>,
     /// `node-ip`, one or two addresses as text.
     pub node_ip: Vec<String>,

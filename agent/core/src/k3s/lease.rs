@@ -23,7 +23,6 @@ pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// Lease.
 pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
 
-/// The times of a Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// As [`DURATION`].
@@ -64,7 +63,6 @@ pub struct LeaseTracker {
     renewed: Option<Duration>,
 }
 
-/// The next action on a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
     /// The Lease does not exist: create it.

@@ -7,9 +7,7 @@ use crate::gossip::Role;
 /// The role in which k3s runs on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum K3sRole {
-    /// `k3s server`.
     Server,
-    /// `k3s agent`.
     Agent,
 }
 

@@ -26,17 +26,9 @@ pub enum Data {
         restores: Option<String>,
     },
     /// Joining the cluster.
-    Joining {
-        role: Role,
-        /// The cluster that it is joining.
-        cluster: ClusterId,
-    },
+    Joining { role: Role, cluster: ClusterId },
     /// A member of the cluster: it has been ready in it at least once, or it created it.
-    Member {
-        role: Role,
-        /// The cluster that it belongs to.
-        cluster: ClusterId,
-    },
+    Member { role: Role, cluster: ClusterId },
     /// This server survives a lost quorum. Its etcd becomes a cluster of one, in steps that resume after a
     /// crash.
     Recovering {
@@ -179,7 +171,6 @@ pub struct Record {
     /// because volumes are bound to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
-    /// Known peers.
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 

@@ -10,7 +10,6 @@ use super::{Datastore, Known};
 pub struct MemberSeen {
     /// Its node's name: the member name without the suffix that k3s adds.
     pub node: String,
-    /// Whether it is still a learner.
     pub learner: bool,
     /// The address of its peer URL.
     pub address: Option<IpAddr>,

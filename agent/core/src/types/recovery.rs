@@ -67,7 +67,6 @@ pub fn number(recovery: Option<&Recovery>) -> u64 {
 pub struct LogEnd {
     /// The term of the last entry.
     pub term: u64,
-    /// Its index.
     pub index: u64,
 }
 

@@ -15,7 +15,6 @@ pub struct Own {
     pub name: String,
     pub address: IpAddr,
     pub era: u64,
-    /// Its acceptor's register.
     pub register: Register,
     pub proposal: Option<Proposal>,
     /// Highest ballot counter it ever used.
@@ -30,7 +29,6 @@ pub struct Own {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Other {
     pub id: NodeId,
-    /// Display name.
     pub name: String,
     /// Whether the failure detector considers it live.
     pub live: bool,
@@ -40,7 +38,6 @@ pub struct Other {
     /// under other parameters do not count towards the bound.
     pub unlisted: bool,
     pub era: u64,
-    /// Hash of its parameters.
     pub parameters: ParametersHash,
     /// Its register, if it published one.
     pub register: Option<Register>,
@@ -58,9 +55,7 @@ pub struct Terms {
     pub founders: usize,
     /// Maximum number of servers on the certificate.
     pub servers: usize,
-    /// Hash of this node's parameters.
     pub parameters: ParametersHash,
-    /// This node's fitness.
     pub fitness: u8,
     /// This node's failure domain; empty if unknown.
     pub zone: String,
@@ -95,7 +90,6 @@ pub enum Move {
     Hear(BTreeSet<NodeId>),
     /// Store the certificate that was chosen.
     Store(Arc<Certificate>),
-    /// Promise a ballot.
     Promise(Ballot),
     /// Vote.
     Accept(Accepted),
@@ -107,7 +101,6 @@ pub enum Move {
     Withdraw,
     /// Fetch the CA served at a founder's address.
     Check(IpAddr),
-    /// Start the provisional cluster.
     StartProvisional,
 }
 

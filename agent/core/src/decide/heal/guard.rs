@@ -15,7 +15,6 @@ pub enum Question {
     Quorum,
     /// Whether a server answers at this address.
     Reach(IpAddr),
-    /// The Node with this name.
     Node(String),
     /// Whether k3s's server is down on this machine.
     ServerDown,

@@ -33,7 +33,6 @@ pub(super) struct Healer<'a> {
 pub(super) struct Advice {
     /// The problems and why they are not acted on, most important first.
     pub why: Vec<Why>,
-    /// The remedy, with its reason.
     pub remedy: Option<(Why, Remedy)>,
 }
 

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use crate::types::{Datastore, MemberSeen};
 
-/// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange<'a> {
     /// A member whose machine does not serve is removed.

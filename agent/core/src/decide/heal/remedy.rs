@@ -14,7 +14,6 @@ pub enum Remedy {
         /// The UID of the judged Node, so that a later Node of the same name is not affected.
         uid: String,
         address: Option<IpAddr>,
-        /// The evidence for the verdict.
         evidence: Vec<String>,
     },
     /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay for its
@@ -23,7 +22,6 @@ pub enum Remedy {
         name: String,
         /// The address of its peer URL.
         address: IpAddr,
-        /// The evidence for the verdict.
         evidence: Vec<String>,
     },
     /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then

@@ -65,7 +65,6 @@ pub struct NodeSeen {
     pub name: String,
     /// Distinguishes it from a later Node of the same name.
     pub uid: String,
-    /// Its Ready condition.
     pub ready: Known<NodeReady>,
     /// The identity that served under this name.
     pub identity: Option<String>,
@@ -74,7 +73,6 @@ pub struct NodeSeen {
     pub cordoned: bool,
     /// Whether it has an etcd member.
     pub server: bool,
-    /// Whether it is being deleted.
     pub deleting: bool,
     pub addresses: Vec<IpAddr>,
     pub held: Held,

@@ -19,7 +19,6 @@ const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
 /// How long a machine that gave up is not chosen again.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// The message for a machine that gave up.
 const GAVE_UP: &str = "this machine could not become a server";
 
 /// Whether this machine has tried to become a server for long enough.
