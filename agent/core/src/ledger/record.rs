@@ -194,7 +194,7 @@ impl Record {
     pub fn role(&self) -> Option<Role> {
         match self.data {
             Data::Joining { role, .. } | Data::Member { role, .. } => Some(role),
-            _ => None,
+            Data::None | Data::Provisional { .. } | Data::Recovering { .. } | Data::Discarding { .. } => None,
         }
     }
 

@@ -36,11 +36,8 @@ fn survive(
     };
     let moved = |attempt: u32, step: RecoveryStep, why: Why| {
         let cluster = certificate.cluster_id.clone();
-        commits(
-            Phase::Degraded,
-            why,
-            seen.record.with_data(Data::Recovering { cluster, number, attempt, step }),
-        )
+        let data = Data::Recovering { cluster, number, attempt, step };
+        commits(Phase::Degraded, why, seen.record.with_data(data))
     };
     if step == RecoveryStep::Starting {
         return starts(seen, certificate, attempt, &at(3, "k3s starts as a cluster of one"), moved);
