@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::config::{K3sSettings, Settings, plain_key};
-use crate::edge::fs;
 use crate::gossip::WantedRole;
 use crate::k3s::Paths;
-use crate::k3s::config::config_file::read_mapping;
+use crate::k3s::config::own;
 
 type Options = BTreeMap<String, Value>;
 
@@ -33,12 +32,7 @@ impl K3sOptions {
         } else {
             vec![&k3s.server_config, &k3s.agent_config]
         };
-        let directory = paths.config_dir().join("config.yaml.d");
-        let mut names = fs::known_names(&directory).yes().cloned().unwrap_or_default();
-        names.retain(|name| name.ends_with(".yaml") || name.ends_with(".yml"));
-        names.sort();
-        let read = |name: &String| read_mapping(fs::known_text(&directory.join(name)).yes()?).ok();
-        let drop_ins: Vec<Options> = names.iter().filter_map(read).collect();
+        let drop_ins: Vec<Options> = own::drop_ins(paths).into_iter().map(|file| file.keys).collect();
         Self(tables.into_iter().map(|table| merge(std::iter::once(table).chain(&drop_ins))).collect())
     }
 
@@ -56,7 +50,7 @@ impl K3sOptions {
     /// Options from one YAML text for each role.
     #[cfg(test)]
     pub(super) fn of_roles(roles: &[&str]) -> Self {
-        Self(roles.iter().map(|text| read_mapping(text).unwrap()).collect())
+        Self(roles.iter().map(|text| crate::k3s::config::config_file::read_mapping(text).unwrap()).collect())
     }
 
     /// Whether a list option contains an argument, for each role.
