@@ -1,5 +1,5 @@
 //! The keys of the cluster's earlier tokens, as members pass them on in their claims. They are sealed with a
-//! key of the current token, so that a thief of an old token learns nothing. [pure]
+//! key of the current token, so that a thief of an old token learns nothing.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

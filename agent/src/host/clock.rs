@@ -1,5 +1,5 @@
 //! Reads how well the wall clock is synchronised: in this process, or outside the agent's sandbox, which
-//! forbids it. [edge]
+//! forbids it.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The slower checks: measures the disk, reads clock and free space, tests the ports of peers, reads k3s's
-//! certificates. [edge]
+//! certificates.
 
 use std::net::SocketAddr;
 use std::path::Path;

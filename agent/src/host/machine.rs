@@ -1,4 +1,4 @@
-//! Every change of the host goes through this trait. [edge]
+//! Every change of the host goes through this trait.
 //!
 //! Reads go through the [`Tree`], also for `/proc`. Only changes use the trait, so that a test can stop after
 //! any of them.

@@ -1,4 +1,4 @@
-//! Measures a machine: the disk for etcd, memory, processors. [edge]
+//! Measures a machine: the disk for etcd, memory, processors.
 
 use std::io::Write;
 use std::os::fd::AsFd;

@@ -9,7 +9,7 @@
 //!                                                 revert: the journal backwards
 //! ```
 //!
-//! The table [`ROWS`] describes the wanted host. Each row documents its reason, the component that needs it,
+//! [`crate::profile::ROWS`] describes the host. Each row documents its reason, the component that needs it,
 //! how it is probed, changed and undone, and how its absence limits the node's role. The same plan serves a
 //! running machine and a mounted image. An image has no running kernel, so only its files are judged and
 //! changed.

@@ -1,4 +1,4 @@
-//! Finds the directories that fill the disk with k3s's data. [edge]
+//! Finds the directories that fill the disk with k3s's data.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

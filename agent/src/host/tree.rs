@@ -1,4 +1,4 @@
-//! A rooted file tree: the whole machine, or a mounted image that no link may lead out of. [edge]
+//! A rooted file tree: the whole machine, or a mounted image that no link may lead out of.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

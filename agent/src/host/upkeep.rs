@@ -1,5 +1,5 @@
 //! Checks repeatedly that the host still has what a running k3s needs. A hardening script, a restart of the
-//! network or a person may change it at any time, and k3s sets it only at its start. [edge]
+//! network or a person may change it at any time, and k3s sets it only at its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Finds processes that run from an image, because nothing may write to it while it is sealed. [edge]
+//! Finds processes that run from an image, because nothing may write to it while it is sealed.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -35,7 +35,7 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
     Ok(all)
 }
 
-/// Why a tree must not be sealed now; none when it may be. [pure]
+/// Why a tree must not be sealed now; none when it may be.
 pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> Option<String> {
     let within: Vec<&Runner> = runners.iter().filter(|runner| runner.within && runner.pid != me).collect();
     if !live {

@@ -230,7 +230,7 @@ fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeErro
     Ok(Some(Done { row: offence.row.name, path: offence.path.clone(), what }))
 }
 
-/// One line for each row that is not met. [pure]
+/// One line for each row that is not met.
 fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
     for offence in &survey.offences {

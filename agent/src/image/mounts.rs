@@ -1,4 +1,4 @@
-//! The mounts within an image's tree, from the text of `/proc/self/mountinfo`. [pure]
+//! The mounts within an image's tree, from the text of `/proc/self/mountinfo`.
 //!
 //! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied
 //! with it.

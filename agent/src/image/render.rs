@@ -1,4 +1,4 @@
-//! Renders the findings for people, one line each. [pure]
+//! Renders the findings for people, one line each.
 
 use std::fmt::Write;
 

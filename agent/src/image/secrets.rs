@@ -1,5 +1,5 @@
 //! Finds text that can only be a token, and the paths of tokens and state in an image's own Muster
-//! configuration. [pure]
+//! configuration.
 //!
 //! A cluster token can be any text without spaces, so it has no pattern to search for. The kinds matched here
 //! have one, and `--secret-file` searches for a known token.

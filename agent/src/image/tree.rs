@@ -1,5 +1,5 @@
 //! The only access to an image's files: every path is resolved as if the image's root were `/`, by the
-//! kernel. [edge]
+//! kernel.
 //!
 //! An image is somebody else's data. Its links may point anywhere, absolute ones most of all: `openat2` with
 //! `RESOLVE_IN_ROOT` resolves them within the image, `..` included, so that nothing here can read, write or

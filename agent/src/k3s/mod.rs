@@ -1,7 +1,7 @@
 //! k3s on this node: the binary, its configuration, its units, and its state.
 //!
 //! ```text
-//! settings, certificate --> spec --> render --> files and units (pure) --> place [edge]
+//! settings, certificate --> spec --> render --> files and units (pure) --> place
 //! settings --> release (which artefact, which sum) --> fetch [edge]    (verified, then renamed into place)
 //! disk, units, endpoints --> probe [edge] --> facts --> the decision, and the gate (local facts only)
 //! journal --> logtext --> a row of the hazard table

@@ -1,4 +1,4 @@
-//! The permission to create a cluster, which expires a few days after the token was made. [pure]
+//! The permission to create a cluster, which expires a few days after the token was made.
 //!
 //! New machines cannot tell a group without a cluster from one whose machines are away, so an autoscaling
 //! group could create a second cluster. A cluster is normally created within days of its token. An older

@@ -1,5 +1,5 @@
 //! The token that a machine was given for its group: the cluster token, or the worker token, which does not
-//! reveal the cluster token. [pure]
+//! reveal the cluster token.
 
 use super::keys::{BackupKey, ClusterKeys, KeyRing, WorkerKeys};
 use super::token::{self, TokenError, WorkerToken};

@@ -1,5 +1,5 @@
 //! A token that follows others of the same cluster. It carries the first one, so that a machine needs nothing
-//! but the new token. [pure]
+//! but the new token.
 //!
 //! ```text
 //! muster-next-<digits>-<digits of the one before>-<...>.<the first token>

@@ -1,4 +1,4 @@
-//! Formats text tables. [pure]
+//! Formats text tables.
 
 /// Maximum column width, in characters. A longer cell shifts only the rest of its own line.
 const MAX_COLUMN_WIDTH: usize = 80;

@@ -1,5 +1,5 @@
 //! Fetches the URLs on the kernel's command line into `/run/muster`, once per boot, before the configuration
-//! is read. [edge]
+//! is read.
 //!
 //! A file that was fetched in this boot is not fetched again, so a restart of the agent needs no boot server.
 //! Until the file arrives, the node reports the wait and retries: nothing else can be decided without it.

@@ -1,5 +1,5 @@
 //! Saves the flags of `muster up` as a drop-in, so that they apply after a reboot and to the next
-//! `muster up`. [pure]
+//! `muster up`.
 
 use anyhow::Context;
 use serde_json::Value as Json;

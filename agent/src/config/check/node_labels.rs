@@ -1,5 +1,5 @@
 //! Finds labels and taints that a kubelet refuses. k3s would exit at every start, with the reason buried in a
-//! long log. [pure]
+//! long log.
 //!
 //! The rules are those of `kubelet --node-labels` (`IsKubeletLabel`) and `--register-with-taints`.
 

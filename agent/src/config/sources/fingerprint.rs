@@ -1,4 +1,4 @@
-//! Records the state of the sources when they were read, to detect changes. [edge]
+//! Records the state of the sources when they were read, to detect changes.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -1,5 +1,5 @@
 //! Settings on the kernel's command line, for machines that boot from a network:
-//! `muster.servers=3 muster.seeds=a,b`. [pure]
+//! `muster.servers=3 muster.seeds=a,b`.
 //!
 //! The command line is for one boot: it overrides all files, and the environment overrides it. Everybody on
 //! the machine can read it, and every pod that reads `/proc`: a token is refused there. `muster.config-url`

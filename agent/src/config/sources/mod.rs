@@ -1,5 +1,5 @@
 //! Finds and reads the sources of the configuration: drop-ins, kernel command line, environment and flags.
-//! The only place that reads the environment. [edge]
+//! The only place that reads the environment.
 
 pub(crate) mod adopted;
 pub(super) mod fingerprint;

@@ -1,4 +1,4 @@
-//! Explains a TOML syntax error in the writer's terms. [pure]
+//! Explains a TOML syntax error in the writer's terms.
 //!
 //! The parser reports the syntax that it expected, but people need the text to type. A value is shown only
 //! for a key that is known and names no secret.

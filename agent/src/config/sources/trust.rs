@@ -1,5 +1,5 @@
 //! Checks who can change the files that the agent acts on as root: a configuration names programs to run, and
-//! a token admits servers. [edge]
+//! a token admits servers.
 //!
 //! A file is trusted if it belongs to root or to the owner of its root directory, such as an image's builder.
 //! Only root's group may write to it. `--config-dir` also trusts that directory's owner. In a user namespace,

@@ -1,5 +1,5 @@
 //! Reads token files, and detects text that people leave around a token: quotes, a variable's name, the text
-//! of an example. [edge]
+//! of an example.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};

@@ -1,4 +1,4 @@
-//! Cleans up after k3s has stopped: pods, their mounts, their network devices and the packet rules. [edge]
+//! Cleans up after k3s has stopped: pods, their mounts, their network devices and the packet rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
