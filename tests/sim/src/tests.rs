@@ -85,6 +85,13 @@ fn histories_that_went_wrong_once_end_well() {
     }
 }
 
+/// A machine that was paused passes on an old claim of the founder, while an annulment waits.
+#[test]
+fn an_old_claim_of_the_founder_lets_no_annulment_pass() {
+    let history = run(Script { lies: true, ..Script::of(449_434_752_700) });
+    assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
+}
+
 /// In each, a false report reaches a founder that lacks one vote.
 #[test]
 fn a_false_report_chooses_no_cluster() {

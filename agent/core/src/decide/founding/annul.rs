@@ -196,6 +196,13 @@ fn holds(claim: &Claim, era: u64) -> bool {
     of_era(claim, era) && (claims_data(claim) || claim.role == Role::Server && founder())
 }
 
+/// Whether this is a claim of the chosen founder from before its choice. A machine that was paused passes on
+/// such old claims, and their owner then looks live for a moment.
+fn predates_its_choice(claim: &Claim, record: &Record) -> bool {
+    let is_founder = |chosen: &Certificate| chosen.founder == claim.owner && claim.era <= chosen.era;
+    claim.certificate.is_none() && record.certificate.as_deref().is_some_and(is_founder)
+}
+
 fn of_era(claim: &Claim, era: u64) -> bool {
     claim.certificate.as_ref().is_some_and(|certificate| certificate.era <= era)
 }

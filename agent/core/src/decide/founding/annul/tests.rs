@@ -222,6 +222,15 @@ fn a_machine_that_was_imaged_anew_in_its_place_stands_for_its_old_self() {
 
 /// No command replaces a single-machine cluster with an empty one, and the cluster keeps serving.
 #[test]
+fn a_live_founder_objects_even_if_its_claim_is_from_before_its_choice() {
+    let ours = settings(&[]);
+    let (mut seen, _) = waiting(&ours);
+    assert!(stands(&seen).is_nobody());
+    hears(&mut seen, claim(2, &ours), &ours);
+    assert_eq!(stands(&seen).live.len(), 1);
+}
+
+#[test]
 fn a_single_server_refuses_and_serves() {
     for extra in [&[][..], &[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")][..]] {
         let ours = settings(extra);
