@@ -214,7 +214,7 @@ fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
         name: claim.name.clone(),
         address: Some(claim.address),
         live,
-        holds: holds(claim, era),
+        holds: holds(claim, era) || predates_its_choice(claim, &seen.record),
         begun: of_era(claim, era) && claims_it_began(claim),
         may_join: claim.era <= era && claim.role != Role::Agent,
         agent: claim.role == Role::Agent,

@@ -220,7 +220,6 @@ fn a_machine_that_was_imaged_anew_in_its_place_stands_for_its_old_self() {
     assert_eq!(rule(&decide(&seen, &ours)), "annulment-refused", "elsewhere it proves nothing");
 }
 
-/// No command replaces a single-machine cluster with an empty one, and the cluster keeps serving.
 #[test]
 fn a_live_founder_objects_even_if_its_claim_is_from_before_its_choice() {
     let ours = settings(&[]);
@@ -230,6 +229,7 @@ fn a_live_founder_objects_even_if_its_claim_is_from_before_its_choice() {
     assert_eq!(stands(&seen).live.len(), 1);
 }
 
+/// No command replaces a single-machine cluster with an empty one, and the cluster keeps serving.
 #[test]
 fn a_single_server_refuses_and_serves() {
     for extra in [&[][..], &[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")][..]] {
