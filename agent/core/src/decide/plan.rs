@@ -248,7 +248,7 @@ pub(super) fn acts(phase: Phase, why: Why, acts: impl IntoIterator<Item = Act>, 
     Plan { acts: acts.into_iter().collect(), ..waits(phase, why, wake) }
 }
 
-/// What happens to discarded data.
+/// The next step that a plan to discard data names.
 pub(super) const MOVED_ASIDE: &str = "k3s is stopped and its data moved aside, not deleted";
 
 /// A plan that discards this machine's cluster data, under the given rule.
