@@ -106,6 +106,7 @@ impl World {
         self.vote_counts(voter, identity, &record, &me);
         self.certificate_counts(&record);
         self.annulment_counts(number, &record, &me);
+        self.withdraw_lie(number);
     }
 
     /// Checks that no machine discards its data as a removed member while its cluster lists it at its current

@@ -2,8 +2,8 @@
 //! a different claim every second that could split them: that some proposed cluster was chosen, or that the
 //! era is over.
 //!
-//! A machine that has met no peer yet trusts the first one (see `docs/security.md`), so it receives none of
-//! these claims.
+//! A machine that has not promised yet accepts an uncontradicted report (`docs/development/founding.md#limits`),
+//! so it receives none of these claims.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,14 +12,17 @@ use std::time::Duration;
 use muster_core::founding::{Annulment, Certificate, Register};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
-use muster_core::types::Phase;
+use muster_core::types::{NodeId, Phase};
 
 use crate::gossip::Said;
-use crate::machine::{address, identity};
+use crate::machine::{Machine, address, identity};
 use crate::world::World;
 
 /// The liar's node name.
 pub const NAME: &str = "liar";
+
+/// The name under which the coverage counts lies that a machine would have believed in its next era.
+const WITHDRAWN: &str = "lie-before-promise";
 
 #[derive(Debug)]
 pub struct Liar {
@@ -33,6 +36,13 @@ pub struct Liar {
 /// Whether a machine knows enough to detect a lie.
 pub fn may_hear_lies(record: &Record) -> bool {
     record.register != Register::default() || record.certificate.is_some()
+}
+
+fn forget(machine: &mut Machine, owner: usize, id: &NodeId) {
+    if let Some(heard) = machine.ears.heard.get_mut(owner) {
+        *heard = None;
+    }
+    Arc::make_mut(&mut machine.ears.view).peers.remove(id);
 }
 
 impl World {
@@ -98,15 +108,27 @@ impl World {
         })
     }
 
+    /// A machine that enters an era has not promised in it. It forgets a false certificate of that era, which it
+    /// received while it could still detect the lie.
+    pub fn withdraw_lie(&mut self, number: u8) {
+        let Some(liar) = self.liar.as_ref().map(|liar| usize::from(liar.identity)) else { return };
+        let machine = &mut self.machines[usize::from(number) - 1];
+        let heard = machine.ears.view.peers.get(&self.identities[liar]);
+        let is_about_its_era = heard.is_some_and(|peer| {
+            peer.claim.certificate.as_ref().is_some_and(|one| one.era == machine.record.era)
+        });
+        if is_about_its_era && !may_hear_lies(&machine.record) {
+            forget(machine, liar, &self.identities[liar]);
+            self.coverage.fault(WITHDRAWN);
+        }
+    }
+
     /// Removes the liar from every agent's memory, as if it had been found and all agents had restarted.
     pub fn end_lies(&mut self) {
         let Some(liar) = self.liar.take() else { return };
         let owner = usize::from(liar.identity);
         for machine in &mut self.machines {
-            if let Some(heard) = machine.ears.heard.get_mut(owner) {
-                *heard = None;
-            }
-            Arc::make_mut(&mut machine.ears.view).peers.remove(&self.identities[owner]);
+            forget(machine, owner, &self.identities[owner]);
             machine.next = machine.next.min(self.now);
         }
         self.forget_packets(liar.identity);
@@ -115,8 +137,15 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use crate::history::Script;
+    use crate::history::{Script, run};
     use crate::run::run_all;
+
+    #[test]
+    fn a_lie_that_follows_a_new_machine_into_the_next_era_is_counted_as_the_known_limit() {
+        let history = run(Script { lies: true, ..Script::of(331_803_607_494) });
+        assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
+        assert!(history.coverage.json().to_string().contains(super::WITHDRAWN));
+    }
 
     #[test]
     fn a_member_that_lies_splits_nobody() {

@@ -5,11 +5,17 @@ use std::time::Duration;
 
 use muster_core::founding::Certificate;
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{Phase, Rule};
+use muster_core::types::{Phase, Rule, Why};
 
 use crate::control::Control;
 use crate::machine::{Crash, Data, Machine};
 use crate::world::World;
+
+/// Whether a machine follows an annulment only after the operator has repeated it there.
+fn asks_for_an_annulment(why: &Why) -> bool {
+    why.rule == Rule::AnnulmentUnproven
+        || why.rule == Rule::AnnulmentRefused && why.next.contains("annul the cluster here, too")
+}
 
 impl World {
     /// Whether the chosen cluster has permanently lost its majority: more than half of its voters' disks are
@@ -121,7 +127,7 @@ impl World {
                 }
                 // The operator who annulled the era knows that the annulment is real.
                 _ if late
-                    && machine.why.iter().any(|why| why.rule == Rule::AnnulmentUnproven)
+                    && machine.why.iter().any(asks_for_an_annulment)
                     && self.machines.iter().any(|other| other.words.has_annulled(machine.record.era)) =>
                 {
                     self.coverage.fault("obeyed: founding annul");
