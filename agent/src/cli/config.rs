@@ -19,7 +19,7 @@ use crate::ledger::Data;
 use crate::types::{Known, Why, url_host};
 
 pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
-    let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_process(), &ctx.flags) {
+    let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_command(), &ctx.flags) {
         Ok(loaded) => (loaded.shown, None),
         // Show what could be merged anyway, because it helps to fix the rest.
         Err(errors) => (errors.shown.clone(), Some(errors.to_string())),
@@ -47,7 +47,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
 /// starts.
 pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let root = std::path::Path::new("/");
-    let env = Env::of_process().with_credentials_of_the_unit(root);
+    let env = Env::of_command();
     let mut remarks = Vec::new();
     let (problems, holds, settings): (Vec<String>, _, _) = match load(root, &env, &ctx.flags) {
         Ok(loaded) => {

@@ -22,7 +22,7 @@ pub(crate) struct Invocation {
 impl Invocation {
     /// The whole configuration, or its problems as one error.
     pub(crate) fn load(&self) -> anyhow::Result<Loaded> {
-        Ok(load(Path::new("/"), &Env::of_process(), &self.flags)?)
+        Ok(load(Path::new("/"), &Env::of_command(), &self.flags)?)
     }
 
     pub(crate) fn settings(&self) -> anyhow::Result<Settings> {
@@ -36,7 +36,7 @@ impl Invocation {
 
     /// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
     pub(crate) fn state_dir(&self) -> PathBuf {
-        let shown = match load(Path::new("/"), &Env::of_process(), &self.flags) {
+        let shown = match load(Path::new("/"), &Env::of_command(), &self.flags) {
             Ok(loaded) => return loaded.settings.state_dir,
             Err(errors) => errors.shown,
         };

@@ -46,8 +46,7 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
         bail!("{} exists already. Name another file with --to", to.display());
     }
     let root = Path::new("/");
-    let redactor =
-        Redactor::of_machine(root, &Env::of_process().with_credentials_of_the_unit(root), &ctx.flags);
+    let redactor = Redactor::of_machine(root, &Env::of_command(), &ctx.flags);
     let files = runtime()?.block_on(collect(ctx))?;
     fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
     if ctx.json {

@@ -33,7 +33,7 @@ const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
 pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     require_root("muster up installs a service")?;
-    let loaded = load_making_token(Path::new("/"), &Env::of_process(), &ctx.flags, clock::random)?;
+    let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
     if ctx.flags.config_dir.is_some() {
         bail!(
             "the service reads /etc/muster: copy the files of --config-dir there, and run muster up without it"

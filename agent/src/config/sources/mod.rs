@@ -70,12 +70,21 @@ impl Env {
         env
     }
 
-    /// Adds the token that systemd would pass to the unit, for a command that runs outside the unit: the
-    /// system's credential first, then the file in the credential store.
-    pub fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
+    /// The environment of a command that runs outside the unit, and needs the agent's token.
+    pub fn of_command() -> Self {
+        Self::of_process().with_credentials_of_the_unit(Path::new("/"))
+    }
+
+    /// Adds the token that systemd would pass to the unit: the system's credential first, then the file in the
+    /// credential store. A store that this user may not read does not hide `MUSTER_TOKEN`.
+    pub(super) fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
         let places = ["/run/credentials/@system", "/etc/credstore"];
         let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
-        let given = places.into_iter().find(|place| !fs::known_there(&file(place)).is_absent());
+        let given = places.into_iter().find(|place| match fs::known_there(&file(place)) {
+            Known::Yes(()) => true,
+            Known::Absent => false,
+            Known::Unknown(_) => self.token.is_none(),
+        });
         self.credentials = self.credentials.or_else(|| given.map(PathBuf::from));
         self
     }

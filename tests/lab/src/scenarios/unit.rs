@@ -37,7 +37,7 @@ pub(super) fn credential(ctx: &mut Context) -> Result<()> {
     host.write(conf::CONFIG_FILE, text)?;
     let token = host.read(conf::TOKEN_FILE).context("the token of the lab")?;
     fs::remove_file(host.path(conf::TOKEN_FILE)).context("remove the token's file")?;
-    host.write_mode(CREDENTIAL, token, 0o400)?;
+    host.write_mode(CREDENTIAL, &token, 0o400)?;
     fs::set_permissions(host.path("/etc/credstore"), Permissions::from_mode(0o700))
         .context("close its directory")?;
     lab.start(&lab.hosts)?;
@@ -47,6 +47,8 @@ pub(super) fn credential(ctx: &mut Context) -> Result<()> {
     for file in [conf::TOKEN_FILE, "/var/lib/muster/token"] {
         ensure!(!host.path(file).exists(), "the token came from {file}");
     }
+    let shown = host.shell("muster token show")?;
+    ensure!(shown.trim().as_bytes() == token.trim_ascii(), "a command finds another token than the agent");
     host.reboot()?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     Ok(())
