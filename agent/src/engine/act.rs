@@ -175,7 +175,8 @@ impl Real {
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
         self.floating.stop().await;
-        self.k3s.stop(role).await
+        let is_given_up = lock(&self.ledger).record().goes_back_to_a_backup();
+        if is_given_up { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
     }
 }
 

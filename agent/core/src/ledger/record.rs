@@ -203,6 +203,13 @@ impl Record {
         matches!(self.data, Data::Member { .. } | Data::Recovering { .. })
     }
 
+    /// Whether a backup is about to replace this server's data. Any other survivor must stop cleanly: etcd
+    /// writes its last commit index late, and a reset drops the entries after it.
+    pub fn goes_back_to_a_backup(&self) -> bool {
+        matches!(self.data, Data::Recovering { .. })
+            && self.recovery.as_ref().is_some_and(|one| one.restores.is_some())
+    }
+
     pub fn is_joining_server(&self) -> bool {
         matches!(self.data, Data::Joining { role: Role::Server, .. })
     }

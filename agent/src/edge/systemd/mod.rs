@@ -19,6 +19,8 @@ use openrc::OpenRc;
 
 /// How long a query to the init system may take.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an aborted service may take to end by itself.
+const ABORT_GRACE: Duration = Duration::from_secs(2);
 /// How long systemd's socket may take before `systemctl` is used instead.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
@@ -138,6 +140,10 @@ pub trait Init: Send + Sync {
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
+    /// Like [`Init::stop`], but kills a main process that does not end at once, where the init system can.
+    async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
+        self.stop(service, within).await
+    }
     /// Makes the service reload its own files without a restart.
     async fn reread(&self, service: &str) -> Result<(), InitError>;
     /// Enables the service at boot.
@@ -216,6 +222,19 @@ impl Init for Systemd {
 
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
         self.order("stop", &["stop", &unit(service)], within).await
+    }
+
+    async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
+        let (mut stop, unit) = (self.stop(service, within), unit(service));
+        if let Ok(stopped) = tokio::time::timeout(ABORT_GRACE, &mut stop).await {
+            return stopped;
+        }
+        // The process may have ended in the meantime. Only the result of the stop counts.
+        let _ =
+            exec::run("systemctl", &["kill", "--kill-who=main", "--signal=KILL", &unit], QUERY_TIMEOUT).await;
+        stop.await?;
+        let _ = exec::run("systemctl", &["reset-failed", &unit], QUERY_TIMEOUT).await;
+        Ok(())
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {

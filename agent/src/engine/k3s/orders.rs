@@ -86,17 +86,25 @@ impl K3s {
     }
 
     pub(crate) async fn stop(&mut self, role: K3sRole) -> Outcome {
+        self.forget_run();
+        done([self.init.stop(role.service(), STOP_TIMEOUT).await])
+    }
+
+    /// Stops a k3s whose data is given up. Without a quorum, a clean stop would take 10 s.
+    pub(crate) async fn abort(&mut self, role: K3sRole) -> Outcome {
+        self.forget_run();
+        done([self.init.abort(role.service(), STOP_TIMEOUT).await])
+    }
+
+    fn forget_run(&mut self) {
         self.ordered = None;
         self.forget();
         self.last_run.forget();
-        done([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
     /// Stops and disables the service of a former role. The data stays for the new role.
     pub(crate) async fn retire(&mut self, role: K3sRole) -> Outcome {
-        self.ordered = None;
-        self.forget();
-        self.last_run.forget();
+        self.forget_run();
         done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
@@ -175,7 +183,7 @@ impl K3s {
                 continue;
             }
             let stopped =
-                done([self.init.stop(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
+                done([self.init.abort(service, STOP_TIMEOUT).await, self.init.disable(service).await]);
             if stopped != Outcome::Done {
                 return stopped;
             }

@@ -113,6 +113,7 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
 
 /// The workloads of all servers and agents are deleted, and the cluster is restored to its earlier state.
 pub(super) fn living(ctx: &mut Context) -> Result<()> {
+    const NEVER_STOPS: &str = "/run/systemd/system/k3s.service.d/never-stops.conf";
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
@@ -133,6 +134,11 @@ pub(super) fn living(ctx: &mut Context) -> Result<()> {
     let all = "/api/v1/namespaces/default/configmaps";
     let last: Value = serde_json::from_str(&server.shell(&format!("kubectl get --raw {all}"))?)?;
     let last = last["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+    // A real k3s is slow to stop without a quorum. These never stop unless they are killed.
+    for host in &lab.hosts {
+        host.write(NEVER_STOPS, "[Service]\nKillSignal=SIGWINCH\nTimeoutStopSec=infinity\n")?;
+        host.shell("systemctl daemon-reload")?;
+    }
     let began = Instant::now();
     server.shell(&format!("muster recover --from {id} --yes"))?;
     ctx.until("the API serves what was there before", 120, || Ok(told(&server, "before").then_some(())))?;
@@ -157,6 +163,9 @@ pub(super) fn living(ctx: &mut Context) -> Result<()> {
         lab.hosts.iter().all(|host| role(host) != "server" || told(host, "before")),
         "a server has the later state"
     );
+    for host in &lab.hosts {
+        ensure!(host.shell("systemctl is-failed k3s").is_err(), "{} keeps a failed unit", host.name);
+    }
     Ok(())
 }
 

@@ -327,6 +327,8 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
         if let Some(next) = plan.commit {
             assert_eq!(next.recovery.as_ref().and_then(|one| one.restores.clone()), restores);
             assert_eq!(next.data, recovering(1, 1, RecoveryStep::Fencing));
+            let keeps_its_data = Record { recovery: Some(recovery(1, 1)), ..Record::clone(&next) };
+            assert!(next.goes_back_to_a_backup() && !keeps_its_data.goes_back_to_a_backup());
         }
     }
     // The other servers vote. They give up their data only for a restore decision that a voter has signed.
