@@ -1,6 +1,5 @@
 //! The directory with a machine's complete backups.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -57,8 +56,7 @@ impl BackupDir {
     pub fn put(&self, id: &str, file: &Path) -> Result<(), FsError> {
         let path = self.path(id).unwrap_or_else(|| self.0.join("unnamed"));
         fs::rename(file, &path)?;
-        let synced = File::open(&self.0).and_then(|directory| directory.sync_all());
-        synced.map_err(|source| FsError::Write { path, doing: "syncing its directory", source })
+        fs::sync_directory_of(&path)
     }
 
     fn mark(&self, id: &str) -> PathBuf {

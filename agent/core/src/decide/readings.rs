@@ -101,7 +101,7 @@ pub struct TrialReading {
     /// The release that this machine's Node shows.
     pub kubelet: Option<String>,
     /// A check that has just ended, and the saved list of workloads that ran before.
-    pub check: Option<(Check, BTreeSet<String>)>,
+    pub check: Option<(Check, Known<BTreeSet<String>>)>,
     pub untried: Option<Untried>,
     /// Changes whenever k3s is given other settings.
     pub settings_version: u64,
@@ -179,9 +179,7 @@ impl Memory {
         if let Some(trial) = trial {
             self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
             if let Some((check, saved)) = trial.check {
-                let mut working = saved.clone();
-                self.trial.record(check, &mut working);
-                self.unsaved_workloads = (working != saved).then_some(working);
+                self.unsaved_workloads = self.trial.record_against(check, saved);
             }
             heal.restart.wellness = self.trial.wellness(now);
             if std::mem::replace(&mut self.settings_version, trial.settings_version) != trial.settings_version

@@ -21,7 +21,6 @@ pub enum FsError {
     /// The new content is not in place; the old content, if any, is untouched.
     #[error("cannot write {} while {doing}; its old content is untouched", path.display())]
     Write { path: PathBuf, doing: &'static str, source: std::io::Error },
-    /// The file or directory is where it was.
     #[error("cannot {doing} {}", path.display())]
     Change { path: PathBuf, doing: &'static str, source: std::io::Error },
 }
@@ -96,6 +95,11 @@ pub fn known_bytes(path: &Path) -> Known<Vec<u8>> {
 /// Reads a text file into the three-valued answer.
 pub fn known_text(path: &Path) -> Known<String> {
     known(path, read_text(path))
+}
+
+/// Reads a JSON file into the three-valued answer. Content of another form is unknown.
+pub fn known_json<T: serde::de::DeserializeOwned>(path: &Path) -> Known<T> {
+    Known::of_result(path.display().to_string(), serde_json::from_str(&try_yes!(known_text(path))))
 }
 
 fn known<T>(path: &Path, content: Result<Option<T>, FsError>) -> Known<T> {
@@ -200,7 +204,7 @@ fn replace(
     }
     temporary.persist(path).map_err(|error| fail("renaming it into place")(error.error))?;
     match durability {
-        Durability::Synced => sync_directory(directory).map_err(fail("syncing its directory")),
+        Durability::Synced => sync_directory_of(path),
         Durability::Volatile => Ok(()),
     }
 }
@@ -286,7 +290,7 @@ pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
     std::io::copy(&mut source, temporary.as_file_mut()).map_err(fail("copying its content"))?;
     temporary.as_file().sync_all().map_err(fail("syncing it"))?;
     temporary.persist(to).map_err(|error| fail("renaming it into place")(error.error))?;
-    sync_directory(directory).map_err(fail("syncing its directory"))?;
+    sync_directory_of(to)?;
     Ok(true)
 }
 
@@ -341,7 +345,12 @@ pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
         .make_in(directory, |name| std::os::unix::fs::symlink(target, name))
         .map_err(fail("making a temporary link beside it"))?;
     temporary.persist(link).map_err(|error| fail("renaming it into place")(error.error))?;
-    sync_directory(directory).map_err(fail("syncing its directory"))
+    sync_directory_of(link)
+}
+
+/// Makes a file's name durable. If this fails, the new content is already in place.
+pub fn sync_directory_of(path: &Path) -> Result<(), FsError> {
+    sync_directory(directory_of(path)).map_err(FsError::changing(path, "sync the directory of"))
 }
 
 /// Removes a file and syncs its directory. It is no error if there is none.

@@ -16,7 +16,7 @@ const WORKING_FILE: &str = "k3s-working.json";
 impl Real {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let working = || fs::read_json(&self.settings.state_dir.join(WORKING_FILE)).unwrap_or_default();
+        let working = || fs::known_json(&self.settings.state_dir.join(WORKING_FILE));
         let check = self.check.poll().map(|check| (check, working()));
         let (untried, settings_version) = (self.k3s.last_good.untried(), self.k3s.last_good.version);
         TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }

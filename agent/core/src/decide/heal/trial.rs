@@ -12,7 +12,7 @@ use crate::decide::observed::Observed;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
-use crate::types::{Rule, Unread, Why, brief};
+use crate::types::{Known, Rule, Unread, Why, brief};
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -88,8 +88,23 @@ impl Trial {
         self.ready.is_some() && self.checked.is_none_or(|at| now.saturating_sub(at) >= interval)
     }
 
-    /// Takes a check. `working` are the workloads that ran before; outside a trial they follow the checks.
-    pub fn record(&mut self, check: Check, working: &mut BTreeSet<String>) {
+    /// Takes a check, and returns the list of running workloads if it must be saved. If the saved list cannot
+    /// be read, any workload may have run before.
+    pub fn record_against(
+        &mut self,
+        check: Check,
+        saved: Known<BTreeSet<String>>,
+    ) -> Option<BTreeSet<String>> {
+        let all = || check.found.iter().flat_map(BTreeMap::keys).cloned().collect();
+        let saved = saved.into_result().ok().map(Option::unwrap_or_default);
+        let mut working = saved.clone().unwrap_or_else(all);
+        let was_read = check.found.is_ok();
+        self.record(check, &mut working);
+        (self.passed && was_read && saved.as_ref() != Some(&working)).then_some(working)
+    }
+
+    /// `working` are the workloads that ran before; outside a trial they follow the checks.
+    fn record(&mut self, check: Check, working: &mut BTreeSet<String>) {
         let now = check.began;
         if self.ready.is_none_or(|ready| now < ready) {
             return;
@@ -211,6 +226,20 @@ mod tests {
         fn is_well(&mut self, second: u64, found: &[(&str, bool)]) -> bool {
             self.finds(second, Ok(found)).unwell.is_none()
         }
+    }
+
+    #[test]
+    fn with_a_damaged_list_every_workload_must_run_and_the_list_is_saved_again() {
+        let Machine(mut trial, _) = Machine::started(&[]);
+        let mut finds = |second, runs| {
+            let check =
+                Check { began: Duration::from_secs(second), found: Ok([(DNS.to_owned(), runs)].into()) };
+            let unsaved = trial.record_against(check, Known::unknown("the list", "it is damaged"));
+            (trial.passed, unsaved)
+        };
+        assert_eq!(finds(1, false), (false, None));
+        assert_eq!(finds(100, true), (false, None));
+        assert_eq!(finds(120, true), (true, Some([DNS.to_owned()].into())));
     }
 
     #[test]
