@@ -55,6 +55,7 @@ pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
 pub use error::HostError;
 pub(crate) use examine::certificates;
 pub use examine::{Obstacles, ProbeTarget, before_start, check_ports, examine, paths};
+pub(crate) use facts::examined::latency;
 pub use facts::examined::{fitness, shortcomings};
 pub use facts::{
     ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,

@@ -19,10 +19,15 @@ pub struct BackupsSeen {
     pub changed: bool,
     /// The newest backup that was made here, until it is uploaded to the store.
     pub unstored: Option<String>,
-    /// When the last attempt to make or copy a backup ended, and whether it failed.
-    pub attempted: Option<(Duration, bool)>,
+    /// When the last attempt to make or copy a backup ended, and how many have failed in a row.
+    pub attempted: Option<(Duration, u32)>,
     /// When the last upload failed, and its backup.
     pub upload_failed: Option<(Duration, String)>,
     /// When this agent last tried to test a backup.
     pub tested_unix: Option<i64>,
+}
+
+impl BackupsSeen {
+    /// The pause after repeated failures. Another server steps in sooner.
+    pub const RETRY_DELAY: Duration = Duration::from_secs(300);
 }

@@ -15,10 +15,13 @@ use crate::types::{Datastore, NodeId, Phase};
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 /// How long the next server waits for the one before it.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
-/// The pause after a failure. Another server steps in sooner.
-const RETRY_DELAY: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = BackupsSeen::RETRY_DELAY;
+/// The pause after the first failure to make or copy a backup.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(90);
 /// The pause after a backup was made or copied. With a wrong clock, the next one may be due at once.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new agent waits before it prunes, so that it has heard which backup was tested.
+const FIRST_PRUNE_DELAY: Duration = Duration::from_secs(10);
 /// How far a clock may be ahead. A backup with a later time does not count.
 const MAX_CLOCK_LEAD: i64 = 600;
 
@@ -70,13 +73,18 @@ pub(super) fn next_step(seen: &Observed, settings: &Settings, plan: &Plan) -> Op
 }
 
 fn prune(case: &Case<'_>) -> Option<BackupStep> {
-    case.here.changed.then(|| BackupStep::Prune { keep: proven(&case.all) })
+    let has_listened = case.seen.age(case.seen.watch.started) >= FIRST_PRUNE_DELAY;
+    (case.here.changed && has_listened).then(|| BackupStep::Prune { keep: proven(&case.all) })
 }
 
 fn make_or_copy(case: &Case<'_>) -> Option<BackupStep> {
     let Case { seen, settings, here, all } = case;
-    let pause = |failed| if failed { RETRY_DELAY } else { MIN_INTERVAL };
-    if here.attempted.is_some_and(|(at, failed)| seen.age(at) < pause(failed)) {
+    let pause = |failures| match failures {
+        0 => MIN_INTERVAL,
+        1 => FIRST_RETRY_DELAY,
+        _ => RETRY_DELAY,
+    };
+    if here.attempted.is_some_and(|(at, failures)| seen.age(at) < pause(failures)) {
         return None;
     }
     let settled = seen.age(seen.watch.serving_since) >= FIRST_BACKUP_DELAY;

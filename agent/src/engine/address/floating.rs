@@ -40,6 +40,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
 /// A holder counts as live if it renewed within this time. It renews every second.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long an answer from another machine counts.
+const FOREIGN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often in a row a balancer must fail to reach an API before it leaves the address to others.
 const MAX_FAILURES: u32 = 3;
 /// How long a voluntary release of the address waits for clients to become idle.
@@ -81,8 +83,8 @@ struct FloatingTask {
 struct FloatingState {
     holder: Option<(String, Duration)>,
     why: Option<Why>,
-    /// Whether another machine had the address at the last check.
-    foreign: bool,
+    /// When another machine last answered at the address.
+    foreign: Option<Duration>,
 }
 
 impl FloatingState {
@@ -92,7 +94,23 @@ impl FloatingState {
         if turned {
             self.holder = id.map(|id| (id.to_owned(), clock::since_boot()));
         }
+        // The new holder has found the address free, and has its own failures.
+        if turned && id.is_some() {
+            (self.foreign, self.why) = (None, None);
+        }
         turned
+    }
+
+    /// The probes end as soon as the Lease is renewed: it was the holder that answered.
+    fn expire_foreign(&mut self, now: Duration) {
+        if self.foreign.is_some_and(|at| now.saturating_sub(at) >= FOREIGN_TIMEOUT) {
+            self.forget_foreign();
+        }
+    }
+
+    fn forget_foreign(&mut self) {
+        self.foreign = None;
+        self.why.take_if(|why| why.rule == Rule::FloatingAddressTaken);
     }
 }
 
@@ -304,6 +322,7 @@ impl AddressHolder {
     }
 
     async fn turn(&self, memory: &mut LeaseTracker, held: &mut Option<AssignedAddress>) {
+        lock(&self.state).expire_foreign(clock::since_boot());
         let seen = match &self.checker.relay_client {
             None => self.who.lease(FLOATING, memory, async || self.is_free().await).await,
             Some(relay_client) => match self.asks(relay_client).await {
@@ -365,13 +384,11 @@ impl AddressHolder {
     async fn is_free(&self) -> bool {
         let address = self.address;
         let Ok(Some(hardware)) = holder(address, self.who.own).await else {
-            let mut state = lock(&self.state);
-            state.foreign = false;
-            state.why.take_if(|why| why.rule == Rule::FloatingAddressTaken);
+            lock(&self.state).forget_foreign();
             return true;
         };
         // The first time, the address may belong to a server that was faster.
-        if !std::mem::replace(&mut lock(&self.state).foreign, true) {
+        if lock(&self.state).foreign.replace(clock::since_boot()).is_none() {
             return false;
         }
         let (detail, next) = address_in_use(address, hardware);
@@ -472,5 +489,33 @@ impl AddressHolder {
             tracing::warn!(rule = %why.rule, "{}", why.detail);
             state.why = Some(why);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address_taken() -> FloatingState {
+        let why = Why::new(Rule::FloatingAddressTaken, "another machine answers", "take it");
+        FloatingState { holder: None, why: Some(why), foreign: Some(Duration::ZERO) }
+    }
+
+    #[test]
+    fn a_server_that_was_faster_is_not_reported_as_a_stranger() {
+        let mut state = address_taken();
+        state.turn(None);
+        assert!(state.why.is_some());
+        state.turn(Some("faster"));
+        assert!(state.foreign.is_none() && state.why.is_none());
+    }
+
+    #[test]
+    fn a_stranger_is_reported_only_while_it_answers() {
+        let mut state = address_taken();
+        state.expire_foreign(FOREIGN_TIMEOUT / 2);
+        assert!(state.why.is_some());
+        state.expire_foreign(FOREIGN_TIMEOUT);
+        assert!(state.foreign.is_none() && state.why.is_none());
     }
 }

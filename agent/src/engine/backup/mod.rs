@@ -1,5 +1,6 @@
 //! Reads this machine's backups, and starts the steps that `decide/backups.rs` plans.
 
+mod failures;
 mod probes;
 pub(super) mod restore;
 mod worker;
@@ -22,7 +23,8 @@ use crate::gossip::{BackupClaim, Claim};
 use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
-use crate::types::{Known, Rule, Why};
+use crate::types::{ClusterId, Known, Rule, Why};
+use failures::Failures;
 use probes::{Heartbeat, Search};
 use worker::{Finished, Worker, not_stored};
 
@@ -36,13 +38,10 @@ pub(super) struct Backups {
     heartbeat: Probe<Heartbeat>,
     served: Option<HttpServer>,
     seen: BackupsSeen,
-    /// The directory's file names when it was last read, and when it was last pruned.
-    listed: Vec<String>,
+    /// The directory's file names when it was last read for this cluster, and when it was last pruned.
+    listed: Option<(ClusterId, Vec<String>)>,
     pruned: Vec<String>,
-    /// Why the last attempts failed to make or copy, to upload, and to test a backup.
-    not_made: Option<Why>,
-    not_uploaded: Option<Why>,
-    not_restored: Option<Why>,
+    failures: Failures,
 }
 
 impl Backups {
@@ -73,15 +72,18 @@ impl Backups {
             heartbeat: Probe::new(wake),
             served: Some(served),
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
-            listed: Vec::new(),
+            listed: None,
             pruned: Vec::new(),
-            not_made: None,
-            not_uploaded: None,
-            not_restored: None,
+            failures: Failures::default(),
         }
     }
 
     pub(super) fn run_probes(&mut self, seen: &Observed) {
+        self.failures.forget_outdated(
+            &self.seen,
+            seen.now,
+            seen.peers.live().filter_map(|claim| claim.backup.as_ref()),
+        );
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
         let restores = worker.settings.backups.store.as_ref().is_some_and(|store| store.restores);
@@ -108,14 +110,19 @@ impl Backups {
         match self.job.poll() {
             Some(Finished::Pruned(names)) => self.pruned = names,
             Some(Finished::MadeOrCopied(failed)) => {
-                (seen.attempted, self.not_made) = (Some((now, failed.is_some())), failed);
+                let before = seen.attempted.map_or(0, |(_, failures)| failures);
+                let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
+                // A single failure is normal while the token changes.
+                (seen.attempted, self.failures.not_made) =
+                    (Some((now, failures)), failed.filter(|_| before > 0));
             }
             Some(Finished::Tested(failed)) => {
-                (seen.tested_unix, self.not_restored) = (Some(clock::wall_seconds()), failed);
+                (seen.tested_unix, self.failures.not_restored) = (Some(clock::wall_seconds()), failed);
             }
             Some(Finished::Uploaded(id, failed)) => {
                 seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
-                (seen.upload_failed, self.not_uploaded) = (failed.is_some().then_some((now, id)), failed);
+                (seen.upload_failed, self.failures.not_uploaded) =
+                    (failed.is_some().then_some((now, id)), failed);
             }
             None => {}
         }
@@ -131,20 +138,22 @@ impl Backups {
         let names = backup_dir.names();
         seen.changed = names != self.pruned;
         // Without a certificate the last backup stays in the claim, so that others can restore it.
-        if let Some(certificate) = record.certificate.as_ref().filter(|_| names != self.listed) {
+        let listed = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
+        if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed) {
             let found = backup_dir.list().yes().cloned().unwrap_or_default();
             let newest_first = found.iter().rev().map(|(about, _)| about);
             let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
             seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
             let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
             seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
-            self.listed = names;
+            self.listed = listed;
         }
         seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
         // A person may have tested one, too.
         let passed = drill::last(&worker.settings.state_dir).filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
-        Some(BackupsSeen { now_unix: clock::wall_seconds(), busy: self.job.runs(), ..seen.clone() })
+        (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
+        Some(seen.clone())
     }
 
     /// Finds backups of this cluster.
@@ -194,9 +203,10 @@ impl Backups {
     /// Why backups fail, if they do.
     pub(super) fn why(&self) -> Option<Why> {
         let worker = self.worker.as_ref()?;
-        let failed = [&self.not_made, &self.not_uploaded, &self.not_restored].into_iter().flatten().next();
-        let failed = self.heartbeat.output.peek(Clone::clone).or_else(|| failed.cloned());
-        failed.or_else(|| self.unfit.as_ref().map(not_stored)).or_else(|| {
+        let failed = self.heartbeat.output.peek(Clone::clone).or_else(|| self.failures.first().cloned());
+        let unfit =
+            |cause| Why { next: "correct that, then: systemctl restart muster".into(), ..not_stored(cause) };
+        failed.or_else(|| self.unfit.as_ref().map(unfit)).or_else(|| {
             let detail =
                 format!("other machines cannot fetch backups here: {}", self.served.as_ref()?.failure()?);
             // Nobody may stop k3s for this.

@@ -45,7 +45,8 @@ impl Worker {
     pub(super) async fn run(&self, step: BackupStep, certificate: &Certificate, k3s: &str) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
         let made_or_copied = |result: anyhow::Result<()>| {
-            let why = |cause| Why::new(Rule::BackupFailed, format!("{cause:#}"), "tried again in 5 minutes");
+            let why =
+                |cause| Why::new(Rule::BackupFailed, format!("{cause:#}"), "tried again within 5 minutes");
             Finished::MadeOrCopied(result.err().map(why).map(logged))
         };
         match step {

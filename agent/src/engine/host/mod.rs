@@ -90,6 +90,7 @@ impl Host {
         }
         if let Some(disk) = self.disk.get(now) {
             (examined.disk_free_mib, examined.largest) = (disk.disk_free_mib, disk.largest);
+            examined.measured = disk.measured;
         }
         let before = verdict(self);
         self.examined = Some(examined);

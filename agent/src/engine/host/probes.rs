@@ -154,6 +154,12 @@ impl DiskSensor {
             Ok(removed) => tracing::info!(?removed, "programs of old releases of k3s were deleted"),
             Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted"),
         }
+        // The first measurement may have fallen into a busy boot.
+        if self.examined.measured.yes().is_some_and(|measured| host::latency(measured, &self.limits).is_err())
+            && let measured @ Known::Yes(_) = host::measure(&self.data_dir)
+        {
+            self.examined.measured = measured;
+        }
         host::measure_space(&mut self.examined, &self.data_dir, &self.limits);
         self.examined
     }

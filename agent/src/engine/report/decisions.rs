@@ -15,6 +15,8 @@ use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
 use crate::types::{Rule, Why, chain};
 
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
 /// The decision log, and the state that keeps a decision from being written twice.
 #[derive(Default)]
 pub(crate) struct Decisions {
@@ -22,6 +24,7 @@ pub(crate) struct Decisions {
     log: Option<DecisionLog>,
     filter: DecisionFilter,
     failing: Option<String>,
+    retry_at: Duration,
     /// Decisions that were not written since the last one that was.
     missed: u64,
     lost: u64,
@@ -60,6 +63,20 @@ impl Decisions {
     }
 
     fn try_note(&mut self, decision: &Decision) -> Result<(), DecisionError> {
+        self.open_and_note_gap()?.append(decision, decision.kind.is_synced())
+    }
+
+    /// Tries a failing log again, because a quiet machine may decide nothing for weeks.
+    fn retry(&mut self, now: Duration) {
+        if self.failing.is_some() && now >= self.retry_at {
+            self.retry_at = now + RETRY_DELAY;
+            if self.open_and_note_gap().is_ok() {
+                self.failing = None;
+            }
+        }
+    }
+
+    fn open_and_note_gap(&mut self) -> Result<&mut DecisionLog, DecisionError> {
         let log = match &mut self.log {
             Some(log) => log,
             none => none.insert(DecisionLog::open(&self.directory)?),
@@ -71,7 +88,7 @@ impl Decisions {
             log.append(&gap, false)?;
             self.missed = 0;
         }
-        log.append(decision, decision.kind.is_synced())
+        Ok(log)
     }
 
     /// Logs an irreversible step before it is performed.
@@ -83,6 +100,7 @@ impl Decisions {
 
     /// Logs the decisions of a tick.
     pub(crate) fn after(&mut self, now: Duration, node: &str, report: &Report) {
+        self.retry(now);
         for decision in self.filter.after(now, node, report) {
             self.note(&decision);
         }
@@ -126,7 +144,7 @@ impl Decisions {
         let cause = self.failing.as_ref()?;
         let detail = format!("{} decisions may not have been written: {cause}", self.lost);
         let next = format!(
-            "make {} writable; tried again with the next one",
+            "make {} writable; tried again every minute",
             self.directory.join(files::NEWER).display()
         );
         Some(Why::new(Rule::DecisionLogUnwritable, detail, next))
@@ -160,6 +178,22 @@ mod tests {
         assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
         let status = decisions.status();
         assert_eq!((status.last, status.lost, status.by_kind[&Kind::Remedy]), (2, 2, 3));
+    }
+
+    #[test]
+    fn the_warning_ends_without_another_decision() {
+        let state = tempfile::tempdir().unwrap();
+        let path = state.path().join(files::NEWER);
+        std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+        let mut decisions = Decisions::new(state.path());
+        decisions.note(&Decision::new(Kind::Remedy, "node1", "one", "x"));
+        decisions.retry(Duration::ZERO);
+        assert!(decisions.why().is_some());
+        crate::edge::fs::remove(&path).unwrap();
+        decisions.log = None;
+        decisions.retry(RETRY_DELAY);
+        assert!(decisions.why().is_none());
+        assert!(crate::edge::fs::read_text(&path).unwrap().unwrap().contains("log-gap"));
     }
 
     #[test]

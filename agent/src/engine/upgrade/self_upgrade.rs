@@ -1,6 +1,7 @@
 //! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the
 //! servers. Plain HTTP is enough, because a signed claim has the checksum.
 
+use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,12 +74,19 @@ pub(crate) fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Respon
 /// How far this machine is with the newest release of its cluster.
 pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
     record.certificate.as_ref()?;
-    let mut own: MusterProgress = requests::current(state_dir, record).ok()??;
-    if own.stage == MusterStage::Skipped && own.release.compared_to_own().is_le() {
-        // Its package or its image has caught up.
-        own = own.release.at(MusterStage::Done, "");
+    let own: MusterProgress = requests::current(state_dir, record).ok()??;
+    let is_done = has_caught_up(own.stage, own.release.compared_to_own());
+    Some(if is_done { own.release.at(MusterStage::Done, "") } else { own })
+}
+
+/// Whether a package, an image or an operator has made the upgrade needless. `release` compares it with the
+/// running program.
+fn has_caught_up(stage: MusterStage, release: Ordering) -> bool {
+    match stage {
+        MusterStage::Skipped => release.is_le(),
+        MusterStage::Ready | MusterStage::Failed => release.is_lt(),
+        MusterStage::Fetching | MusterStage::Trial | MusterStage::Done | MusterStage::Unknown => false,
     }
-    Some(own)
 }
 
 impl Real {
@@ -173,6 +181,15 @@ impl Download {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_later_program_that_was_installed_by_hand_ends_the_upgrade() {
+        for stage in [MusterStage::Failed, MusterStage::Ready] {
+            assert!(has_caught_up(stage, Ordering::Less));
+            assert!(!has_caught_up(stage, Ordering::Equal), "another build may have the same version");
+            assert!(!has_caught_up(stage, Ordering::Greater));
+        }
+    }
 
     #[test]
     fn only_stored_programs_are_served_and_a_damaged_one_is_never_used() {

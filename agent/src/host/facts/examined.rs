@@ -117,7 +117,7 @@ pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
 }
 
-pub(in crate::host) fn latency(measured: &Measured, limits: &Limits) -> WithinLimit {
+pub(crate) fn latency(measured: &Measured, limits: &Limits) -> WithinLimit {
     let micros = measured.fdatasync_p99_micros;
     let seen = format!(
         "P99 of fdatasync {}.{} ms over {} writes",

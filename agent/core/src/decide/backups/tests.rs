@@ -140,9 +140,9 @@ fn no_step_begins_while_another_one_runs() {
 
 #[test]
 fn the_pause_after_a_failure_is_longer_than_after_a_success() {
-    for (failed, pause) in [(true, RETRY_DELAY), (false, MIN_INTERVAL)] {
+    for (failures, pause) in [(2, RETRY_DELAY), (1, FIRST_RETRY_DELAY), (0, MIN_INTERVAL)] {
         let mut seen = serving(None);
-        here(&mut seen).attempted = Some((seen.now - pause, failed));
+        here(&mut seen).attempted = Some((seen.now - pause, failures));
         assert_eq!(step(&seen), Some(BackupStep::Make));
         seen.now -= Duration::from_secs(1);
         assert_eq!(step(&seen), None);
@@ -163,6 +163,8 @@ fn pruning_keeps_the_backup_that_another_machine_has_tested() {
     assert_eq!(step(&seen), None);
     here(&mut seen).changed = true;
     assert_eq!(step(&seen), Some(BackupStep::Prune { keep: Some(named(DAY)) }));
+    seen.watch.started = seen.now;
+    assert_eq!(step(&seen), None, "an agent that has just started has not heard of every test");
 }
 
 #[test]

@@ -1269,7 +1269,7 @@ rules! {
         DecisionLogUnwritable "decision-log-unwritable" Either:
             "a decision could not be written to the [decision log](monitoring.md#the-decision-log)"
             | "keeps running, and notes the gap later"
-            | "make room on the disk, or make it writable; then `systemctl restart muster`";
+            | "make room on the disk, or make it writable";
         UnitOfAnotherVersion "unit-of-another-version" Either:
             "`/etc/systemd/system/muster.service` is from another version of Muster"
             | "keeps running"
