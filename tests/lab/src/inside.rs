@@ -49,8 +49,10 @@ impl Host {
     /// # Errors
     /// As [`Host::inside`], and any other exit code.
     pub fn shell(&self, line: &str) -> Result<String> {
-        let run = self.enter()?.args(["timeout", "-k", "1", "60", "sh", "-c", line]);
-        run.within(Duration::from_secs(65)).ok().with_context(|| format!("in {}", self.name))
+        // Many lines wait until k3s has stopped and is ready again.
+        let seconds: u64 = if self.real { 300 } else { 60 };
+        let run = self.enter()?.args(["timeout", "-k", "1", &seconds.to_string(), "sh", "-c", line]);
+        run.within(Duration::from_secs(seconds + 5)).ok().with_context(|| format!("in {}", self.name))
     }
 
     /// Reads a file of the host; `None` if it does not exist.

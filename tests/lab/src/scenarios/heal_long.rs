@@ -82,12 +82,9 @@ pub(super) fn healer_killed(ctx: &mut Context) -> Result<()> {
     voters(ctx, &rest, &full, "a spare votes in its place", NOTICED + FILLED)?;
     ctx.formed(&lab, &rest, 3, 60)?;
     ctx.fact_seconds("healed_seconds", began);
-    let nodes = rest
-        .iter()
-        .find_map(|host| host.shell("kubectl get nodes -o json").ok())
-        .context("no API answers")?;
     ctx.until("nobody is left cordoned", 60, || {
-        Ok((!nodes.contains("muster.internal/cordoned")).then_some(()))
+        let nodes = kubectl(&rest, "kubectl get nodes -o json");
+        Ok(nodes.is_ok_and(|nodes| !nodes.contains("muster.internal/cordoned")).then_some(()))
     })?;
     Ok(())
 }

@@ -60,7 +60,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     })
     .nightly(),
     Scenario::new("around-installers", "files lie there that other installers of k3s left", |ctx| {
-        lives(ctx, &Around { settings: "k3s.disable = [\"servicelb\"]\n", files: LEFT, ..BARE })
+        // With a real k3s the lab's own list has it, and must not be replaced: no image can be pulled.
+        let settings = if ctx.binaries.real { "" } else { "k3s.disable = [\"servicelb\"]\n" };
+        lives(ctx, &Around { settings, files: LEFT, ..BARE })
     })
     .nightly(),
     Scenario::new("around-own-ca", "k3s's data directory has a CA of the operator's own on every machine", own_ca).nightly(),
