@@ -411,7 +411,7 @@ pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     drop(ctx.checker.take());
     for host in &lab.hosts {
         host.wipe()?;
-        tells(ctx, host, &bucket, "latest")?;
+        tells(ctx, host, &bucket, "ask")?;
     }
     ctx.checker = Some(Checker::start(&lab.hosts));
     let told = |host: &Host| {
@@ -419,6 +419,10 @@ pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     };
     let began = Instant::now();
     lab.start(&lab.hosts)?;
+    for host in &lab.hosts {
+        ctx.says(host, "backups-found", 60)?;
+    }
+    lab.hosts[0].shell("muster recover --from latest --yes")?;
     ctx.until("the API serves what was there before", 120, || Ok(lab.hosts.iter().any(told).then_some(())))?;
     ctx.fact_seconds("power_on_to_api_seconds", began);
     voters(ctx, &lab.hosts, &|names: &[String]| names.len() == 3, "three voters", 180)?;
