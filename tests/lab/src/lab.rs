@@ -222,6 +222,11 @@ impl Lab {
         self.hosts.iter().map(|host| host.index).collect()
     }
 
+    /// The processor time that all hosts have used.
+    pub fn processor_seconds(&self) -> f64 {
+        self.hosts.iter().filter_map(|host| host.cgroup().used()).map(|time| time.as_secs_f64()).sum()
+    }
+
     /// Powers hosts on, all at once.
     ///
     /// # Errors

@@ -60,6 +60,13 @@ struct Formation {
     last: Vec<(String, f64)>,
 }
 
+/// What the hosts and k3s's log tell of one formation, by either side.
+struct Seen {
+    logs: Vec<Timeline>,
+    /// The processor time that all hosts used, divided by this machine's cores.
+    floor_seconds: f64,
+}
+
 impl Bench<'_> {
     /// Forms clusters in turn by hand and by Muster, then measures an idle one of five hosts.
     ///
@@ -67,22 +74,22 @@ impl Bench<'_> {
     /// A cluster does not form, or the user interrupts.
     pub fn run(&self) -> Result<Value> {
         let (mut by_hand, mut steps_by_hand, mut by_muster) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut logs_by_hand, mut logs_by_muster) = (Vec::new(), Vec::new());
+        let (mut seen_by_hand, mut seen_by_muster) = (Vec::new(), Vec::new());
         for run in 1..=self.runs {
             // The first run of a pair may find colder caches, so the sides take turns.
             for oracle in if run % 2 == 1 { [true, false] } else { [false, true] } {
                 if oracle {
-                    let ((seconds, steps), logs) =
+                    let ((seconds, steps), seen) =
                         self.in_lab("oracle", true, |lab| oracle::form(lab, self.limit()))?;
                     (self.tell)(&format!("run {run}: by hand {seconds:.1} s"));
                     by_hand.push(seconds);
                     steps_by_hand.push(steps);
-                    logs_by_hand.push(logs);
+                    seen_by_hand.push(seen);
                 } else {
-                    let (formation, logs) = self.in_lab("muster", false, |lab| self.form(lab))?;
+                    let (formation, seen) = self.in_lab("muster", false, |lab| self.form(lab))?;
                     (self.tell)(&format!("run {run}: by Muster {:.1} s", formation.seconds));
                     by_muster.push(formation);
-                    logs_by_muster.push(logs);
+                    seen_by_muster.push(seen);
                 }
             }
         }
@@ -101,7 +108,8 @@ impl Bench<'_> {
                 "founder": phases(by_muster.iter().map(|formation| &formation.founder)),
                 "last_server": phases(by_muster.iter().map(|formation| &formation.last)),
             },
-            "k3s_log": { "by_hand": milestones(&logs_by_hand), "by_muster": milestones(&logs_by_muster) },
+            "k3s_log": { "by_hand": milestones(&seen_by_hand), "by_muster": milestones(&seen_by_muster) },
+            "processor_floor_seconds": { "by_hand": floor(&seen_by_hand), "by_muster": floor(&seen_by_muster) },
             "servers": self.servers,
             "rss_bytes": idle.as_ref().map(|idle| idle.rss_bytes),
             "cpu_percent": idle.as_ref().map(|idle| rounded(idle.cpu_percent)),
@@ -125,7 +133,7 @@ impl Bench<'_> {
         side: &str,
         bare_k3s: bool,
         form: impl FnOnce(&Lab) -> Result<T>,
-    ) -> Result<(T, Vec<Timeline>)> {
+    ) -> Result<(T, Seen)> {
         let name = format!("b{}-{side}", std::process::id());
         let spec = Spec {
             enabled: false,
@@ -135,14 +143,16 @@ impl Bench<'_> {
         };
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;
         let result = boot(&lab).and_then(|()| {
-            let began = timeline::now()?;
+            let (began, used) = (timeline::now()?, lab.processor_seconds());
             let formed = form(&lab)?;
+            let cores = std::thread::available_parallelism()?.get() as f64;
+            let floor_seconds = (lab.processor_seconds() - used) / cores;
             let logs = timeline::read(&lab.hosts, began)?;
             for log in &logs {
                 let steps: Vec<String> = log.iter().map(|(name, at)| format!("{name} {at:.1}")).collect();
                 (self.tell)(&format!("  {}", steps.join(", ")));
             }
-            Ok((formed, logs))
+            Ok((formed, Seen { logs, floor_seconds }))
         });
         sweep::remove(&name)?;
         result.with_context(|| format!("side `{side}`"))
@@ -242,8 +252,13 @@ fn rounded(value: f64) -> f64 {
 }
 
 /// The median of each milestone of the first server, the second, and so on.
-fn milestones(runs: &[Vec<Timeline>]) -> Vec<Map<String, Value>> {
-    (0..runs.first().map_or(0, Vec::len)).map(|nth| phases(runs.iter().map(|run| &run[nth]))).collect()
+fn milestones(runs: &[Seen]) -> Vec<Map<String, Value>> {
+    let servers = runs.first().map_or(0, |run| run.logs.len());
+    (0..servers).map(|nth| phases(runs.iter().map(|run| &run.logs[nth]))).collect()
+}
+
+fn floor(runs: &[Seen]) -> f64 {
+    rounded(median(&runs.iter().map(|run| run.floor_seconds).collect::<Vec<_>>()))
 }
 
 /// The median of each phase over several formations.

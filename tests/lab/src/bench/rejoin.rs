@@ -1,12 +1,13 @@
 //! How long a cluster lacks voters after a vacancy and after a restore, next to an earlier Muster.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{median, rounded};
+use super::{median, phases, rounded};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::probe;
@@ -19,6 +20,7 @@ use crate::setup::binaries::Binaries;
 struct Runs {
     vacancy: Vec<f64>,
     restore: Vec<f64>,
+    restore_steps: Vec<Vec<(String, f64)>>,
 }
 
 /// Measures both programs, each with a cluster of its own that takes all runs.
@@ -36,6 +38,7 @@ pub fn run(binaries: &Binaries, baseline: &Path, rootfs: &Path, runs: u32, tell:
     Ok(json!({
         "vacancy": compared(&ours.vacancy, &theirs.vacancy),
         "restore": compared(&ours.restore, &theirs.restore),
+        "restore_steps": phases(ours.restore_steps.iter()),
         "runs": runs,
         "k3s": binaries.version,
         "stand_in": !binaries.real,
@@ -48,8 +51,10 @@ fn measure(binaries: &Binaries, rootfs: &Path, count: u32, tell: Tell) -> Result
     let report = runner::play("rejoin", &mut ctx, false, |ctx| {
         let lab = ctx.cluster().servers(3).agents(1).up()?;
         for run in 1..=count {
-            let (vacancy, restore) = (vacancy(ctx, &lab)?, restore(ctx, &lab)?);
-            tell(&format!("run {run}: a vacancy {vacancy:.1} s, a restore {restore:.1} s"));
+            let (vacancy, steps) = (vacancy(ctx, &lab)?, restore(ctx, &lab)?);
+            let restore = steps.last().map_or(0.0, |(_, seconds)| *seconds);
+            tell(&format!("run {run}: a vacancy {vacancy:.1} s, a restore {steps:.1?}"));
+            runs.restore_steps.push(steps);
             runs.vacancy.push(vacancy);
             runs.restore.push(restore);
         }
@@ -65,9 +70,9 @@ fn vacancy(ctx: &Context, lab: &Lab) -> Result<f64> {
     let leaving = servers.iter().find(|host| !probe::leads(host)).context("no follower")?;
     let witness = servers.iter().find(|host| host.index != leaving.index).context("one server")?;
     leaving.shell("muster leave --reason bench --yes")?;
-    until_voters(ctx, witness, 2)?;
+    until_voters(ctx, witness, &(2..=2))?;
     let began = Instant::now();
-    until_voters(ctx, witness, 3)?;
+    until_voters(ctx, witness, &(3..=3))?;
     let seconds = began.elapsed().as_secs_f64();
     ctx.says(leaving, "left-cluster", 30)?;
     leaving.shell("muster leave --cancel")?;
@@ -75,26 +80,28 @@ fn vacancy(ctx: &Context, lab: &Lab) -> Result<f64> {
     Ok(seconds)
 }
 
-/// Seconds from the command that restores a backup until three servers vote again.
-fn restore(ctx: &Context, lab: &Lab) -> Result<f64> {
+/// Seconds from the command that restores a backup until one, two and three servers vote again.
+fn restore(ctx: &Context, lab: &Lab) -> Result<Vec<(String, f64)>> {
     let server = *servers(lab).first().context("no server")?;
     let backup: Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
     let id = backup["id"].as_str().context("the backup has no name")?;
     let began = Instant::now();
     server.shell(&format!("muster recover --from {id} --yes"))?;
-    until_voters(ctx, server, 1)?;
-    until_voters(ctx, server, 3)?;
-    let seconds = began.elapsed().as_secs_f64();
+    let mut steps = Vec::new();
+    for (name, voters) in [("one_votes", 1..=1), ("two_vote", 2..=3), ("three_vote", 3..=3)] {
+        until_voters(ctx, server, &voters)?;
+        steps.push((name.to_owned(), began.elapsed().as_secs_f64()));
+    }
     ctx.formed(lab, &lab.hosts, 3, 90)?;
-    Ok(seconds)
+    Ok(steps)
 }
 
 fn servers(lab: &Lab) -> Vec<&Host> {
     lab.hosts.iter().filter(|host| host.status().is_some_and(|status| status.node.role == "server")).collect()
 }
 
-fn until_voters(ctx: &Context, asked: &Host, voters: usize) -> Result<()> {
-    ctx.until(&format!("{} lists {voters} voters", asked.name), 120, || {
-        Ok(probe::members(asked).is_ok_and(|members| members.voters.len() == voters).then_some(()))
+fn until_voters(ctx: &Context, asked: &Host, voters: &RangeInclusive<usize>) -> Result<()> {
+    ctx.until(&format!("{} lists {voters:?} voters", asked.name), 120, || {
+        Ok(probe::members(asked).is_ok_and(|members| voters.contains(&members.voters.len())).then_some(()))
     })
 }

@@ -134,10 +134,7 @@ pub fn play(
     is_followed: bool,
     run: impl FnOnce(&mut Context) -> Result<()>,
 ) -> Report {
-    let used = |ctx: &Context| -> f64 {
-        let hosts = ctx.lab.iter().flat_map(|lab| &lab.hosts);
-        hosts.filter_map(|host| host.cgroup().used()).map(|time| time.as_secs_f64()).sum()
-    };
+    let used = |ctx: &Context| ctx.lab.as_ref().map_or(0.0, Lab::processor_seconds);
     let (began, used_before) = (Instant::now(), used(ctx));
     let mut result = run(ctx);
     if let Some(checker) = ctx.checker.take() {
