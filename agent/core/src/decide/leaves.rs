@@ -52,6 +52,12 @@ fn is_drained(case: &Case<'_>) -> bool {
     case.seen.heal.drained.as_ref() == Some(&case.seen.node.name)
 }
 
+/// A drain outlasts many ticks, and a second one would be refused.
+fn after_its_drain(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
+    let idle = case.seen.heal.draining.as_ref() != Some(&case.seen.node.name);
+    idle.then(|| Act::Heal { remedy, why: why.clone() })
+}
+
 /// If Kubernetes does not answer, the agent retries for a while and then leaves anyway. Its pods move once it
 /// counts as dead.
 fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
@@ -75,8 +81,7 @@ fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
     let detail = format!("this agent leaves: {}", reason(case));
     let why = Why::new(Rule::Leaving, detail, "its pods move away, then k3s is stopped here");
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
-    let idle = seen.heal.draining.as_ref() != Some(&seen.node.name);
-    let steps = idle.then(|| Act::Heal { remedy, why: why.clone() });
+    let steps = after_its_drain(case, remedy, &why);
     Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
@@ -197,7 +202,7 @@ fn is_removed(case: &Case<'_>) -> Option<Says> {
     let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Demote { name: seen.node.name.clone(), uid: String::new(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
-    let steps = [Act::Heal { remedy, why: why.clone() }].into_iter().chain(ask);
+    let steps = after_its_drain(case, remedy, &why).into_iter().chain(ask);
     // Not `serving`: the others must see what its cordon is for.
     Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

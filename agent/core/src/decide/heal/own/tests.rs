@@ -518,6 +518,11 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert!(
         matches!(&plan.acts[0], Act::Heal { remedy: Remedy::Demote { name, .. }, .. } if name == "node1")
     );
+    let mut draining = seen.clone();
+    heal_of(&mut draining).draining = Some("node1".into());
+    let plan = decide(&draining, &ours);
+    assert_eq!(rule(&plan), "leaving");
+    assert!(!plan.acts.iter().any(|act| matches!(act, Act::Heal { .. })), "one drain is enough");
     // Another server leaves first.
     let mut beside = seen.clone();
     if let Known::Yes(nodes) = &mut heal_of(&mut beside).nodes {
