@@ -97,6 +97,7 @@ impl Life<'_> {
         self.command(host, "muster leave --reason retired --yes")?;
         let has_left = |_: &Self| host.status().is_some_and(|status| status.says("left-cluster"));
         // It must not count as a missing machine while it leaves.
+        *lock(&self.shared.leaving) = Some(host.clone());
         lock(&self.shared.machines).retain(|other| other.index != host.index);
         self.until(&format!("{} has left", host.name), ROLLOUT_TIMEOUT, has_left)?;
         host.power_off()?;

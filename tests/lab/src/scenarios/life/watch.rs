@@ -30,6 +30,8 @@ const BUDGET_LOOKS: usize = 3;
 #[derive(Default)]
 pub(super) struct Shared {
     pub machines: Mutex<Vec<Host>>,
+    /// The machine that left last. Its pods answer until they have moved.
+    pub leaving: Mutex<Option<Host>>,
     /// The machines that last answered as servers.
     pub servers: Mutex<Vec<Host>>,
     /// How many web pods must answer; 0 during a failure, which no budget covers.
@@ -75,7 +77,8 @@ pub(super) fn keep_counting_pods(client: &Client, shared: &Shared) {
     let mut looks_below = 0;
     while !shared.is_over.load(Ordering::Relaxed) {
         std::thread::sleep(WRITE_INTERVAL);
-        let (servers, machines) = (lock(&shared.servers).clone(), lock(&shared.machines).clone());
+        let (servers, mut machines) = (lock(&shared.servers).clone(), lock(&shared.machines).clone());
+        machines.extend(lock(&shared.leaving).clone());
         let least = || shared.min_available.load(Ordering::Relaxed);
         match (least() > 0).then(|| client.answering_web_pods(&servers, &machines)).flatten() {
             Some(answering) if answering < least() => {
