@@ -139,8 +139,10 @@ impl Backups {
         seen.changed = names != self.pruned;
         // Without a certificate the last backup stays in the claim, so that others can restore it.
         let listed = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
-        if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed) {
-            let found = backup_dir.list().yes().cloned().unwrap_or_default();
+        // While the directory cannot be listed, the last reading stands.
+        if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed)
+            && let Known::Yes(found) = backup_dir.list()
+        {
             let newest_first = found.iter().rev().map(|(about, _)| about);
             let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
             seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
@@ -224,5 +226,34 @@ impl Backups {
         self.search.stop();
         self.heartbeat.stop();
         self.served = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::pack::testing::{about, backup};
+    use crate::config::testing::settings;
+    use crate::edge::systemd::Systemd;
+    use crate::founding::testing::certificate;
+
+    #[tokio::test]
+    async fn a_directory_that_cannot_be_listed_is_not_empty() {
+        let state = tempfile::tempdir().unwrap();
+        let settings = Settings { state_dir: state.path().to_owned(), ..settings(&[]) };
+        let (init, served): (Arc<dyn Init>, _) = (Arc::new(Systemd), HttpServer::failed(String::new()));
+        let mut backups = Backups::new(&settings, "node1", &Arc::default(), &init, &Arc::default(), served);
+        let mut record = Record::new("lab");
+        record.certificate = Some(certificate(1));
+        let (id, directory) = (rule::name(1_797_714_000, [0; 3]), state.path().join("backups"));
+        std::fs::create_dir(&directory).unwrap();
+        backup(&BackupDir::new(state.path()).path(&id).unwrap(), &about(&id, 1_797_714_000), "a-token", 8);
+        let mut newest = || backups.read(&record).unwrap().own.newest;
+        assert_eq!(newest(), id);
+        std::fs::remove_dir_all(&directory).unwrap();
+        std::fs::write(&directory, "").unwrap();
+        assert_eq!(newest(), id);
+        std::fs::remove_file(&directory).unwrap();
+        assert_eq!(newest(), "");
     }
 }
