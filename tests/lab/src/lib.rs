@@ -14,6 +14,7 @@ pub mod database;
 pub mod faults;
 pub mod host;
 pub mod inside;
+mod journal;
 pub mod kernel;
 pub mod lab;
 pub mod load;

@@ -14,27 +14,47 @@ use muster::types::Secret;
 use serde_json::json;
 
 use crate::host::Host;
+use crate::journal;
 use crate::net::Net;
 use crate::wire::on_switch;
 
 /// etcd's error text for a change of leader.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
+/// The line that etcd logs when a leader that stops hands over. It drops the proposals of that moment, and
+/// tells nobody.
+const HANDS_OVER: &str = "starts to transfer leadership";
+/// How far apart the start of a dropped write and that line may be, in seconds.
+const SAME_MOMENT: f64 = 0.5;
 const EVERY: Duration = Duration::from_millis(100);
 const TLS: &str = "/var/lib/rancher/k3s/server/tls";
 
 /// The results of a writer.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+#[derive(Debug, Default, Clone)]
 pub struct Met {
     /// How many writes were sent.
     pub writes: usize,
     /// Descriptions of the failed writes.
     pub lost: Vec<String>,
+    /// When each of them began, by the clock of the journals.
+    lost_at: Vec<f64>,
     /// The number of the last successful write, which the Node now has.
     pub kept: usize,
     /// How often one was sent again because etcd changed its leader.
     pub again: usize,
     /// The duration of the slowest write, in milliseconds.
     pub slowest: u64,
+}
+
+impl Met {
+    /// Takes one write off the lost ones for each handover at its start.
+    fn excuse(&mut self, handovers: impl Iterator<Item = f64>) {
+        for handover in handovers {
+            if let Some(nth) = self.lost_at.iter().position(|at| (at - handover).abs() <= SAME_MOMENT) {
+                self.lost_at.remove(nth);
+                self.lost.remove(nth);
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -60,19 +80,27 @@ impl Writer {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 let http = Http::new();
                 let api = KubeApi::new(&http, at, ca.into_bytes(), shown);
-                Ok(runtime.block_on(write(&api, &name, &annotation(at.ip()), &stopped)))
+                runtime.block_on(write(&api, &name, &annotation(at.ip()), &stopped))
             })
         });
         Ok(Self { stop, thread })
     }
 
-    /// Stops the writer and returns its results.
+    /// Stops the writer and returns its results. A write that the etcd of one of these hosts dropped in a
+    /// handover does not count as lost.
     ///
     /// # Errors
     /// The writer could not start.
-    pub fn stop(self) -> Result<Met> {
+    pub fn stop(self, hosts: &[Host]) -> Result<Met> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the client panicked"))?.context("the client")
+        let mut met =
+            self.thread.join().map_err(|_| anyhow!("the client panicked"))?.context("the client")?;
+        for host in hosts {
+            if !met.lost.is_empty() {
+                met.excuse(journal::times(&host.journal(Some("k3s.service"), &[])?, HANDS_OVER));
+            }
+        }
+        Ok(met)
     }
 }
 
@@ -81,11 +109,11 @@ pub fn annotation(at: IpAddr) -> String {
     format!("lab/{at}")
 }
 
-async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBool) -> Met {
+async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBool) -> Result<Met> {
     let (mut met, started) = (Met::default(), Instant::now());
     while !stop.load(Ordering::Relaxed) {
         met.writes += 1;
-        let began = Instant::now();
+        let (began, at) = (Instant::now(), journal::now()?);
         let fields = json!({ "metadata": { "annotations": { annotation: met.writes.to_string() } } });
         let mut answer = api.merge_node(node, fields.clone(), None).await;
         // etcd refuses requests while its leader changes, whichever server has the address. A controller
@@ -108,10 +136,26 @@ async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBoo
                     cause = error.source();
                 }
                 met.lost.push(format!("after {:.1} s: {text}", started.elapsed().as_secs_f64()));
+                met.lost_at.push(at);
             }
         }
         met.slowest = met.slowest.max(began.elapsed().as_millis() as u64);
         tokio::time::sleep(EVERY).await;
     }
-    met
+    Ok(met)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handover_excuses_one_write_of_its_own_moment() {
+        let lost = ["early", "dropped", "next"].map(str::to_owned).to_vec();
+        let mut met = Met { lost, lost_at: vec![90.0, 100.0, 100.2], ..Met::default() };
+        let journal = "[  95.0] k3s[3]: 86bf [term 3] starts to transfer leadership to 413b\n\
+            [ 100.1] k3s[3]: 413b [term 4] starts to transfer leadership to 86bf\n";
+        met.excuse(journal::times(journal, HANDS_OVER));
+        assert_eq!(met.lost, ["early", "next"]);
+    }
 }

@@ -28,7 +28,7 @@ use crate::lab::{Lab, Spec};
 use crate::probe;
 use crate::setup::Tell;
 use crate::setup::binaries::Binaries;
-use crate::{sweep, wait};
+use crate::{journal, sweep, wait};
 
 /// How often both sides are polled for a complete cluster.
 const EVERY: Duration = Duration::from_millis(100);
@@ -143,7 +143,7 @@ impl Bench<'_> {
         };
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;
         let result = boot(&lab).and_then(|()| {
-            let (began, used) = (timeline::now()?, lab.processor_seconds());
+            let (began, used) = (journal::now()?, lab.processor_seconds());
             let formed = form(&lab)?;
             let cores = std::thread::available_parallelism()?.get() as f64;
             let floor_seconds = (lab.processor_seconds() - used) / cores;

@@ -1,9 +1,9 @@
 //! Where a formation spends its time, according to k3s's own log.
 
 use anyhow::Result;
-use nix::time::{ClockId, clock_gettime};
 
 use crate::host::Host;
+use crate::journal::times;
 
 /// The name of each milestone, and the text of the line that marks it.
 const MILESTONES: [(&str, &str); 7] = [
@@ -19,11 +19,6 @@ const MILESTONES: [(&str, &str); 7] = [
 /// The milestones that one server reached, in seconds after the formation began.
 pub(super) type Timeline = Vec<(String, f64)>;
 
-/// The current time on the clock of the hosts' journals.
-pub(super) fn now() -> Result<f64> {
-    Ok(std::time::Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?).as_secs_f64())
-}
-
 /// The timelines of all servers, in the order in which they started k3s.
 pub(super) fn read(hosts: &[Host], began: f64) -> Result<Vec<Timeline>> {
     let timeline = |host: &Host| Ok(parse(&host.journal(Some("k3s.service"), &[])?, began));
@@ -36,11 +31,8 @@ pub(super) fn read(hosts: &[Host], began: f64) -> Result<Vec<Timeline>> {
 }
 
 fn parse(journal: &str, began: f64) -> Timeline {
-    let reached = |(name, text): &(&str, &str)| {
-        let line = journal.lines().find(|line| line.contains(text))?;
-        let at: f64 = line.strip_prefix('[')?.split(']').next()?.trim().parse().ok()?;
-        Some(((*name).to_owned(), at - began))
-    };
+    let reached =
+        |(name, text): &(&str, &str)| Some(((*name).to_owned(), times(journal, text).next()? - began));
     MILESTONES.iter().filter_map(reached).collect()
 }
 

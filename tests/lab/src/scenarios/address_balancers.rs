@@ -182,7 +182,7 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
         })?;
     }
     std::thread::sleep(Duration::from_secs(2));
-    let met = client.stop()?;
+    let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ctx.fact("lost", met.lost.len());
     // HAProxy closes the connections to a server that stops, even in the middle of a request.

@@ -145,7 +145,7 @@ pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
     ctx.fact("least_voters", least);
     ensure!(least >= 2, "only {least} voted at a time");
     for (name, at, client) in clients {
-        let met = client.stop()?;
+        let met = client.stop(&lab.hosts)?;
         let nodes: Value = serde_json::from_str(&kubectl(&lab.hosts, "kubectl get nodes -o json")?)?;
         let written = nodes["items"].as_array().into_iter().flatten().find_map(|node| {
             node["metadata"]["annotations"][writer::annotation(at.parse().ok()?)].as_str()?.parse().ok()

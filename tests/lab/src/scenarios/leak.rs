@@ -89,7 +89,7 @@ pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
     last.start()?;
     only_the_new_passwords_open(ctx, &servers, &old, 600)?;
     ctx.fact_seconds("changed_seconds", began);
-    let met = client.stop()?;
+    let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ctx.fact("failed_once", met.lost.len());
     // The client does not repeat the one request that was on its way to the server without power.

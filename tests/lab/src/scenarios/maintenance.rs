@@ -94,7 +94,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
     })?;
     ctx.fact_seconds("rebooted_seconds", began);
     ensure!(cordoned(&lab.hosts)? == [server.name], "the operator's cordon was lifted");
-    let met = client.stop()?;
+    let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ensure!(met.lost.is_empty(), "{} of {} writes lost: {:?}", met.lost.len(), met.writes, met.lost);
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)

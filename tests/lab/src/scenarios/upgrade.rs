@@ -114,7 +114,7 @@ fn rolls(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("upgraded_seconds", began);
     ctx.fact("least_voters", least);
     ensure!(least >= 2, "only {least} voted at a time");
-    let met = client.stop()?;
+    let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ctx.fact("lost", met.lost.len());
     ctx.fact("slowest_ms", met.slowest);
