@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
+use super::heal::role;
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -122,7 +123,7 @@ fn restore_name(ctx: &mut Context) -> Result<()> {
 
 fn installer(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).agents(1).unwatched().up()?;
-    let is_worker = |host: &&Host| host.shell("systemctl is-active k3s-agent").is_ok();
+    let is_worker = |host: &&Host| role(host) == "agent";
     let worker = lab.hosts.iter().find(is_worker).ok_or_else(|| anyhow::anyhow!("there is no worker"))?;
     let unit = "[Service]\nType=notify\nExecStart=/usr/local/bin/k3s server\nRestart=always\nRestartSec=5s\n\
                 [Install]\nWantedBy=multi-user.target\n";
@@ -143,7 +144,7 @@ fn taints(ctx: &mut Context) -> Result<()> {
     );
     let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/90-taint.toml", tainted).up()?;
     let (servers, worker): (Vec<&Host>, Vec<&Host>) =
-        lab.hosts.iter().partition(|host| host.shell("systemctl is-active k3s").is_ok());
+        lab.hosts.iter().partition(|host| role(host) == "server");
     servers[2].shell("muster leave --yes")?;
     ctx.until("the promoted worker has the servers' taint", 300, || {
         let is_tainted = |node: &Value| {
@@ -159,7 +160,7 @@ fn bad_setting(ctx: &mut Context) -> Result<()> {
     const TYPO: &str = "no-such-flag=1";
     let lab = ctx.cluster().servers(1).agents(1).default_waits().unwatched().up()?;
     let (servers, workers): (Vec<&Host>, Vec<&Host>) =
-        lab.hosts.iter().partition(|host| host.shell("systemctl is-active k3s").is_ok());
+        lab.hosts.iter().partition(|host| role(host) == "server");
     // These tables replace the lab's own.
     let kubelet = ctx.conf().kubelet_args;
     let with_typo = json!([kubelet.as_slice(), &[TYPO.to_owned()]].concat());
