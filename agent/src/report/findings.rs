@@ -21,6 +21,8 @@ const DATABASE_AWAY: Rule = Rule::DatastoreSilent;
 const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(3_600);
 /// After this time a silent agent counts as removed.
 const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
+/// After this time a reason that might have passed by itself is a person's work.
+const ADVICE_DEADLINE: Duration = Duration::from_secs(600);
 /// A drill is due every week.
 const DRILL_DEADLINE: Duration = Duration::from_secs(15 * 86_400);
 
@@ -100,7 +102,10 @@ fn needs_person(rule: &str) -> bool {
 /// Findings about this machine.
 fn own(status: &Status, found: &mut Vec<Finding>) {
     let lost = |why: &Why| why.is_any(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
-    let person = |why: &Why| lost(why) || needs_person(&why.rule);
+    let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
+        && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
+    let stays = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
+    let person = |why: &Why| lost(why) || stays(why) || needs_person(&why.rule);
     if let Some(why) = status.why.first().filter(|_| status.phase != Phase::Serving) {
         let fixed_by =
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
@@ -429,6 +434,21 @@ mod tests {
             backed_up_unix: hours.map(|hours| NOW - 3_600 * hours),
             backup_within_seconds: 3_600 * within,
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_reason_that_might_pass_by_itself_needs_a_person_when_it_stays() {
+        let mut status = well();
+        status.phase = Phase::Degraded;
+        for (rule, seconds, is_needed) in [
+            (Rule::K3sFilesNewer, 599.0, false),
+            (Rule::K3sFilesNewer, 600.0, true),
+            (Rule::Draining, 600.0, false),
+            (Rule::K3sEtcdAlarm, 1.0, true),
+        ] {
+            (status.why, status.since_seconds) = (vec![Why::new(rule, "", "")], seconds);
+            assert_eq!(person_needed(&status).is_some(), is_needed, "{rule:?} for {seconds} s");
         }
     }
 

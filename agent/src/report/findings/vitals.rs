@@ -23,7 +23,9 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         let next = format!("run kubectl -n kube-system describe {}", one.name);
         found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
     }
-    for (part, seconds) in &seen.idle {
+    // Under an alarm nobody can renew or take a Lease.
+    let has_alarm = seen.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
+    for (part, seconds) in seen.idle.iter().filter(|_| !has_alarm) {
         let detail = format!("{part} has stopped working");
         let next = format!(
             "run kubectl -n kube-system delete lease {part}: a server that works takes it; if none does, restart k3s on the servers, one after the other"
@@ -165,6 +167,7 @@ mod tests {
                 Some("system-pods-missing"),
             ),
             (json!({"idle": {"kube-scheduler": 90}}), Some("kubernetes-idle")),
+            (json!({"idle": {"kube-scheduler": 90}, "etcd": {"alarms": ["NOSPACE"]}}), Some("etcd-full")),
             (json!({"certificates": {"a.crt": NOW + 31 * 86_400, "b.crt": NOW + 20 * 86_400}}), None),
             (
                 json!({"certificates": {"a.crt": NOW + 31 * 86_400, "b.crt": NOW + 86_400}}),

@@ -1144,9 +1144,9 @@ rules! {
         K3sNoRoute "k3s-no-route" Person:
             "the network plug-in found no interface to use"
             | "add a default route, or set `interface`";
-        K3sEtcdAlarm "k3s-etcd-alarm" Either:
+        K3sEtcdAlarm "k3s-etcd-alarm" Person:
             "etcd raised an alarm: its database is full, or data is damaged"
-            | "run `muster health --all`: it says which of the two, names the server, and says what to do";
+            | "if k3s says `NOSPACE` or `space exceeded`, give etcd more room: `docs/troubleshooting.md#a-full-database`. If it says `CORRUPT`, `muster health --all` on another server names the damaged one";
         K3sSlowDisk "k3s-slow-disk" Person:
             "the disk is too slow for etcd"
             | "move `/var/lib/rancher` to a faster disk";
