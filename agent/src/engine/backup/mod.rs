@@ -234,6 +234,7 @@ mod tests {
     use super::*;
     use crate::backup::pack::testing::{about, backup};
     use crate::config::testing::settings;
+    use crate::edge::fs;
     use crate::edge::systemd::Systemd;
     use crate::founding::testing::certificate;
 
@@ -246,14 +247,14 @@ mod tests {
         let mut record = Record::new("lab");
         record.certificate = Some(certificate(1));
         let (id, directory) = (rule::name(1_797_714_000, [0; 3]), state.path().join("backups"));
-        std::fs::create_dir(&directory).unwrap();
+        fs::create_directory(&directory, 0o700).unwrap();
         backup(&BackupDir::new(state.path()).path(&id).unwrap(), &about(&id, 1_797_714_000), "a-token", 8);
         let mut newest = || backups.read(&record).unwrap().own.newest;
         assert_eq!(newest(), id);
-        std::fs::remove_dir_all(&directory).unwrap();
-        std::fs::write(&directory, "").unwrap();
+        fs::remove_tree(&directory).unwrap();
+        fs::write_atomic(&directory, b"", 0o600).unwrap();
         assert_eq!(newest(), id);
-        std::fs::remove_file(&directory).unwrap();
+        fs::remove(&directory).unwrap();
         assert_eq!(newest(), "");
     }
 }
