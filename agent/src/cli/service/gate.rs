@@ -9,6 +9,7 @@ use crate::decide::gate::may_start;
 use crate::k3s::config::started::Started;
 use crate::k3s::gate::GateLedger;
 use crate::k3s::service::logtext::GATE_OPENED;
+use crate::k3s::service::proxy;
 use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
 use crate::types::Known;
@@ -40,6 +41,9 @@ pub(crate) fn gate(ctx: &Invocation, role: GateRole, data_dir: Option<PathBuf>) 
             if !std::io::stdin().is_terminal() {
                 Started::note(&paths);
                 eprintln!("{GATE_OPENED}");
+                if let Some(line) = proxy::line(&paths).filter(|_| role == K3sRole::Server) {
+                    eprintln!("{line}");
+                }
             }
             Ok(DONE)
         }

@@ -12,6 +12,7 @@ use crate::decide::BackupStep;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::founding::Certificate;
+use crate::k3s::service::logtext;
 use crate::types::{ClusterId, Rule, Why};
 
 pub(super) struct Worker {
@@ -35,6 +36,14 @@ pub(super) fn not_stored(cause: &anyhow::Error) -> Why {
     Why::new(Rule::BackupNotStored, detail, "tried again every 5 minutes; see docs/backups.md")
 }
 
+/// etcd's gateway reaches its own member through k3s's proxy, if there is one. No retry cures that.
+fn not_made(cause: &anyhow::Error) -> Why {
+    let detail = format!("{cause:#}");
+    let proxy = logtext::read(&detail).pop().filter(|finding| finding.hazard.rule == Rule::K3sProxy);
+    let next = proxy.map_or("tried again within 5 minutes".into(), |finding| finding.why().next);
+    Why::new(Rule::BackupFailed, detail, next)
+}
+
 fn logged(why: Why) -> Why {
     tracing::warn!(rule = %why.rule, "{}", why.detail);
     why
@@ -45,9 +54,7 @@ impl Worker {
     pub(super) async fn run(&self, step: BackupStep, certificate: &Certificate, k3s: &str) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
         let made_or_copied = |result: anyhow::Result<()>| {
-            let why =
-                |cause| Why::new(Rule::BackupFailed, format!("{cause:#}"), "tried again within 5 minutes");
-            Finished::MadeOrCopied(result.err().map(why).map(logged))
+            Finished::MadeOrCopied(result.as_ref().err().map(not_made).map(logged))
         };
         match step {
             BackupStep::Prune { keep } => {
@@ -130,5 +137,17 @@ impl Worker {
         store.prune(cluster, clock::wall_seconds(), keep).await?;
         tracing::info!(id, "backup put into the store");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_that_a_proxy_refuses_names_the_way_out() {
+        let refused = anyhow!("etcd answers 503: Error while dialing: failed to do connect handshake");
+        assert!(not_made(&refused).next.contains("NO_PROXY"));
+        assert_eq!(not_made(&anyhow!("no space left on device")).next, "tried again within 5 minutes");
     }
 }

@@ -304,7 +304,9 @@ fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
         let daemon = owners(pod).any(|owner| owner["kind"] == "DaemonSet");
         let mirror = !meta["annotations"]["kubernetes.io/config.mirror"].is_null();
         let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-        !(daemon || mirror || ended)
+        // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
+        let is_torn_down = meta["deletionGracePeriodSeconds"].as_u64().is_some_and(|seconds| seconds > 0);
+        !(daemon || mirror || ended && !is_torn_down)
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let pods = list["items"].as_array().into_iter().flatten().filter(moves);
@@ -367,6 +369,17 @@ mod tests {
         let stays = |pod: &Pod| !pod.controlled;
         let list = movable(list.to_string().as_bytes()).unwrap();
         assert_eq!(list.iter().filter(|pod| stays(pod)).count(), 1, "an eviction would delete it for good");
+    }
+
+    #[test]
+    fn an_evicted_pod_counts_until_its_kubelet_lets_go_of_it() {
+        let count = |grace: u32| {
+            let meta =
+                json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace });
+            let list = json!({ "items": [{ "metadata": meta, "status": { "phase": "Failed" } }] });
+            movable(list.to_string().as_bytes()).unwrap().len()
+        };
+        assert_eq!((count(30), count(0)), (1, 0));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! come before general ones, because k3s wraps one message in another and the first row that matches a line
 //! wins.
 
+use super::proxy::PROXIED;
 use crate::types::{Rule, Why, plain};
 
 /// A row of the table.
@@ -141,7 +142,16 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let persistent = run[..recent].iter().filter(|line| {
         classify(line).is_some_and(|hazard| PERSISTENT.contains(&hazard.number)) || ends(line)
     });
-    findings(end.chain(persistent).chain(&run[recent..]).copied())
+    let mut found = findings(end.chain(persistent).chain(&run[recent..]).copied());
+    // A proxy may well carry etcd's calls. It is blamed only when they time out.
+    if found.iter().any(|finding| finding.hazard.rule == Rule::K3sMemberAddTimeout)
+        && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
+        && let Some(hazard) = HAZARDS.iter().find(|row| row.rule == Rule::K3sProxy)
+    {
+        found.retain(|finding| finding.hazard != hazard);
+        found.push(JournalFinding { hazard, line: clean(line), times: 1 });
+    }
+    found
 }
 
 /// Whether k3s ended with this line.
@@ -247,6 +257,18 @@ mod tests {
         let told: Vec<(u8, usize)> = findings.iter().map(|f| (f.hazard.number, f.times)).collect();
         assert_eq!(told, [(2, 1), (1, 2)]);
         assert_eq!(findings[1].why().rule, "k3s-another-learner");
+    }
+
+    #[test]
+    fn a_proxy_is_blamed_only_when_the_join_times_out() {
+        let newest = |gate: &str, late: &str| {
+            let tail = format!("{GATE_OPENED}\n{gate}\n{}{late}\n", start("", ""));
+            read_runs(&tail, false).pop().map(|finding| finding.hazard.rule)
+        };
+        let (proxied, timeout) = (format!("{PROXIED} 10.0.0.2"), "MemberAdd request timed out");
+        assert_eq!(newest(&proxied, timeout), Some(Rule::K3sProxy));
+        assert_eq!(newest("", timeout), Some(Rule::K3sMemberAddTimeout));
+        assert_eq!(newest(&proxied, ""), None);
     }
 
     /// A start of k3s as long as a real one, with this line near its beginning and that one near its end.

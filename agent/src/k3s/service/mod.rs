@@ -1,7 +1,8 @@
-//! k3s's service: its start permit, its last run, its log, its leftovers, and services of other installers.
+//! k3s's service: its start permit, its last run, its log, its proxy, its leftovers, and services of other installers.
 
 pub mod foreign_service;
 pub mod last_run;
 pub mod leftovers;
 pub mod logtext;
 pub mod permit;
+pub(crate) mod proxy;
