@@ -4,6 +4,7 @@
 mod output;
 
 mod address;
+mod adopt;
 mod args;
 mod backup;
 mod config;
@@ -142,6 +143,7 @@ pub fn main() -> ExitCode {
     let code = match cli.command {
         Command::Run => service::run::run(&ctx.flags),
         Command::Up(detail) => up::up(ctx, detail),
+        Command::Adopt => adopt::adopt(ctx),
         Command::Plan(args) => host::plan(ctx, &args.root),
         Command::Apply(args) => host::apply(ctx, &args.root),
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),

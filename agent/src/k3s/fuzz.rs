@@ -175,7 +175,7 @@ pub(crate) fn answers(data: &[u8]) {
             }
             Err(error) => unread(error.to_string()),
         },
-        3 => match kube::read_page(body) {
+        3 => match kube::read_page::<kube::NodeInfo>(body) {
             Ok((_, more)) => {
                 let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~%".contains(&b);
                 assert!(more.is_none_or(|more| !more.is_empty() && more.bytes().all(plain)));

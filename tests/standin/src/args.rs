@@ -33,6 +33,16 @@ impl Parsed {
     pub fn is_set(&self, name: &str) -> bool {
         self.value(name) == Some("true")
     }
+    /// The options as k3s records them on its Node, with secrets masked. Those from the environment are among them.
+    pub fn recorded(&self) -> Vec<String> {
+        let pairs =
+            self.values.iter().flat_map(|(name, values)| values.iter().map(move |value| (*name, value)));
+        let words = pairs.flat_map(|(name, value)| {
+            let is_secret = matches!(name, "token" | "agent-token" | "datastore-endpoint");
+            [format!("--{name}"), if is_secret { "********".to_owned() } else { value.clone() }]
+        });
+        words.collect()
+    }
     /// Every value of a list option, commas split.
     pub fn list(&self, name: &str) -> Vec<String> {
         let all = self.values.get(name).map(Vec::as_slice).unwrap_or_default();

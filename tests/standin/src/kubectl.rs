@@ -86,6 +86,7 @@ struct Words {
     selector: Option<String>,
     no_headers: bool,
     ignore_not_found: bool,
+    no_wait: bool,
 }
 
 fn words(arguments: &[String]) -> Result<Words, String> {
@@ -117,7 +118,8 @@ fn words(arguments: &[String]) -> Result<Words, String> {
                     return Err(format!("error: the stand-in takes KUBECONFIG, not --kubeconfig {value}"));
                 }
             }
-            "--wait" | "--overwrite" | "--force" | "--show-labels" => {}
+            "--wait" => words.no_wait = given.as_deref() == Some("false"),
+            "--overwrite" | "--force" | "--show-labels" => {}
             flag if flag.starts_with('-') => return Err(format!("error: unknown flag: {flag}")),
             _ => words.plain.push(word.clone()),
         }
@@ -322,7 +324,7 @@ async fn delete(api: &Api, words: &Words, kind: &str, names: &[&str]) -> Result<
         let url = format!("{}{}", api.base, path_of(&resource, words.namespace.as_deref(), name));
         kubelet::ask(&api.client, Method::DELETE, &url, "", &Value::Null).await.map_err(refused)?;
         logs::out(format_args!("{} \"{name}\" deleted", resource.kind.to_lowercase()));
-        while kubelet::ask(&api.client, Method::GET, &url, "", &Value::Null).await.is_ok() {
+        while !words.no_wait && kubelet::ask(&api.client, Method::GET, &url, "", &Value::Null).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     }

@@ -167,7 +167,10 @@ fn node_object(agent: &Agent) -> Value {
         "metadata": {
             "name": agent.node_name,
             "labels": labels,
-            "annotations": {MARK: "true", "k3s.io/hostname": agent.node_name, "k3s.io/internal-ip": agent.node_ip},
+            "annotations": {
+                MARK: "true", "k3s.io/hostname": agent.node_name, "k3s.io/internal-ip": agent.node_ip,
+                "k3s.io/node-args": json!(agent.recorded).to_string(), "k3s.io/node-env": "{}",
+            },
         },
         "spec": {
             "providerID": format!("k3s://{}", agent.node_name),

@@ -98,6 +98,8 @@ pub struct Agent {
     pub labels: Vec<(String, String)>,
     /// Taints at registration, `key=value:effect`.
     pub taints: Vec<String>,
+    /// The options, for the Node.
+    pub recorded: Vec<String>,
     /// Stand-in settings.
     pub knobs: Knobs,
 }
@@ -225,6 +227,7 @@ fn agent_part(parsed: &Parsed, token: String) -> Result<Agent, String> {
         lb_port: number(parsed, "lb-server-port", 6444)?,
         labels,
         taints: parsed.list("node-taint"),
+        recorded: parsed.recorded(),
         knobs,
     })
 }

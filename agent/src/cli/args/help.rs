@@ -14,6 +14,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("kubeconfig", "Print a kubeconfig that expires"),
             ("token", "Make, show or change the cluster token"),
             ("doctor", "Check whether this machine can run k3s"),
+            ("adopt", "Check a cluster that another tool has installed"),
         ],
     ),
     (

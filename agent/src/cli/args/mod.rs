@@ -76,6 +76,12 @@ pub(super) enum Command {
                             (umask 077; muster invite --cloud-init > user-data)"
     )]
     Invite(invite::InviteArgs),
+    /// Check a k3s cluster that another tool has installed, and show what puts it at risk. Run it on a server, as root.
+    ///
+    /// It changes nothing. Muster cannot take the cluster over.
+    #[command(after_help = "Example:\n  muster adopt\n\n\
+                      Exit codes: 0 no risk, 1 k3s does not answer, 3 a check could not be made, 4 there is a risk.")]
+    Adopt,
     /// Show what muster apply would change on this host. Changes nothing.
     #[command(after_help = "Example:\n  muster plan")]
     Plan(HostArgs),
@@ -427,6 +433,7 @@ impl Command {
         matches!(
             self,
             Self::Plan(_)
+                | Self::Adopt
                 | Self::Doctor { .. }
                 | Self::Status(_)
                 | Self::Why { .. }

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use super::facts::{ListedMember, parse_members};
 use super::vitals::EtcdState;
 use super::{Paths, loopbacks};
 use crate::edge::http::{BodySink, Http, HttpError, HttpResponse, MutualTls, WriteMode};
@@ -133,6 +134,11 @@ impl<'a> EtcdApi<'a> {
             }
         }
         bail!("etcd on this server does not list its keys")
+    }
+
+    pub async fn members(&self) -> anyhow::Result<Vec<ListedMember>> {
+        let (_, answer) = self.send("v3/cluster/member/list", &json!({}), None).await?;
+        Ok(parse_members(&answer.body)?)
     }
 
     /// Removes a member. Returns false if etcd has none with this id.

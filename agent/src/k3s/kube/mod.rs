@@ -1,11 +1,12 @@
 //! A small client for the Kubernetes API: readiness, and reading and deleting Nodes. The submodules add the
-//! calls for healing, taints and workloads.
+//! calls for healing, snapshots, taints and workloads.
 //!
 //! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an
 //! agent, each with the cluster's CA as the only authority.
 
 pub mod heal;
 pub(crate) mod objects;
+pub mod snapshots;
 pub mod taints;
 pub mod workloads;
 
@@ -88,6 +89,18 @@ impl NodeInfo {
     /// Whether a k3s server runs there. One without its own etcd has only the second label.
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
+    }
+}
+
+/// A node with all its annotations.
+#[derive(Deserialize)]
+#[serde(from = "NodeObject")]
+pub struct AnnotatedNode(pub NodeInfo);
+
+impl From<NodeObject> for AnnotatedNode {
+    fn from(node: NodeObject) -> Self {
+        let annotations = node.metadata.annotations.clone();
+        Self(NodeInfo { annotations, ..node.into() })
     }
 }
 
@@ -302,6 +315,11 @@ impl<'a> KubeApi<'a> {
     /// # Errors
     /// When a page is missing. No partial list is returned.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
+        self.nodes_as(selector).await
+    }
+
+    /// As [`Self::nodes`], for a caller that keeps other parts of each.
+    pub async fn nodes_as<T: DeserializeOwned>(&self, selector: &str) -> Result<Vec<T>, KubeError> {
         let what = "the list of nodes";
         let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
         if !selector.is_empty() {
@@ -346,7 +364,7 @@ impl<'a> KubeApi<'a> {
 }
 
 /// Parses a page of nodes and the query token for the next page, if any.
-pub(super) fn read_page(body: &[u8]) -> Result<(Vec<NodeInfo>, Option<String>), serde_json::Error> {
+pub(super) fn read_page<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<(Vec<T>, Option<String>)> {
     let List { items, metadata } = serde_json::from_slice(body)?;
     let more = (!metadata.next.is_empty()).then(|| url_encoded(&metadata.next));
     Ok((items, more))

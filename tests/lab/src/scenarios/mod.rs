@@ -3,6 +3,7 @@
 mod address;
 mod address_balancers;
 mod address_faults;
+mod adopt;
 mod backups;
 mod bad_host;
 mod bad_input;
@@ -190,6 +191,7 @@ const FILES: &[&[Scenario]] = &[
     death::SCENARIOS,
     liar::SCENARIOS,
     manual::SCENARIOS,
+    adopt::SCENARIOS,
     invite::SCENARIOS,
     unit::SCENARIOS,
     divide::SCENARIOS,

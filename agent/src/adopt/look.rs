@@ -1,0 +1,104 @@
+//! Gathers the facts from a running k3s server. It only reads.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow};
+
+use super::flags::NodeFlags;
+use super::{Etcd, Found, Machine, Storage};
+use crate::edge::fs;
+use crate::edge::http::Http;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::kube::{AnnotatedNode, KubeApi};
+use crate::k3s::{K3sRole, Paths};
+use crate::types::{Known, NodeReady, brief};
+
+/// The data directory of the k3s server among these processes. k3s hides its flags from its command line, but
+/// works in the directory `server` there.
+pub fn running_data_dir(processes: &Path) -> Option<PathBuf> {
+    fs::known_names(processes).yes()?.iter().find_map(|pid| {
+        let name = fs::read_text(&processes.join(pid).join("comm")).ok()??;
+        let working = std::fs::read_link(processes.join(pid).join("cwd")).ok()?;
+        let is_server = name.starts_with("k3s") && working.ends_with("server");
+        working.parent().filter(|_| is_server).map(Path::to_owned)
+    })
+}
+
+/// The API's URL in the kubeconfig of k3s's own administrator.
+fn api_url(paths: &Paths) -> String {
+    let text = fs::known_text(&paths.data_dir.join("server/cred/admin.kubeconfig"));
+    let named =
+        text.yes().and_then(|text| text.lines().find_map(|line| line.trim().strip_prefix("server: ")));
+    named.unwrap_or("https://127.0.0.1:6443").to_owned()
+}
+
+pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
+    let api = KubeApi::through(http, K3sRole::Server, paths, &api_url(paths)).into_result()?;
+    let api = api.ok_or_else(|| {
+        let place = paths.data_dir.display();
+        anyhow!("no k3s server runs here, and none has data in {place}. Run this command on a server")
+    })?;
+    let nodes: Vec<AnnotatedNode> =
+        api.nodes_as("").await.context("k3s must run on this server (see: systemctl status k3s)")?;
+    let has_etcd_role = nodes.iter().any(|node| node.0.roles.iter().any(|role| role == "etcd"));
+    let machines: Vec<Machine> = nodes.into_iter().map(machine).collect();
+    let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
+    let (has_log, has_sqlite) = (is_there("etcd/member/wal")?.is_some(), is_there("state.db")?.is_some());
+    let names_datastore = machines.iter().filter_map(|one| one.flags).any(|flags| flags.has_datastore);
+    // As in k3s, a log of etcd wins over every flag.
+    let storage = if has_log || has_etcd_role && !names_datastore {
+        Storage::Etcd(etcd(http, paths, &api, has_log && has_sqlite).await)
+    } else if has_sqlite && !names_datastore {
+        Storage::Sqlite
+    } else {
+        Storage::External
+    };
+    let certificates = crate::host::certificates(&paths.data_dir);
+    Ok(Found { data_dir: paths.data_dir.clone(), storage, machines, certificates })
+}
+
+fn machine(AnnotatedNode(node): AnnotatedNode) -> Machine {
+    Machine {
+        address: node.addresses.iter().find_map(|address| address.parse().ok()),
+        server: node.is_server(),
+        ready: node.ready == Known::Yes(NodeReady::Ready),
+        k3s_version: brief(&node.version),
+        flags: NodeFlags::of(&node.annotations),
+        member: node.etcd_name,
+        name: node.name,
+    }
+}
+
+async fn etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool) -> Etcd {
+    let local = EtcdApi::local(http, paths).required("this server has no etcd");
+    let local = || local.as_ref().map_err(|cause| anyhow!("{cause}"));
+    let (members, state, snapshots) =
+        tokio::join!(async { local()?.members().await }, async { local()?.state().await }, api.snapshots());
+    Etcd {
+        members: Known::of_result("etcd's members", members),
+        alarms: Known::of_result("etcd's alarms", state.map(|state| state.alarms)),
+        snapshots: Known::of_result("k3s's snapshots", snapshots),
+        beside_sqlite,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_data_directory_is_where_the_server_works() {
+        let processes = tempfile::tempdir().unwrap();
+        let start = |pid: &str, name: &str, working: &str| {
+            let directory = processes.path().join(pid);
+            fs::create_directory(&directory, 0o700).unwrap();
+            fs::write_atomic(&directory.join("comm"), name.as_bytes(), 0o600).unwrap();
+            std::os::unix::fs::symlink(working, directory.join("cwd")).unwrap();
+        };
+        start("10", "bash\n", "/srv/game/server");
+        start("11", "k3s-agent\n", "/");
+        assert_eq!(running_data_dir(processes.path()), None);
+        start("12", "k3s-server\n", "/mnt/k3s/server");
+        assert_eq!(running_data_dir(processes.path()), Some("/mnt/k3s".into()));
+    }
+}

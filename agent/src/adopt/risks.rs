@@ -1,0 +1,321 @@
+//! Judges what was found. The advice is for plain k3s, because Muster does not run there.
+
+use std::net::SocketAddr;
+
+use serde::Serialize;
+
+use super::{Etcd, Found, Machine, Storage};
+use crate::edge::clock::utc;
+use crate::k3s::facts::ListedMember;
+use crate::k3s::kube::snapshots::Snapshot;
+use crate::report::{counted, listed, span};
+use crate::types::{Known, Why, brief};
+
+const DAY: i64 = 86_400;
+/// Every release of k3s renews a certificate at its start from then on.
+const RENEWED_WITHIN: i64 = 90 * DAY;
+/// k3s takes a snapshot every 12 hours.
+const OLDEST_SNAPSHOT: i64 = 2 * DAY;
+
+#[derive(Debug, Default, Serialize)]
+pub struct Assessment {
+    /// The worst first.
+    pub risks: Vec<Why>,
+    /// Why a check could not be made.
+    pub unchecked: Vec<String>,
+}
+
+impl Assessment {
+    pub fn of(found: &Found, now_unix: i64) -> Self {
+        let mut all = Self::default();
+        match &found.storage {
+            Storage::Etcd(etcd) => all.etcd(found, etcd, now_unix),
+            Storage::Sqlite => all.sqlite(found),
+            Storage::External => all.unchecked.push("the external datastore and its backups".to_owned()),
+        }
+        let down: Vec<&str> = found.machines.iter().filter(|one| !one.ready).map(|one| &*one.name).collect();
+        if let Some(first) = down.first() {
+            all.add(
+                "node-not-ready",
+                format!("not Ready: {}", listed(&down)),
+                format!("run kubectl describe node {first}"),
+            );
+        }
+        all.certificates(found, now_unix);
+        all
+    }
+
+    fn add(&mut self, name: &'static str, detail: impl Into<String>, next: impl Into<String>) {
+        self.risks.push(Why::named(name, detail.into(), next.into()));
+    }
+
+    fn checked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
+        if let Known::Unknown(unread) = fact {
+            self.unchecked.push(format!("{} ({})", unread.what, unread.cause));
+        }
+        fact.yes()
+    }
+
+    fn sqlite(&mut self, found: &Found) {
+        let server = found.data_dir.join("server");
+        self.add(
+            "no-snapshot",
+            "k3s takes no snapshots of sqlite. If this disk fails, only a backup of your own has the cluster",
+            format!(
+                "regularly copy {0}/db and {0}/token to another machine, while k3s is stopped",
+                server.display()
+            ),
+        );
+        self.add(
+            "one-server",
+            "the cluster has one server. While it is down, nothing can be changed",
+            "if that matters, move to etcd and add two servers: https://docs.k3s.io/datastore/ha-embedded",
+        );
+    }
+
+    fn etcd(&mut self, found: &Found, etcd: &Etcd, now_unix: i64) {
+        if let Some(alarms) = self.checked(&etcd.alarms).filter(|alarms| !alarms.is_empty()) {
+            self.add(
+                "etcd-alarm",
+                format!("etcd raised the alarm {}: the cluster takes no changes", alarms.join(", ")),
+                "see https://etcd.io/docs/latest/op-guide/maintenance/",
+            );
+        }
+        if etcd.beside_sqlite {
+            let file = found.data_dir.join("server/db/state.db");
+            self.add(
+                "sqlite-left",
+                format!("{} lies next to etcd's data. The move to etcd may have broken off, and k3s does not repeat it", file.display()),
+                "keep a copy of that file, and check that your objects are there. If they are, rename it",
+            );
+        }
+        self.first_servers(found);
+        if let Some(snapshots) = self.checked(&etcd.snapshots) {
+            self.snapshots(found, snapshots, now_unix);
+        }
+        if let Some(members) = self.checked(&etcd.members) {
+            self.members(&found.machines, members);
+        }
+    }
+
+    /// Without its data, k3s joins only if it has both a server and a token.
+    fn first_servers(&mut self, found: &Found) {
+        let servers: Vec<&Machine> = found.machines.iter().filter(|one| one.member.is_some()).collect();
+        for server in &servers {
+            let others = servers.iter().filter(|other| other.name != server.name);
+            let Some(other) = others.min_by_key(|other| !other.ready) else { return };
+            let Some(flags) = server.flags else {
+                self.unchecked.push(format!("the flags of {} (its Node does not have them)", server.name));
+                continue;
+            };
+            let port = other.flags.map_or(6443, |flags| flags.port);
+            let at = other
+                .address
+                .map_or(format!("{}:{port}", other.name), |ip| SocketAddr::new(ip, port).to_string());
+            let url = (!flags.has_server).then(|| format!("server: https://{at}"));
+            let token = format!("token: with the text of {}", found.data_dir.join("server/token").display());
+            let lacks: Vec<String> = url.into_iter().chain((!flags.has_token).then_some(token)).collect();
+            if !lacks.is_empty() {
+                let name = &server.name;
+                self.add(
+                    "second-cluster",
+                    format!("{name} would create a new, empty cluster if it lost its data"),
+                    format!(
+                        "add to /etc/rancher/k3s/config.yaml on {name}, and to whatever installs that machine: {}. Then run systemctl restart k3s there",
+                        lacks.join(" and ")
+                    ),
+                );
+            }
+        }
+    }
+
+    fn snapshots(&mut self, found: &Found, snapshots: &[Snapshot], now_unix: i64) {
+        // Times in this format sort as text.
+        let limit = utc(now_unix - OLDEST_SNAPSHOT);
+        let recent: Vec<&Snapshot> = snapshots.iter().filter(|one| one.taken >= limit).collect();
+        let token = found.data_dir.join("server/token");
+        if recent.is_empty() {
+            let detail = match snapshots.iter().map(|one| &one.taken).max() {
+                Some(newest) => format!("the newest snapshot of etcd is from {}", brief(newest)),
+                None => "k3s lists no snapshot of etcd".to_owned(),
+            };
+            self.add(
+                "no-snapshot",
+                detail,
+                "run k3s etcd-snapshot save. k3s takes one every 12 hours, unless that is switched off",
+            );
+        } else if !recent.iter().any(|one| one.in_s3) {
+            self.add(
+                "snapshots-local",
+                "k3s keeps its recent snapshots only on the servers' own disks",
+                format!("set etcd-s3, or copy them elsewhere. A restore also needs {}", token.display()),
+            );
+        }
+    }
+
+    fn members(&mut self, machines: &[Machine], members: &[ListedMember]) {
+        let voters: Vec<&ListedMember> = members.iter().filter(|member| !member.is_learner).collect();
+        let node =
+            |member: &ListedMember| machines.iter().find(|one| one.member.as_ref() == Some(&member.name));
+        for member in voters.iter().filter(|member| node(member).is_none()) {
+            self.add(
+                "member-without-node",
+                format!("the etcd member {} counts for the quorum, and has no Node", brief(&member.name)),
+                format!("only if that machine is gone for good: etcdctl member remove {:x}", member.id),
+            );
+        }
+        match voters.len() {
+            1 => self.add(
+                "one-server",
+                "etcd has one voter. While it is down, nothing can be changed",
+                "if that matters, add two servers",
+            ),
+            count if count % 2 == 0 => self.add(
+                "even-voters",
+                format!("etcd has {count} voters, and stops when it loses {}", counted(count / 2, "server")),
+                "add a server: the cluster then survives one more loss",
+            ),
+            _ => {}
+        }
+    }
+
+    fn certificates(&mut self, found: &Found, now_unix: i64) {
+        let all = self.checked(&found.certificates).into_iter().flatten();
+        let ending = all.filter(|one| one.ends - now_unix < RENEWED_WITHIN);
+        let (authorities, leaves): (Vec<_>, Vec<_>) = ending.partition(|one| one.path.ends_with("-ca.crt"));
+        for (group, next) in [
+            (authorities, "replace the CA: https://docs.k3s.io/cli/certificate. A restart does not renew it"),
+            (
+                leaves,
+                "restart k3s on one machine after the other, servers first. That renews their certificates",
+            ),
+        ] {
+            let Some(first) = group.into_iter().min_by_key(|one| one.ends) else { continue };
+            let time = span((first.ends - now_unix).unsigned_abs());
+            let when = if first.ends > now_unix {
+                format!("expires in {time}")
+            } else {
+                format!("expired {time} ago")
+            };
+            self.add("certificate-expires", format!("{} {when}", first.path), next);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adopt::flags::NodeFlags;
+    use crate::host::CertificateSeen;
+    use crate::k3s::facts::parse_members;
+
+    const NOW: i64 = 1_800_000_000;
+
+    fn snapshot(age: i64, in_s3: bool) -> Snapshot {
+        Snapshot { taken: utc(NOW - age) + "Z", in_s3 }
+    }
+
+    fn certificate(name: &str, left: i64) -> Known<Vec<CertificateSeen>> {
+        Known::Yes(vec![CertificateSeen { path: name.to_owned(), begins: 0, ends: NOW + left }])
+    }
+
+    fn members(count: usize) -> Known<Vec<ListedMember>> {
+        let list: Vec<_> =
+            (1..=count).map(|n| serde_json::json!({ "ID": n, "name": format!("n{n}-0") })).collect();
+        Known::Yes(parse_members(serde_json::json!({ "members": list }).to_string().as_bytes()).unwrap())
+    }
+
+    /// A sound cluster of so many servers, after a change.
+    fn assessed(servers: u8, change: impl FnOnce(&mut Found, &mut Etcd)) -> Assessment {
+        let machine = |n: u8| Machine {
+            name: format!("n{n}"),
+            address: Some([10, 0, 0, n].into()),
+            server: true,
+            ready: true,
+            k3s_version: String::new(),
+            member: Some(format!("n{n}-0")),
+            flags: Some(NodeFlags { has_server: true, has_token: true, has_datastore: false, port: 6443 }),
+        };
+        let mut etcd = Etcd {
+            members: members(servers.into()),
+            alarms: Known::Yes(Vec::new()),
+            snapshots: Known::Yes(vec![snapshot(DAY, true)]),
+            beside_sqlite: false,
+        };
+        let mut found = Found {
+            data_dir: "/k3s".into(),
+            storage: Storage::Sqlite,
+            machines: (1..=servers).map(machine).collect(),
+            certificates: certificate("client.crt", 200 * DAY),
+        };
+        change(&mut found, &mut etcd);
+        Assessment::of(&Found { storage: Storage::Etcd(etcd), ..found }, NOW)
+    }
+
+    fn names(assessment: &Assessment) -> String {
+        assessment.risks.iter().map(|why| &*why.rule).collect::<Vec<_>>().join(" ")
+    }
+
+    fn flags(found: &mut Found) -> &mut NodeFlags {
+        found.machines[0].flags.as_mut().unwrap()
+    }
+
+    #[test]
+    fn each_weakness_is_named_and_is_in_the_manual() {
+        type Change = fn(&mut Found, &mut Etcd);
+        let cases: [(u8, Change, &str); 14] = [
+            (3, |_, _| (), ""),
+            (1, |found, _| flags(found).has_server = false, "one-server"),
+            (2, |_, _| (), "even-voters"),
+            (3, |found, _| flags(found).has_server = false, "second-cluster"),
+            (3, |found, _| flags(found).has_token = false, "second-cluster"),
+            (3, |_, etcd| etcd.members = members(4), "member-without-node even-voters"),
+            (3, |found, _| found.machines[2].ready = false, "node-not-ready"),
+            (3, |_, etcd| etcd.alarms = Known::Yes(vec!["NOSPACE".into()]), "etcd-alarm"),
+            (3, |_, etcd| etcd.beside_sqlite = true, "sqlite-left"),
+            (3, |_, etcd| etcd.snapshots = Known::Yes(Vec::new()), "no-snapshot"),
+            (3, |_, etcd| etcd.snapshots = Known::Yes(vec![snapshot(3 * DAY, true)]), "no-snapshot"),
+            (
+                3,
+                |_, etcd| etcd.snapshots = Known::Yes(vec![snapshot(3 * DAY, true), snapshot(0, false)]),
+                "snapshots-local",
+            ),
+            (3, |found, _| found.certificates = certificate("client.crt", 89 * DAY), "certificate-expires"),
+            (3, |found, _| found.certificates = certificate("client.crt", -DAY), "certificate-expires"),
+        ];
+        let manual = include_str!("../../../docs/adopt.md");
+        for (servers, change, wanted) in cases {
+            let assessment = assessed(servers, change);
+            assert_eq!((&*names(&assessment), assessment.unchecked.len()), (wanted, 0));
+            assert!(wanted.split_whitespace().all(|name| manual.contains(&format!("`{name}`"))), "{wanted}");
+        }
+    }
+
+    #[test]
+    fn a_first_server_is_sent_to_another_one_that_is_ready() {
+        let assessment = assessed(3, |found, _| {
+            flags(found).has_server = false;
+            found.machines[1].ready = false;
+        });
+        let next = &assessment.risks[0].next;
+        assert!(next.contains("server: https://10.0.0.3:6443") && !next.contains("token"), "{next}");
+    }
+
+    #[test]
+    fn a_restart_is_not_advised_for_a_ca() {
+        let assessment = assessed(3, |found, _| found.certificates = certificate("server-ca.crt", DAY));
+        assert!(assessment.risks[0].next.starts_with("replace the CA"));
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_neither_a_risk_nor_passed() {
+        let assessment = assessed(3, |found, etcd| {
+            found.machines[0].flags = None;
+            found.certificates = Known::unknown("certificates", "no");
+            etcd.members = Known::unknown("members", "no");
+            etcd.alarms = Known::unknown("alarms", "no");
+            etcd.snapshots = Known::unknown("snapshots", "no");
+        });
+        assert_eq!((&*names(&assessment), assessment.unchecked.len()), ("", 5));
+    }
+}
