@@ -38,7 +38,7 @@ impl Assessment {
             all.add(
                 "node-not-ready",
                 format!("not Ready: {}", listed(&down)),
-                format!("run kubectl describe node {first}"),
+                format!("run kubectl describe node {first}, which shows the cause"),
             );
         }
         all.certificates(found, now_unix);
@@ -69,7 +69,7 @@ impl Assessment {
         self.add(
             "one-server",
             "the cluster has one server. While it is down, nothing can be changed",
-            "if that matters, move to etcd and add two servers: https://docs.k3s.io/datastore/ha-embedded",
+            "if that matters, move to etcd and add two servers (https://docs.k3s.io/datastore/ha-embedded)",
         );
     }
 
@@ -78,7 +78,7 @@ impl Assessment {
             self.add(
                 "etcd-alarm",
                 format!("etcd raised the alarm {}: the cluster takes no changes", alarms.join(", ")),
-                "see https://etcd.io/docs/latest/op-guide/maintenance/",
+                "follow etcd's guide (https://etcd.io/docs/latest/op-guide/maintenance/)",
             );
         }
         if etcd.beside_sqlite {
@@ -112,17 +112,18 @@ impl Assessment {
             let at = other
                 .address
                 .map_or(format!("{}:{port}", other.name), |ip| SocketAddr::new(ip, port).to_string());
-            let url = (!flags.has_server).then(|| format!("server: https://{at}"));
-            let token = format!("token: with the text of {}", found.data_dir.join("server/token").display());
+            let url = (!flags.has_server).then(|| format!("\"server: https://{at}\""));
+            let token =
+                format!("\"token:\" with the text of {}", found.data_dir.join("server/token").display());
             let lacks: Vec<String> = url.into_iter().chain((!flags.has_token).then_some(token)).collect();
             if !lacks.is_empty() {
-                let name = &server.name;
+                let (name, lacks) = (&server.name, lacks.join(" and "));
                 self.add(
                     "second-cluster",
                     format!("{name} would create a new, empty cluster if it lost its data"),
                     format!(
-                        "add to /etc/rancher/k3s/config.yaml on {name}, and to whatever installs that machine: {}. Then run systemctl restart k3s there",
-                        lacks.join(" and ")
+                        "on {name}, add {lacks} to /etc/rancher/k3s/config.yaml, and run systemctl restart k3s. \
+                         Make the same change in the script that installs {name}"
                     ),
                 );
             }
@@ -148,7 +149,10 @@ impl Assessment {
             self.add(
                 "snapshots-local",
                 "k3s keeps its recent snapshots only on the servers' own disks",
-                format!("set etcd-s3, or copy them elsewhere. A restore also needs {}", token.display()),
+                format!(
+                    "set etcd-s3, or copy them elsewhere. A restore also needs {}, so keep a copy of it",
+                    token.display()
+                ),
             );
         }
     }
@@ -161,7 +165,10 @@ impl Assessment {
             self.add(
                 "member-without-node",
                 format!("the etcd member {} counts for the quorum, and has no Node", brief(&member.name)),
-                format!("only if that machine is gone for good: etcdctl member remove {:x}", member.id),
+                format!(
+                    "only if that machine is gone for good, run etcdctl member remove {:x} on a server",
+                    member.id
+                ),
             );
         }
         match voters.len() {
@@ -184,7 +191,10 @@ impl Assessment {
         let ending = all.filter(|one| one.ends - now_unix < RENEWED_WITHIN);
         let (authorities, leaves): (Vec<_>, Vec<_>) = ending.partition(|one| one.path.ends_with("-ca.crt"));
         for (group, next) in [
-            (authorities, "replace the CA: https://docs.k3s.io/cli/certificate. A restart does not renew it"),
+            (
+                authorities,
+                "replace the CA (https://docs.k3s.io/cli/certificate). A restart does not renew it",
+            ),
             (
                 leaves,
                 "restart k3s on one machine after the other, servers first. That renews their certificates",

@@ -49,7 +49,7 @@ fn text(found: &Found, assessment: &Assessment, width: usize) -> String {
         format!("{servers}, {agents}, datastore: {}\n\n{}\n", found.storage.name(), columns(&rows));
     for why in &assessment.risks {
         text += &wrap(&format!("{}: {}.", why.rule, why.detail), "", "  ", width);
-        text += &wrap(&why.next, "  What to do: ", "  ", width);
+        text += &wrap(&format!("{}.", why.next), "  What to do: ", "  ", width);
         text.push('\n');
     }
     for cause in &assessment.unchecked {

@@ -79,8 +79,7 @@ fn looks(ctx: &mut Context) -> Result<()> {
     ensure!(written.trim().is_empty(), "it wrote {written}");
 
     let advice = report["risks"][0]["next"].as_str().unwrap_or_default();
-    let line =
-        advice.split_once("machine: ").and_then(|(_, rest)| rest.split_once(". Then")).context("no line")?.0;
+    let line = advice.split('"').nth(1).context("the advice has no line to add")?;
     first.shell(&format!("echo '{line}' >>{CONFIG} && systemctl restart k3s"))?;
     risks(ctx, second, &["no-snapshot", "even-voters"])?;
     if ctx.binaries.real {
