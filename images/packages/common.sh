@@ -35,7 +35,7 @@ take_over() {
 gate_off() {
   for service in k3s k3s-agent; do
     unit=/etc/systemd/system/$service.service
-    grep -q '^ExecCondition=.*/muster gate ' "$unit" 2>/dev/null || continue
+    grep -qs '^ExecCondition=.*/muster gate ' "$unit" "$unit.d/50-muster-gate.conf" || continue
     mkdir -p "$unit.d"
     {
       echo "# Muster was removed, and k3s starts without asking it. Muster takes this file away when it is installed again and still has"

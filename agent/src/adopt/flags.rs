@@ -1,95 +1,320 @@
 //! The flags that a node's k3s was started with. k3s records them on the Node, with those from its
 //! configuration files and without its tokens (`pkg/nodeconfig`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Annotations with the flags and the variables of a node's k3s, as JSON.
-const NODE_ARGUMENTS: &str = "k3s.io/node-args";
-const NODE_ENVIRONMENT: &str = "k3s.io/node-env";
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-/// The flags that Muster looks at: the name, the short name, and the variable.
-type Flag = (&'static str, Option<&'static str>, &'static str);
-const SERVER: Flag = ("server", Some("s"), "K3S_URL");
-const TOKEN: Flag = ("token", Some("t"), "K3S_TOKEN");
-const TOKEN_FILE: Flag = ("token-file", None, "K3S_TOKEN_FILE");
-const DATASTORE: Flag = ("datastore-endpoint", None, "K3S_DATASTORE_ENDPOINT");
-const PORT: Flag = ("https-listen-port", None, "");
+use crate::config::{is_for_operators, networks, refused_k3s_keys};
+use crate::k3s::config::config_file::items;
+use crate::k3s::config::render::UNSET;
+use crate::k3s::kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
+use crate::types::brief;
 
-/// No other value is kept: k3s masks only some of its secrets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeFlags {
-    pub has_server: bool,
-    pub has_token: bool,
-    pub has_datastore: bool,
-    pub port: u16,
+/// k3s's text in the place of a secret.
+const MASK: &str = "********";
+/// Short and old names, and variables whose name is not that of their flag.
+const ALIASES: [(&str, &str); 13] = [
+    ("c", "config"),
+    ("d", "data-dir"),
+    ("i", "node-ip"),
+    ("l", "log"),
+    ("o", "write-kubeconfig"),
+    ("s", "server"),
+    ("t", "token"),
+    ("config-file", "config"),
+    ("kube-cloud-controller-arg", "kube-cloud-controller-manager-arg"),
+    ("kube-controller-arg", "kube-controller-manager-arg"),
+    ("kubeconfig-mode", "write-kubeconfig-mode"),
+    ("kubeconfig-output", "write-kubeconfig"),
+    ("url", "server"),
+];
+/// Flags that change nothing with these values, and that Muster does not write.
+const DEFAULTS: [(&str, &str); 5] = [
+    ("bind-address", "0.0.0.0"),
+    ("https-listen-port", "6443"),
+    ("lb-server-port", "6444"),
+    ("secrets-encryption", "false"),
+    ("write-kubeconfig", "/etc/rancher/k3s/k3s.yaml"),
+];
+/// Flags that only lead a node to its cluster and its files. Muster replaces them with its own.
+const REPLACED: [&str; 10] = [
+    "agent-token",
+    "agent-token-file",
+    "cluster-init",
+    "config",
+    "data-dir",
+    "server",
+    "token",
+    "token-file",
+    "with-node-id",
+    "write-kubeconfig-mode",
+];
+/// Flags that Muster writes from settings of its own, and that k3s takes as lists with commas.
+const LISTS: [&str; 6] = ["cluster-cidr", "cluster-dns", "disable", "node-ip", "service-cidr", "tls-san"];
+/// The others that Muster writes from settings of its own.
+const SINGLES: [&str; 4] = ["advertise-address", "cluster-domain", "flannel-backend", "node-name"];
+
+/// The values of each flag, in one spelling. `Debug` leaves them out, because k3s masks only some secrets.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct K3sFlags(BTreeMap<String, Vec<String>>);
+
+impl std::fmt::Debug for K3sFlags {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
 }
 
-impl NodeFlags {
-    pub fn of(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        let arguments: Vec<String> = serde_json::from_str(annotations.get(NODE_ARGUMENTS)?).ok()?;
-        let variables: BTreeMap<String, String> =
-            serde_json::from_str(annotations.get(NODE_ENVIRONMENT)?).ok()?;
-        // The last flag wins, and a variable counts only without one. Go accepts one dash or two.
-        let value = |(name, short, variable): Flag| {
-            let is_flag = |word: &str| {
-                let bare = word.trim_start_matches('-');
-                bare != word && (bare == name || Some(bare) == short)
-            };
-            let given = arguments.windows(2).rev().find(|pair| is_flag(&pair[0])).map(|pair| &pair[1]);
-            given.or_else(|| variables.get(variable)).filter(|value| !value.is_empty())
+fn long_name(name: &str) -> String {
+    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, long)| long).to_owned()
+}
+
+/// k3s has split each word that begins with a dash at its first `=`, even if it is the value of another flag.
+fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
+    let (mut flags, mut words) = (BTreeMap::<_, Vec<_>>::new(), words.into_iter().peekable());
+    while let Some(word) = words.next() {
+        let Some(name) = word.strip_prefix('-').map(|name| long_name(name.trim_start_matches('-'))) else {
+            continue;
         };
-        Some(Self {
-            has_server: value(SERVER).is_some(),
-            has_token: value(TOKEN).or_else(|| value(TOKEN_FILE)).is_some(),
-            has_datastore: value(DATASTORE).is_some(),
-            port: value(PORT).and_then(|port| port.parse().ok()).unwrap_or(6443),
-        })
+        let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
+        let mut value = value.unwrap_or_else(|| "true".to_owned());
+        if let Some(rest) = words.next_if(|next| value.starts_with('-') && !next.starts_with('-')) {
+            value = format!("{value}={rest}");
+        }
+        flags.entry(name).or_default().push(value);
+    }
+    flags
+}
+
+impl K3sFlags {
+    /// The flags of a Node, with the values that k3s has chosen for those that Muster writes. `None` if they
+    /// cannot be read.
+    pub fn of(node: &NodeInfo) -> Option<Self> {
+        let mut flags = parse(serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?);
+        let variables: BTreeMap<String, String> =
+            serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
+        // Muster's unit keeps all other variables.
+        for (name, value) in variables.into_iter().filter(|(name, _)| UNSET.split(' ').any(|one| one == name))
+        {
+            let flag = name.trim_start_matches("K3S_").to_ascii_lowercase().replace('_', "-");
+            flags.entry(long_name(&flag)).or_insert(vec![value]);
+        }
+        let mut flags = Self::spelled(flags);
+        flags.0.insert("node-name".to_owned(), vec![node.name.clone()]);
+        // A Node lists an address of each family, even if its pods have only one.
+        let addresses = flags.0.entry("node-ip".to_owned()).or_insert_with(|| node.addresses.clone());
+        addresses.truncate(node.pods.len().max(1));
+        let address = addresses.first()?.clone();
+        if node.is_server() {
+            let external = flags.values("node-external-ip").first().and_then(|all| all.split(',').next());
+            let (pods, services) = match address.contains(':') {
+                true => ("fd00:42::/56", "fd00:43::/112"),
+                false => ("10.42.0.0/16", "10.43.0.0/16"),
+            };
+            for (flag, value) in [
+                ("advertise-address", external.unwrap_or(&address).to_owned().as_str()),
+                ("cluster-cidr", pods),
+                ("cluster-domain", "cluster.local"),
+                ("flannel-backend", "vxlan"),
+                ("service-cidr", services),
+            ] {
+                flags.0.entry(flag.to_owned()).or_insert_with(|| vec![value.to_owned()]);
+            }
+        }
+        Some(flags)
+    }
+
+    /// The flags that the keys of a `config.yaml` give.
+    pub fn of_keys(keys: &BTreeMap<String, Value>) -> Self {
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        Self::spelled(
+            keys.iter().map(|(key, value)| (key.clone(), items(value).map(text).collect())).collect(),
+        )
+    }
+
+    fn spelled(mut flags: BTreeMap<String, Vec<String>>) -> Self {
+        flags.retain(|name, values| {
+            if LISTS.contains(&name.as_str()) {
+                let parts = values.iter().flat_map(|text| text.split(',')).map(str::trim);
+                let plain = |part: &str| networks(&[part.to_owned()]);
+                let spell = |part: &str| if name.ends_with("-cidr") { plain(part) } else { part.to_owned() };
+                *values = parts.filter(|part| !part.is_empty()).map(spell).collect();
+            } else if !is_for_operators(name) {
+                *values =
+                    values.pop().filter(|last| !last.is_empty() && last != "false").into_iter().collect();
+            }
+            values.last().is_some_and(|last| !DEFAULTS.contains(&(name, last)))
+        });
+        Self(flags)
+    }
+
+    pub fn values(&self, flag: &str) -> &[String] {
+        self.0.get(flag).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn has(&self, flag: &str) -> bool {
+        self.0.contains_key(flag)
+    }
+
+    /// The flags that Muster has no setting for and hands on as they are, as keys of a `config.yaml`.
+    pub fn handed_on(&self) -> BTreeMap<String, Value> {
+        let is_own =
+            |name: &str| REPLACED.contains(&name) || LISTS.contains(&name) || SINGLES.contains(&name);
+        let value = |name: &str, values: &[String]| match values {
+            [one] if !name.ends_with("-arg") && !name.starts_with("node-") => Value::from(one.as_str()),
+            several => Value::from(several),
+        };
+        let others = self.0.iter().filter(|(name, _)| !is_own(name));
+        others.map(|(name, values)| (name.clone(), value(name, values))).collect()
+    }
+
+    /// These flags with only the values that `keeps` accepts.
+    pub fn only(mut self, keeps: impl Fn(&str, &String) -> bool) -> Self {
+        self.0.retain(|name, values| {
+            values.retain(|value| keeps(name, value));
+            !values.is_empty()
+        });
+        self
+    }
+
+    /// The names of the flags with which k3s would behave differently. The API's certificate may gain names.
+    pub fn differences(&self, after: &Self) -> Vec<String> {
+        let is_same = |name: &str| {
+            let [old, new] = [self, after].map(|flags| BTreeSet::from_iter(flags.values(name)));
+            match name {
+                "tls-san" => old.is_subset(&new),
+                "cluster-cidr" | "cluster-dns" | "node-ip" | "service-cidr" => {
+                    self.values(name) == after.values(name)
+                }
+                _ => old == new,
+            }
+        };
+        let names: BTreeSet<&String> = self.0.keys().chain(after.0.keys()).collect();
+        let changed = names.into_iter().filter(|name| !REPLACED.contains(&name.as_str()) && !is_same(name));
+        changed.map(|name| brief(name)).collect()
+    }
+
+    /// Why Muster cannot start k3s with these flags. Each text completes "NODE …", and holds no value.
+    pub fn refusals(&self) -> Vec<String> {
+        if self.has("datastore-endpoint") {
+            return vec![
+                "keeps the cluster in an external datastore. Muster adopts only etcd and sqlite".into(),
+            ];
+        }
+        let keys = self.handed_on();
+        let refused = refused_k3s_keys(&keys).into_iter();
+        let mut found: Vec<String> =
+            refused.map(|(name, reason)| format!("sets {}. {reason}", brief(name))).collect();
+        let is_masked =
+            |name: &&String| is_for_operators(name) && self.values(name).iter().any(|one| one == MASK);
+        let masked = keys.keys().filter(is_masked);
+        found.extend(
+            masked.map(|name| format!("sets the secret {}. Move it into a file or a Secret", brief(name))),
+        );
+        let advertised = self.values("advertise-address").first();
+        if advertised.is_some_and(|address| Some(address) != self.values("node-ip").first()) {
+            found.push(
+                "advertises another address than its node-ip. Set advertise-address to that one".into(),
+            );
+        }
+        found
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn flags(arguments: &str, variables: &str) -> Option<NodeFlags> {
-        let pairs = [(NODE_ARGUMENTS, arguments), (NODE_ENVIRONMENT, variables)];
-        NodeFlags::of(&pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+    /// The flags of a node at 10.0.0.1. The words begin with its role, and are split as k3s splits them.
+    pub(in crate::adopt) fn flags(words: &str, variables: &Value) -> K3sFlags {
+        let arguments = json!(words.split(' ').collect::<Vec<_>>()).to_string();
+        let labels = match words.starts_with("server") {
+            true => json!({ "node-role.kubernetes.io/control-plane": "true" }),
+            false => json!({}),
+        };
+        let annotations = json!({ NODE_ARGUMENTS: arguments, NODE_ENVIRONMENT: variables.to_string() });
+        let addresses = ["10.0.0.1", "fd00::1"].map(|at| json!({ "type": "InternalIP", "address": at }));
+        let node = json!({
+            "metadata": { "name": "node1", "labels": labels, "annotations": annotations },
+            "status": { "addresses": addresses },
+        });
+        K3sFlags::of(&serde_json::from_value(node).unwrap()).unwrap()
+    }
+
+    pub(in crate::adopt) fn plain(words: &str) -> K3sFlags {
+        flags(words, &json!({}))
     }
 
     #[test]
     fn a_server_to_join_is_found_in_every_spelling() {
-        for (arguments, variables, has_server) in [
-            (r#"["server","--cluster-init"]"#, "{}", false),
-            (r#"["server","--node-name","server","--tls-san","s"]"#, "{}", false),
-            (r#"["server","--server","https://a:6443"]"#, "{}", true),
-            (r#"["server","-server","https://a:6443"]"#, "{}", true),
-            (r#"["server","-s","https://a:6443"]"#, "{}", true),
-            (r#"["server"]"#, r#"{"K3S_URL":"https://a:6443"}"#, true),
-            (r#"["server"]"#, r#"{"K3S_URL":""}"#, false),
-            (r#"["server","--server","https://a:6443","--server",""]"#, r#"{"K3S_URL":"https://a"}"#, false),
+        let url = json!({ "K3S_URL": "https://a:6443" });
+        for (words, variables, has_server) in [
+            ("server --cluster-init", &json!({}), false),
+            ("server --node-name server --tls-san s", &json!({}), false),
+            ("server --server https://a:6443", &json!({}), true),
+            ("server -server https://a:6443", &json!({}), true),
+            ("server -s https://a:6443", &json!({}), true),
+            ("server", &url, true),
+            ("server", &json!({ "K3S_URL": "" }), false),
+            ("server --server https://a:6443 --server ", &url, false),
         ] {
-            assert_eq!(
-                flags(arguments, variables).unwrap().has_server,
-                has_server,
-                "{arguments} {variables}"
-            );
+            assert_eq!(flags(words, variables).has("server"), has_server, "{words} {variables}");
         }
     }
 
     #[test]
-    fn masked_values_count_as_given() {
-        let found = flags(
-            r#"["server","-t","********","--https-listen-port","7443"]"#,
-            r#"{"K3S_DATASTORE_ENDPOINT":"********"}"#,
-        );
-        assert_eq!(
-            found,
-            Some(NodeFlags { has_server: false, has_token: true, has_datastore: true, port: 7443 })
-        );
+    fn arguments_of_components_keep_their_dashes_and_values() {
+        let found = plain("agent --kubelet-arg --max-pods 250 --kubelet-arg --v=2 --debug --node-label a=b");
+        let wanted =
+            json!({ "debug": "true", "kubelet-arg": ["--max-pods=250", "--v=2"], "node-label": ["a=b"] });
+        assert_eq!(json!(found.handed_on()), wanted);
+    }
+
+    #[test]
+    fn only_a_change_of_behaviour_is_a_difference() {
+        for (before, after, differences) in [
+            ("server --cluster-init -t ********", "server --token-file /a --secrets-encryption false", ""),
+            ("server", "server --cluster-cidr 10.42.0.1/16 --node-ip 10.0.0.1 --flannel-backend vxlan", ""),
+            ("server --disable a,b --tls-san x", "server --disable b --disable a --tls-san y,x", ""),
+            (
+                "server --flannel-backend none --flannel-backend host-gw",
+                "server --flannel-backend host-gw",
+                "",
+            ),
+            ("server --cluster-cidr 10.52.0.0/16 --tls-san x", "server", "cluster-cidr tls-san"),
+            ("server --cluster-dns 10.43.0.11", "server --cluster-domain a", "cluster-dns cluster-domain"),
+            ("server --kubelet-arg v=2", "server --kubelet-arg v=2 --kubelet-arg a=b", "kubelet-arg"),
+            ("server --tls-san-security false", "server", "tls-san-security"),
+            ("server --secrets-encryption", "server --secrets-encryption false", "secrets-encryption"),
+        ] {
+            assert_eq!(plain(before).differences(&plain(after)).join(" "), differences, "{before}");
+        }
+    }
+
+    #[test]
+    fn what_muster_cannot_start_is_refused_without_its_value() {
+        for (words, reason) in [
+            ("server --https-listen-port 7443", "https-listen-port"),
+            ("server --disable-etcd", "control plane"),
+            ("server --datastore-endpoint ********", "external datastore"),
+            ("server --etcd-s3-access-key ********", "the secret etcd-s3-access-key"),
+            ("server --node-external-ip 192.0.2.7", "advertise-address"),
+            ("server --etcd-arg force-new-cluster=7443", "force-new-cluster"),
+        ] {
+            let said = plain(words).refusals();
+            assert!(said.len() == 1 && said[0].contains(reason) && !said[0].contains("7443"), "{said:?}");
+        }
+        let usual = "server --https-listen-port 6443 --disable-agent false --write-kubeconfig-mode 644 \
+                     --node-external-ip 192.0.2.7 --advertise-address 10.0.0.1 --kube-controller-arg a=b";
+        assert_eq!(plain(usual).refusals(), [""; 0]);
     }
 
     #[test]
     fn flags_that_cannot_be_read_are_not_taken_for_none() {
-        assert_eq!((NodeFlags::of(&BTreeMap::new()), flags("[", "{}")), (None, None));
+        let node = serde_json::from_value(json!({ "metadata": { "name": "node1" } })).unwrap();
+        assert_eq!(K3sFlags::of(&node), None);
     }
 }

@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
 
-use super::flags::NodeFlags;
-use super::{Etcd, Found, Machine, Storage};
+use super::flags::K3sFlags;
+use super::{Etcd, Found, Machine, Storage, service};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::k3s::etcd::EtcdApi;
-use crate::k3s::kube::{AnnotatedNode, KubeApi};
+use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{Known, NodeReady, brief};
 
 /// The data directory of the k3s server among these processes. k3s hides its flags from its command line, but
 /// works in the directory `server` there.
-pub fn running_data_dir(processes: &Path) -> Option<PathBuf> {
+fn running_data_dir(processes: &Path) -> Option<PathBuf> {
     fs::known_names(processes).yes()?.iter().find_map(|pid| {
         let name = fs::read_text(&processes.join(pid).join("comm")).ok()??;
         let working = std::fs::read_link(processes.join(pid).join("cwd")).ok()?;
@@ -24,30 +24,45 @@ pub fn running_data_dir(processes: &Path) -> Option<PathBuf> {
     })
 }
 
-/// The API's URL in the kubeconfig of k3s's own administrator.
-fn api_url(paths: &Paths) -> String {
-    let text = fs::known_text(&paths.data_dir.join("server/cred/admin.kubeconfig"));
+/// These paths with the data directory that another tool's k3s uses.
+pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
+    let running = (role == K3sRole::Server).then(|| running_data_dir(Path::new("/proc"))).flatten();
+    match running.or_else(|| service::data_dir(&paths, role)) {
+        Some(data_dir) => Paths { data_dir, ..paths },
+        None => paths,
+    }
+}
+
+/// The API as k3s's own administrator reaches it on a server, or its kubelet on an agent.
+pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Result<KubeApi<'a>> {
+    let (file, usual) = match role {
+        K3sRole::Server => ("server/cred/admin.kubeconfig", "https://127.0.0.1:6443"),
+        K3sRole::Agent => ("agent/kubelet.kubeconfig", "https://127.0.0.1:6444"),
+    };
+    let text = fs::known_text(&paths.data_dir.join(file));
     let named =
         text.yes().and_then(|text| text.lines().find_map(|line| line.trim().strip_prefix("server: ")));
-    named.unwrap_or("https://127.0.0.1:6443").to_owned()
+    KubeApi::through(http, role, paths, named.unwrap_or(usual)).into_result()?.ok_or_else(|| {
+        let place = paths.data_dir.display();
+        anyhow!("no k3s {role} runs here, and none has data in {place}. Run this command on a server")
+    })
 }
 
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
-    let api = KubeApi::through(http, K3sRole::Server, paths, &api_url(paths)).into_result()?;
-    let api = api.ok_or_else(|| {
-        let place = paths.data_dir.display();
-        anyhow!("no k3s server runs here, and none has data in {place}. Run this command on a server")
-    })?;
-    let nodes: Vec<AnnotatedNode> =
-        api.nodes_as("").await.context("k3s must run on this server (see: systemctl status k3s)")?;
-    let has_etcd_role = nodes.iter().any(|node| node.0.roles.iter().any(|role| role == "etcd"));
+    let api = local_api(http, paths, K3sRole::Server)?;
+    let nodes = api.nodes("").await.context("k3s must run on this server (see: systemctl status k3s)")?;
+    let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(machine).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
     let (has_log, has_sqlite) = (is_there("etcd/member/wal")?.is_some(), is_there("state.db")?.is_some());
-    let names_datastore = machines.iter().filter_map(|one| one.flags).any(|flags| flags.has_datastore);
+    let servers = || machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
+    let names_datastore = servers().any(|flags| flags.has("datastore-endpoint"));
     // As in k3s, a log of etcd wins over every flag.
     let storage = if has_log || has_etcd_role && !names_datastore {
         Storage::Etcd(etcd(http, paths, &api, has_log && has_sqlite).await)
+    } else if servers().next().is_none() {
+        // A file of sqlite may be left from earlier.
+        anyhow::bail!("no server lists its flags on a Node, so the datastore is not known");
     } else if has_sqlite && !names_datastore {
         Storage::Sqlite
     } else {
@@ -57,13 +72,13 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     Ok(Found { data_dir: paths.data_dir.clone(), storage, machines, certificates })
 }
 
-fn machine(AnnotatedNode(node): AnnotatedNode) -> Machine {
+fn machine(node: NodeInfo) -> Machine {
     Machine {
         address: node.addresses.iter().find_map(|address| address.parse().ok()),
         server: node.is_server(),
         ready: node.ready == Known::Yes(NodeReady::Ready),
         k3s_version: brief(&node.version),
-        flags: NodeFlags::of(&node.annotations),
+        flags: K3sFlags::of(&node),
         member: node.etcd_name,
         name: node.name,
     }

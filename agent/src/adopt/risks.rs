@@ -100,22 +100,29 @@ impl Assessment {
 
     /// Without its data, k3s joins only if it has both a server and a token.
     fn first_servers(&mut self, found: &Found) {
-        let servers: Vec<&Machine> = found.machines.iter().filter(|one| one.member.is_some()).collect();
+        let servers: Vec<&Machine> = found.machines.iter().filter(|one| one.server).collect();
         for server in &servers {
             let others = servers.iter().filter(|other| other.name != server.name);
             let Some(other) = others.min_by_key(|other| !other.ready) else { return };
-            let Some(flags) = server.flags else {
+            let Some(flags) = &server.flags else {
                 self.unchecked.push(format!("the flags of {} (its Node does not have them)", server.name));
                 continue;
             };
-            let port = other.flags.map_or(6443, |flags| flags.port);
+            let port = other
+                .flags
+                .as_ref()
+                .and_then(|flags| flags.values("https-listen-port").last()?.parse().ok())
+                .unwrap_or(6443);
             let at = other
                 .address
                 .map_or(format!("{}:{port}", other.name), |ip| SocketAddr::new(ip, port).to_string());
-            let url = (!flags.has_server).then(|| format!("\"server: https://{at}\""));
+            let url = (!flags.has("server")).then(|| format!("\"server: https://{at}\""));
             let token =
                 format!("\"token:\" with the text of {}", found.data_dir.join("server/token").display());
-            let lacks: Vec<String> = url.into_iter().chain((!flags.has_token).then_some(token)).collect();
+            let lacks: Vec<String> = url
+                .into_iter()
+                .chain((!flags.has("token") && !flags.has("token-file")).then_some(token))
+                .collect();
             if !lacks.is_empty() {
                 let (name, lacks) = (&server.name, lacks.join(" and "));
                 self.add(
@@ -143,7 +150,7 @@ impl Assessment {
             self.add(
                 "no-snapshot",
                 detail,
-                "run k3s etcd-snapshot save. k3s takes one every 12 hours, unless that is switched off",
+                format!("run k3s etcd-snapshot save --data-dir {}. k3s takes one every 12 hours, unless that is switched off", found.data_dir.display()),
             );
         } else if !recent.iter().any(|one| one.in_s3) {
             self.add(
@@ -159,8 +166,13 @@ impl Assessment {
 
     fn members(&mut self, machines: &[Machine], members: &[ListedMember]) {
         let voters: Vec<&ListedMember> = members.iter().filter(|member| !member.is_learner).collect();
-        let node =
-            |member: &ListedMember| machines.iter().find(|one| one.member.as_ref() == Some(&member.name));
+        // A Node may lack the annotation with its member's name.
+        let node = |member: &ListedMember| {
+            let is = |one: &&Machine| {
+                one.member.as_ref().map_or(one.name == member.node_name(), |name| *name == member.name)
+            };
+            machines.iter().find(is)
+        };
         for member in voters.iter().filter(|member| node(member).is_none()) {
             self.add(
                 "member-without-node",
@@ -215,7 +227,7 @@ impl Assessment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::adopt::flags::NodeFlags;
+    use crate::adopt::flags::tests::plain;
     use crate::host::CertificateSeen;
     use crate::k3s::facts::parse_members;
 
@@ -231,7 +243,7 @@ mod tests {
 
     fn members(count: usize) -> Known<Vec<ListedMember>> {
         let list: Vec<_> =
-            (1..=count).map(|n| serde_json::json!({ "ID": n, "name": format!("n{n}-0") })).collect();
+            (1..=count).map(|n| serde_json::json!({ "ID": n, "name": format!("n{n}-0123abcd") })).collect();
         Known::Yes(parse_members(serde_json::json!({ "members": list }).to_string().as_bytes()).unwrap())
     }
 
@@ -243,8 +255,8 @@ mod tests {
             server: true,
             ready: true,
             k3s_version: String::new(),
-            member: Some(format!("n{n}-0")),
-            flags: Some(NodeFlags { has_server: true, has_token: true, has_datastore: false, port: 6443 }),
+            member: Some(format!("n{n}-0123abcd")),
+            flags: Some(plain("server -s https://a -t ********")),
         };
         let mut etcd = Etcd {
             members: members(servers.into()),
@@ -266,19 +278,20 @@ mod tests {
         assessment.risks.iter().map(|why| &*why.rule).collect::<Vec<_>>().join(" ")
     }
 
-    fn flags(found: &mut Found) -> &mut NodeFlags {
-        found.machines[0].flags.as_mut().unwrap()
+    fn start_first_with(found: &mut Found, words: &str) {
+        found.machines[0].flags = Some(plain(words));
     }
 
     #[test]
     fn each_weakness_is_named_and_is_in_the_manual() {
         type Change = fn(&mut Found, &mut Etcd);
-        let cases: [(u8, Change, &str); 14] = [
+        let cases: [(u8, Change, &str); 15] = [
             (3, |_, _| (), ""),
-            (1, |found, _| flags(found).has_server = false, "one-server"),
+            (1, |found, _| start_first_with(found, "server -t ********"), "one-server"),
             (2, |_, _| (), "even-voters"),
-            (3, |found, _| flags(found).has_server = false, "second-cluster"),
-            (3, |found, _| flags(found).has_token = false, "second-cluster"),
+            (3, |found, _| found.machines[0].member = None, ""),
+            (3, |found, _| start_first_with(found, "server -t ********"), "second-cluster"),
+            (3, |found, _| start_first_with(found, "server -s https://a"), "second-cluster"),
             (3, |_, etcd| etcd.members = members(4), "member-without-node even-voters"),
             (3, |found, _| found.machines[2].ready = false, "node-not-ready"),
             (3, |_, etcd| etcd.alarms = Known::Yes(vec!["NOSPACE".into()]), "etcd-alarm"),
@@ -304,7 +317,7 @@ mod tests {
     #[test]
     fn a_first_server_is_sent_to_another_one_that_is_ready() {
         let assessment = assessed(3, |found, _| {
-            flags(found).has_server = false;
+            start_first_with(found, "server -t ********");
             found.machines[1].ready = false;
         });
         let next = &assessment.risks[0].next;

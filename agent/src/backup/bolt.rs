@@ -108,6 +108,13 @@ pub struct BoltBucket {
     root: Root,
 }
 
+impl BoltBucket {
+    /// A bucket for [`Writer::bucket`] that no database has yet.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.as_bytes().to_vec(), sequence: 0, root: Root::Page(0) }
+    }
+}
+
 enum Root {
     Page(u64),
     Inline(Vec<u8>),

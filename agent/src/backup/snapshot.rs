@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use super::bolt::{Bolt, BoltError, Writer};
+use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
 use super::pack::HashingReader;
 use crate::edge::fs::{self, FsError};
 use crate::edge::protobuf::{Field, take_field};
@@ -307,6 +307,17 @@ pub fn raised(
     file.write_all(&sum)?;
     file.sync_all()?;
     Ok(revision)
+}
+
+/// Writes a database without keys, from which a new etcd counts its revisions upwards.
+pub fn empty_at(revision: u64, to: File) -> Result<(), SnapshotError> {
+    let mut writer = Writer::new(to)?;
+    let mut tree = writer.bucket(&BoltBucket::new("meta"));
+    for key in ["finishedCompactRev", "scheduledCompactRev"] {
+        tree.put(key.as_bytes(), &revision_key(revision, 0))?;
+    }
+    tree.finish()?;
+    Ok(writer.finish()?.0.sync_all()?)
 }
 
 /// Fuzzes the database. If it can be counted, its revision can be raised, and the counts stay the same.

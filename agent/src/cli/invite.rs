@@ -54,10 +54,12 @@ struct Invitation<'a> {
     server: SocketAddr,
     sum: String,
     files: Vec<(PathBuf, Zeroizing<String>)>,
+    /// The arguments of `muster adopt`, if the machine may already be a node of this cluster.
+    adopts: Option<String>,
 }
 
 pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
-    let ServingServer { settings: own, status, .. } = ServingServer::here(ctx, "muster invite")?;
+    let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
     refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
     if let Some(why) = ctx.load()?.kept {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
@@ -74,15 +76,31 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let program = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
     let address = status.node.address.context("the address of this server is not known yet")?;
     let server = SocketAddr::new(address, own.gossip_port);
-    let script =
-        script(&Invitation { cluster: &own.cluster, server, sum: store(&own.state_dir, &program)?, files });
+    let is_adopted = machines.iter().any(|one| one.adoption.is_some());
+    let ca = record.certificate.as_ref().filter(|_| is_adopted).map(|certificate| &certificate.ca_hash);
+    let adopts = ca.map(|ca| format!("--invited {ca}{}", if args.worker { " --worker" } else { "" }));
+    let script = script(&Invitation {
+        cluster: &own.cluster,
+        server,
+        sum: store(&own.state_dir, &program)?,
+        files,
+        adopts,
+    });
     print!("{}", *if args.cloud_init { user_data(&script) } else { script });
     if let Some(cause) = output::lost() {
         eprintln!("muster: cannot write the invitation: {cause}");
         return Ok(FAILED);
     }
     let (has, wants) = (servers.len(), own.servers);
+    if args.worker && own.k3s.token.is_some() && own.k3s.token == own.k3s.agent_token {
+        eprintln!(
+            "Warning: k3s has one password for servers and agents here, and the invitation contains it."
+        );
+    }
     match () {
+        () if status.only_watches() => {
+            eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.")
+        }
         () if args.worker => eprintln!("The new machine becomes an agent, with the worker token only."),
         () if has < wants => eprintln!("The new machine becomes a server: the cluster has {has} of {wants}."),
         () if wants == 1 => {
@@ -158,7 +176,7 @@ fn quoted(text: &str) -> String {
 
 /// The files are passed as here-documents, so they appear on no command line.
 fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
-    let Invitation { cluster, server, sum, files } = invitation;
+    let Invitation { cluster, server, sum, files, adopts } = invitation;
     let values = [
         ("@CLUSTER@", (*cluster).to_owned()),
         ("@HOST@", server.ip().to_string()),
@@ -168,7 +186,8 @@ fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
         ("@PROCESSOR@", std::env::consts::ARCH.to_owned()),
     ];
     let template = values.iter().fold(SCRIPT.to_owned(), |text, (name, value)| text.replace(name, value));
-    let mut puts = Zeroizing::new(String::new());
+    let adopts = adopts.as_ref().map(|arguments| format!("  \"$program\" adopt {arguments}\n"));
+    let mut puts = Zeroizing::new(adopts.unwrap_or_default());
     for (path, text) in files {
         let mut end = "END_OF_FILE".to_owned();
         while text.contains(&end) {
@@ -274,6 +293,7 @@ mod tests {
             cluster: "lab",
             server: ([127, 0, 0, 1], 0).into(),
             sum: "0".into(),
+            adopts: None,
             files,
         });
         let shell = async |flag: &str, text: &str| {

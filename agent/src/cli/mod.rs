@@ -140,10 +140,16 @@ pub fn main() -> ExitCode {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
     }
+    if cli.command.needs_own_k3s()
+        && let Err(error) = adopt::refuse_if_watched(ctx)
+    {
+        terminal::screen::error(&error.to_string());
+        return ExitCode::from(FAILED);
+    }
     let code = match cli.command {
         Command::Run => service::run::run(&ctx.flags),
         Command::Up(detail) => up::up(ctx, detail),
-        Command::Adopt => adopt::adopt(ctx),
+        Command::Adopt(args) => adopt::adopt(ctx, &args),
         Command::Plan(args) => host::plan(ctx, &args.root),
         Command::Apply(args) => host::apply(ctx, &args.root),
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
@@ -192,7 +198,9 @@ pub fn main() -> ExitCode {
         Command::Kubeconfig(args) => kubeconfig::kubeconfig(ctx, &args),
         Command::Address(command) => address::address(ctx, &command),
         Command::Metrics(command) => status::metrics::metrics(ctx, command),
-        Command::Gate { role, k3s_data_dir } => service::gate::gate(ctx, role, k3s_data_dir),
+        Command::Gate { role, k3s_data_dir, watched } => {
+            service::gate::gate(ctx, role, k3s_data_dir, watched)
+        }
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
         Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),

@@ -11,9 +11,9 @@ use super::merge::{Merged, SetBy};
 use super::problem::{ConfigError, ConfigErrors, shortened};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
-use super::sources::adopted::{self, Adopted};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
+use super::sources::inherited::{self, Inherited};
 use super::sources::trust::Loose;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
@@ -66,7 +66,7 @@ pub struct Loaded {
     /// before accepts them.
     pub unprotected: Vec<(String, String)>,
     /// The settings that come from k3s's own files.
-    pub adopted: Adopted,
+    pub inherited: Inherited,
     /// Keys that are lost because a later file replaces their table. That may be meant, so it is no finding.
     pub dropped: Vec<String>,
 }
@@ -104,11 +104,11 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied, dropped } =
         places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &merged);
-    let adopted = Adopted::read(&places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
+    let inherited = Inherited::read(&places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
-        Adopted::default()
+        Inherited::default()
     });
-    adopted.apply(&mut merged);
+    inherited.apply(&mut merged);
     for (key, name) in emptied {
         let counts = if past == Past::Ran {
             merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
@@ -161,7 +161,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it
     // has.
     let mut with_name = merged.clone();
-    if let Some((name, place)) = adopted::node_name(&places, &merged) {
+    if let Some((name, place)) = inherited::node_name(&places, &merged) {
         with_name.set(Key::NodeName, Value::Text(name.clone()), place);
         if let Err(reason) = super::node_name(&name) {
             let value = format!("\"{}\"", shortened(&name));
@@ -194,7 +194,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 notes,
                 kept,
                 unprotected,
-                adopted,
+                inherited,
                 dropped,
             })
         }
@@ -273,10 +273,10 @@ pub fn load_making_token(
 ) -> Result<Loaded, ConfigErrors> {
     let saved = |loaded: Loaded| {
         let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
-        match loaded.adopted.save(&state) {
+        match loaded.inherited.save(&state) {
             Ok(()) => Ok(loaded),
             Err(source) => {
-                let problems = vec![ConfigError::KeepAdopted { source }];
+                let problems = vec![ConfigError::KeepInherited { source }];
                 Err(ConfigErrors { problems, shown: loaded.shown, fingerprint: loaded.fingerprint })
             }
         }
@@ -327,7 +327,7 @@ pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Setti
 pub(super) fn unchecked(root: &Path, env: &Env, flags: &Flags) -> Merged {
     let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
     let mut merged = places.merge(env, flags, &mut stamps).merged;
-    Adopted::read(&places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
+    Inherited::read(&places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
     merged
 }
 

@@ -58,7 +58,7 @@ pub(crate) use k3s_flags::{
     decides_cluster, is_for_agents, is_for_operators, is_kept_for_life, plain_key, procedures,
 };
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
-pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, texts, unsettled};
+pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, networks, texts, unsettled};
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
 pub use merge::SetBy;
 pub use next_token::{NextToken, Stage};

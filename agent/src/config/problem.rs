@@ -98,7 +98,7 @@ pub enum ConfigError {
         lone: bool,
     },
     #[error("cannot save the settings that come from k3s's own files")]
-    KeepAdopted { source: crate::edge::fs::FsError },
+    KeepInherited { source: crate::edge::fs::FsError },
     /// The token of a single machine could not be put in place; no token file was left behind.
     #[error("cannot keep a new token as {}", path.display())]
     KeepToken { path: PathBuf, source: std::io::Error },

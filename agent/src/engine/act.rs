@@ -2,6 +2,7 @@
 
 use super::Real;
 use super::host::pods;
+use crate::config::K3sSettings;
 use crate::decide::{Act, K3sWanted, TokenStep, token};
 use crate::edge::net::netif;
 use crate::engine::Outcome;
@@ -79,6 +80,11 @@ impl Real {
                 self.database.hold(&self.node.founder(), instead.as_deref()).await?
             }
             Act::FreeDatabase => self.database.free(&self.node.founder()).await?,
+            Act::Adopt { wanted } => self.adopt(&wanted).await?,
+            Act::StopInTurn { role } => match K3sRole::of(role) {
+                Some(role) => self.stop_in_turn(role).await,
+                None => undecided(),
+            },
             Act::Reboot { role } => self.reboot(role).await?,
             Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
             Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
@@ -126,11 +132,21 @@ impl Real {
     }
 
     pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
+        self.spec_with(wanted, &self.k3s_settings(wanted))
+    }
+
+    pub(super) fn spec_with(
+        &self,
+        wanted: &K3sWanted,
+        k3s: &K3sSettings,
+    ) -> Result<Option<K3sSpec>, SpecError> {
+        // An adopted k3s keeps choosing the interface, unless its own flags name one.
+        let is_adopting = lock(&self.ledger).record().adopting().is_some();
         let peers = self.view.borrow().clone();
         let cluster = peers.live();
         let interface = pods::interface_for_k3s(
             netif::interface_of(self.node.address),
-            crate::k3s::config::own::names_interface(&self.k3s.paths),
+            if is_adopting { Some(false) } else { crate::k3s::config::own::names_interface(&self.k3s.paths) },
             cluster,
         );
         let node = NodeNames {
@@ -140,8 +156,7 @@ impl Real {
             interface,
             api_names: self.api_names(),
         };
-        let k3s = self.k3s_settings(wanted);
-        let (k3s, paths, passwords) = (&k3s, &self.k3s.paths, &self.k3s.passwords);
+        let (paths, passwords) = (&self.k3s.paths, &self.k3s.passwords);
         let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
         match wanted {
             K3sWanted::Provisional => K3sSpec::founder(&node, k3s, paths, passwords).map(encrypting),
@@ -163,7 +178,7 @@ impl Real {
         self.settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect()
     }
 
-    async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
+    pub(super) async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;

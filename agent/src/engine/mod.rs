@@ -6,6 +6,7 @@
 
 mod act;
 pub(crate) mod address;
+mod adopt;
 mod backup;
 mod database;
 pub(crate) mod drill;
@@ -63,6 +64,7 @@ pub struct Real {
     rotation: token::rotation::Rotation,
     self_upgrade: upgrade::self_upgrade::SelfUpgrade,
     reboot_began: Option<Duration>,
+    adoption_work: adopt::Work,
     view: watch::Receiver<Arc<PeerView>>,
     /// The last published claim.
     claim: Option<Claim>,

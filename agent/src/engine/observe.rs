@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Real;
 use crate::config::other_networks;
 use crate::decide::heal::{LeaveRequest, Requests};
-use crate::decide::{AnnulRequest, HostSeen, NodeFacts, Readings};
+use crate::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
 use crate::edge::clock;
 use crate::engine::requests::{current, read};
 use crate::founding::PermissionSeen;
@@ -48,6 +48,9 @@ impl Real {
         let discovery = self.discovery.seen();
         let (annul, permission) = self.read_founding(&record, &mut host.short);
         let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut host.short);
+        let request = or_report(current(&self.settings.state_dir, &record), &mut host.short);
+        let adoption = self.read_adoption(&record, request);
+        let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),
@@ -72,7 +75,7 @@ impl Real {
             database: self.database.read(now, &record, &self.settings),
             backups: self.backups.read(&record),
             address: self.read_address(&record),
-            heal: self.read_healing(now, &record, &peers, &k3s, requests).await,
+            heal,
             k3s,
             record: Arc::new(record),
             peers: Arc::new(peers),
@@ -102,7 +105,9 @@ impl Real {
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.short.extend(self.duplicates.detect(self.node.address, peers));
 
-        seen.short.extend(self.k3s.warnings(self.node.address));
+        // These are about files that Muster writes.
+        let warnings = self.k3s.warnings(self.node.address);
+        seen.short.extend(warnings.into_iter().filter(|_| record.adopting().is_none()));
         self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {

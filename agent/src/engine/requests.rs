@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decide::AnnulRequest;
+use crate::decide::adoption::AdoptRequest;
 use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
 use crate::decide::requests::{Expires, ReadAt};
@@ -44,6 +45,7 @@ requests! {
     Upgrade: "upgrade.json", "nothing is upgraded for it; run the command again: muster upgrade k3s";
     MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
     KeysRequest: "secrets.json", "run the command again: muster secrets rotate";
+    AdoptRequest: "adopt.json", "run the command again: muster adopt";
     Hold: "drill.json", "";
 }
 
@@ -109,6 +111,7 @@ pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) 
     delete::<Upgrade>(state_dir, record);
     delete::<MusterProgress>(state_dir, record);
     delete::<KeysRequest>(state_dir, record);
+    delete::<AdoptRequest>(state_dir, record);
 }
 
 /// Deletes a request that is over.

@@ -105,6 +105,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         view,
         self_upgrade: SelfUpgrade::default(),
         reboot_began: None,
+        adoption_work: None,
         claim: None,
         supervisors: Supervisors::new(&http),
         http,

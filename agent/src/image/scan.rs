@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::config::sources::adopted;
+use crate::config::sources::inherited;
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
 use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
@@ -24,7 +24,7 @@ const DEPTH_LIMIT: usize = 64;
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
 /// The files in Muster's state directory, in addition to the ledger.
-const STATE_FILES: [&str; 6] = ["lock", "token", "annul.json", "host.lock", permanent::FILE, adopted::FILE];
+const STATE_FILES: [&str; 6] = ["lock", "token", "annul.json", "host.lock", permanent::FILE, inherited::FILE];
 
 /// The action that sealing takes on one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

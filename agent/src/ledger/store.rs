@@ -56,8 +56,9 @@ struct Outer {
     ledger: String,
 }
 
-/// The version that this program writes, and the newest that it accepts.
-const VERSION: u64 = 1;
+/// The newest version that this program accepts. It writes this one only while it watches another tool's k3s:
+/// an older program would replace that k3s's files.
+const VERSION: u64 = 2;
 
 /// The part of a ledger that is read first, to decide whether the rest can be.
 #[derive(Deserialize)]
@@ -187,7 +188,7 @@ impl Ledger {
 
     fn write(&self, record: &Record) -> Result<(), LedgerError> {
         let inner = Inner {
-            version: VERSION,
+            version: if record.adopting().is_some() { VERSION } else { 1 },
             key: STANDARD.encode(self.key.pkcs8()),
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),

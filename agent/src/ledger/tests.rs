@@ -163,13 +163,13 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
 
     // The content may be anything, because the version is checked first.
     rewrite(state.path(), |inner| {
-        inner["version"] = 2.into();
+        inner["version"] = 3.into();
         inner["record"]["heard"] = "later".into();
     });
-    assert_eq!(refusal(), "it has format 2, and this program reads format 1");
+    assert_eq!(refusal(), "it has format 3, and this program reads format 2");
 
     std::fs::write(state.path().join("ledger.json"), &whole).unwrap();
-    rewrite(state.path(), |inner| inner["version"] = 2.into());
+    rewrite(state.path(), |inner| inner["version"] = 3.into());
     refusal();
     assert_eq!(peek(state.path()).unwrap(), Some(record), "what this program knows means the same");
 
@@ -178,4 +178,17 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
     let cause = refusal();
     assert!(cause.starts_with("format 1 holds something that this program does not know"), "{cause}");
     assert!(matches!(peek(state.path()), Err(LedgerError::Damaged { newer: true, .. })));
+}
+
+#[test]
+fn older_programs_are_kept_from_a_ledger_only_while_its_k3s_is_watched() {
+    use crate::types::{Adoption, AdoptionStep};
+    let state = tempfile::tempdir().unwrap();
+    let open = || Ledger::open(state.path(), "lab", &machine("a")).unwrap();
+    for (step, version) in [(AdoptionStep::Watching, 2), (AdoptionStep::Done, 1)] {
+        let adoption = Some(Adoption { step, sqlite: false, order: 0, failed: None });
+        open().commit(Record { adoption: adoption.clone(), ..Record::new("lab") }).unwrap();
+        assert_eq!(open().record().adoption, adoption);
+        rewrite(state.path(), |inner| assert_eq!(inner["version"], version));
+    }
 }

@@ -117,8 +117,11 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::MachineUnwell,
         Rule::K3sUpgradeHalted,
         Rule::K3sSettingsFailed,
+        Rule::AdoptionBlocked,
+        Rule::AdoptionFailed,
     ];
-    let lasting = status.why.iter().filter(|why| why.is_any(&lasting));
+    let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
+    let lasting = others.filter(|why| why.is_any(&lasting));
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
@@ -281,7 +284,16 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
     let closed = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
     let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
     let closed = alarm || status.why.iter().any(closed);
-    if !closed && !status.has_just_begun() && servers.len() + silent < wanted {
+    if status.only_watches() {
+        let is_unseen =
+            |name: &&str| !servers.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name);
+        let unseen: Vec<&str> = status.k3s.voters.keys().map(String::as_str).filter(is_unseen).collect();
+        if !unseen.is_empty() {
+            let detail = format!("Muster does not see these servers: {}", super::listed(&unseen));
+            let next = "for each: muster invite | ssh root@ADDRESS sh";
+            found.push(finding(FixedBy::You, None, Why::new(Rule::AdoptionWatching, detail, next)));
+        }
+    } else if !closed && !status.has_just_begun() && servers.len() + silent < wanted {
         let (fixed_by, next) = match status.wanted.spares {
             0 => (FixedBy::You, "start a machine: it joins by itself"),
             _ => (FixedBy::Muster, "an agent is promoted"),

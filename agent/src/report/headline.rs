@@ -161,6 +161,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn counts(&self) -> String {
+        let (seen, voters) = (self.vote + self.voteless.len(), self.status.k3s.voters.len());
+        if self.status.only_watches() && seen < voters {
+            return format!("Muster watches {seen} of {voters} servers; invite the others");
+        }
         let wanted = self.status.wanted.servers.max(self.vote);
         let alone = wanted == 1 && self.status.peers.is_empty();
         let does = serves_how(self.status, self.vote);

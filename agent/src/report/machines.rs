@@ -49,6 +49,7 @@ impl Status {
             muster: self.wanted.muster.clone().map(Box::new),
             version: known(&self.version),
             ignores_remove: false,
+            adoption: self.node.adoption.clone(),
             refusal: self.refusal.clone(),
         }
     }

@@ -21,7 +21,7 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, GossipCounters, RefusalClaim, Role, WantedRole, role_or_unknown};
 use crate::ledger::{Data, Record};
 use crate::report::decisions::Kind;
-use crate::types::{Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
+use crate::types::{AdoptionClaim, Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
 use muster_core::config::{FoundingMode, HealingMode, Settings};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -183,6 +183,9 @@ pub struct StatusNode {
     pub balances: bool,
     pub era: u64,
     pub generation: u64,
+    /// Set if another tool installed its k3s.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Box<AdoptionClaim>>,
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
@@ -192,6 +195,11 @@ pub struct StatusNode {
 const HEARD: f64 = 30.0;
 
 impl Status {
+    /// Whether Muster only watches k3s here. Other members may not run Muster at all then.
+    pub fn only_watches(&self) -> bool {
+        self.node.adoption.as_ref().is_some_and(|adoption| adoption.watched)
+    }
+
     /// Whether the agent has just started. Machines may then seem to be missing because their gossip has not
     /// arrived yet.
     pub fn has_just_begun(&self) -> bool {
@@ -252,6 +260,9 @@ pub struct StatusPeer {
     /// Whether its Muster is too old for `muster remove` on another machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_remove: bool,
+    /// Set if another tool installed its k3s.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Box<AdoptionClaim>>,
     /// Work that it refuses or cannot do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
@@ -402,6 +413,7 @@ pub fn status(
             role: plan.role,
             balances: settings.balances && record.data == Data::None,
             era: record.era,
+            adoption: crate::decide::adoption::claim(seen, record),
             generation: seen.node.generation,
             zone: seen.zone(settings).to_owned(),
         },
@@ -438,6 +450,7 @@ pub fn status(
                 muster: peer.claim.restart.muster.clone(),
                 version: Some(version_of(&peer.claim)),
                 ignores_remove: peer.claim.muster_version.is_none(),
+                adoption: peer.claim.adoption.clone(),
                 refusal: peer.claim.refusal.clone(),
             })
             .collect(),
@@ -451,7 +464,7 @@ pub fn status(
                 FoundingMode::Never => Vec::new(),
             },
             servers: settings.servers,
-            heals: settings.healing.mode == HealingMode::Auto,
+            heals: settings.healing.mode == HealingMode::Auto && record.adopting().is_none(),
             grace_seconds: settings.healing.grace.as_secs(),
             backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
         },

@@ -46,6 +46,12 @@ pub struct Met {
 }
 
 impl Met {
+    /// The seconds from the first failed write to the end of the last one, at most.
+    pub fn outage(&self) -> f64 {
+        let span = self.lost_at.first().zip(self.lost_at.last()).map_or(0.0, |(first, last)| last - first);
+        span + Duration::from_millis(self.slowest).as_secs_f64()
+    }
+
     /// Takes one write off the lost ones for each handover at its start.
     fn excuse(&mut self, handovers: impl Iterator<Item = f64>) {
         for handover in handovers {
@@ -69,18 +75,38 @@ impl Writer {
     /// # Errors
     /// The server has no administrator's certificate.
     pub fn start(net: &Net, server: &Host, at: SocketAddr) -> Result<Self> {
+        Self::with_retry(net, server, at, None)
+    }
+
+    /// The same, but a failed write is sent once more to `other`, as by a client of several servers.
+    ///
+    /// # Errors
+    /// The server has no administrator's certificate.
+    pub fn with_retry(net: &Net, server: &Host, at: SocketAddr, other: Option<SocketAddr>) -> Result<Self> {
         let file = |name: &str| server.shell(&format!("cat {TLS}/{name}"));
         let ca = file("server-ca.crt")?;
-        let shown =
-            ClientCertificate::new(&file("client-admin.crt")?, &Secret::new(file("client-admin.key")?));
+        let (certificate, key) = (file("client-admin.crt")?, Secret::new(file("client-admin.key")?));
         let (net, name, stop) = (net.clone(), server.name.clone(), Arc::new(AtomicBool::new(false)));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             on_switch(&net, || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 let http = Http::new();
-                let api = KubeApi::new(&http, at, ca.into_bytes(), shown);
-                runtime.block_on(write(&api, &name, &annotation(at.ip()), &stopped))
+                let api = |at| {
+                    KubeApi::new(
+                        &http,
+                        at,
+                        ca.clone().into_bytes(),
+                        ClientCertificate::new(&certificate, &key),
+                    )
+                };
+                runtime.block_on(write(
+                    &api(at),
+                    other.map(api).as_ref(),
+                    &name,
+                    &annotation(at.ip()),
+                    &stopped,
+                ))
             })
         });
         Ok(Self { stop, thread })
@@ -109,7 +135,13 @@ pub fn annotation(at: IpAddr) -> String {
     format!("lab/{at}")
 }
 
-async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBool) -> Result<Met> {
+async fn write(
+    api: &KubeApi<'_>,
+    other: Option<&KubeApi<'_>>,
+    node: &str,
+    annotation: &str,
+    stop: &AtomicBool,
+) -> Result<Met> {
     let (mut met, started) = (Met::default(), Instant::now());
     while !stop.load(Ordering::Relaxed) {
         met.writes += 1;
@@ -125,6 +157,9 @@ async fn write(api: &KubeApi<'_>, node: &str, annotation: &str, stop: &AtomicBoo
             tokio::time::sleep(EVERY).await;
             met.again += 1;
             answer = api.merge_node(node, fields.clone(), None).await;
+        }
+        if let (Err(_), Some(other)) = (&answer, other) {
+            answer = other.merge_node(node, fields, None).await;
         }
         match answer {
             Ok(()) => met.kept = met.writes,

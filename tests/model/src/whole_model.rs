@@ -54,6 +54,8 @@ impl Whole {
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
                 | Act::Mark
+                | Act::Adopt { .. }
+                | Act::StopInTurn { .. }
                 | Act::PromoteLearner { .. }
                 | Act::Restart { .. }
                 | Act::Pause { .. }

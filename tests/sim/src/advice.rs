@@ -150,6 +150,12 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::DataMissing, Restores),
     (Rule::K3sPasswordsChanging, Restores),
     (Rule::K3sServiceForeign, FILES),
+    (Rule::AdoptionWatching, Runs),
+    (Rule::Adopting, Looks),
+    (Rule::AdoptionBlocked, FILES),
+    (Rule::AdoptionFailed, Runs),
+    (Rule::GateWatchedEmpty, FILES),
+    (Rule::AdoptionRefused, FILES),
     (Rule::TaskFailed, Outside("there are no background tasks in the simulator")),
     (Rule::MountMissing, Restores),
     (Rule::DataReplaced, Outside("nobody moves files in the simulator")),
@@ -255,6 +261,8 @@ pub enum Command {
     Upgrade,
     /// `muster founding open`: [`World::open_founding`] runs it after the faults have ended.
     Open,
+    /// `muster adopt`: a history of an adoption runs it by itself.
+    Adopt,
     /// A command that is not in this list.
     Other,
 }
@@ -287,6 +295,7 @@ pub fn commands(next: &str) -> Vec<Command> {
             _ if words.starts_with("leave --cancel") => Command::Stay,
             _ if words.starts_with("fold") => Command::Fold,
             _ if words.starts_with("upgrade k3s") => Command::Upgrade,
+            _ if words.starts_with("adopt") => Command::Adopt,
             _ => Command::Other,
         })
         .collect()
@@ -408,7 +417,7 @@ impl World {
             Command::Upgrade => self.obey_upgrade(number),
             // These apply only after a violation, which has ended the history, or after the faults have
             // ended.
-            Command::Fold | Command::Other | Command::Open => {}
+            Command::Fold | Command::Other | Command::Open | Command::Adopt => {}
         }
     }
 

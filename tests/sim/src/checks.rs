@@ -173,7 +173,7 @@ impl World {
             self.broken(|| format!("two certificates are believed in era {}", record.era));
         }
         let chosen = self.truth.chosen.iter().any(|c| c.cluster_id == certificate.cluster_id);
-        if !chosen && !self.control.without_votes() {
+        if !chosen && !self.control.without_votes() && record.adoption.is_none() {
             self.broken(|| "a certificate was stored that was not chosen".to_owned());
         }
         self.truth.stored.push(stored);
@@ -290,7 +290,11 @@ impl World {
                     _ => serving = Some((record.era, cluster)),
                 }
             }
-            if record.data == Kept::None && machine.k3s.is_some() && !machine.disk.damaged {
+            if record.data == Kept::None
+                && machine.k3s.is_some()
+                && !machine.disk.damaged
+                && machine.installed.is_none()
+            {
                 broken = Some(format!("{} runs k3s without its ledger's word", machine.name));
             }
             // Once a certificate is known, only its founder may still be configured to create a cluster.

@@ -99,11 +99,12 @@ impl One<'_> {
             _ => {}
         }
         self.world.look_at_release(number, seen);
+        self.world.look_at_adoption(number, seen);
     }
 
     /// Passes the observation on to the simulated background tasks.
     pub fn steer_healing(&mut self, seen: &Observed) {
-        let wants = self.world.releases.is_some() && wants_turn(seen);
+        let wants = (self.world.releases.is_some() || seen.record.adoption.is_some()) && wants_turn(seen);
         let machine = self.world.machine(self.number);
         machine.healer.wants_turn = wants;
         machine.healer.told_until = seen.heal.lease.yes().and_then(|holder| holder.until);

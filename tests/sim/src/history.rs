@@ -32,6 +32,8 @@ pub enum Kind {
     Recovery,
     /// An upgrade of k3s in a serving cluster.
     Upgrading,
+    /// The adoption of a cluster that another tool has installed.
+    Adopting,
 }
 
 /// The parameters of a history.
@@ -130,6 +132,7 @@ pub fn run(script: Script) -> History {
         Kind::Healing => return crate::healing::run(script),
         Kind::Recovery => return crate::recovery::run(script),
         Kind::Upgrading => return crate::release::run(script),
+        Kind::Adopting => return crate::adoption::run(script),
     }
     let mut dice = Dice::new(script.seed.wrapping_mul(0x5851_f42d_4c95_7f2d));
     if script.listed || script.control == Control::UnlistedVote {

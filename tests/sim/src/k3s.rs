@@ -62,6 +62,11 @@ impl World {
     fn gate(&mut self, number: u8, role: K3sRole) -> bool {
         let machine = &self.machines[usize::from(number) - 1];
         let facts = self.gate_facts(machine);
+        if machine.installed.is_some()
+            && let Some(starts) = self.gate_of_adoption(number, role, facts.clone())
+        {
+            return starts;
+        }
         match may_start(role, &facts, DATA_DIR.as_ref()) {
             Ok(()) => true,
             Err(why) => {

@@ -139,6 +139,8 @@ pub struct Machine {
     /// When k3s dies by itself.
     pub k3s_dies: Option<Duration>,
     pub routine: crate::routine::Routine,
+    /// Set if another tool has installed its k3s.
+    pub installed: Option<crate::adoption::Installed>,
 
     /// The agent's memory: the ledger as it wrote it.
     pub record: Arc<Record>,

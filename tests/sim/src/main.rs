@@ -5,6 +5,7 @@
 //! gives one history.
 
 mod address;
+mod adoption;
 mod advice;
 mod checks;
 mod checksum;
@@ -116,6 +117,9 @@ struct Cli {
     /// Histories of upgrades instead: another release of k3s, reboots or a new key for Secrets in a cluster that serves, while machines fail.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     upgrading: bool,
+    /// Histories of adoptions instead: another tool's cluster is taken over while machines fail.
+    #[arg(long, conflicts_with_all = ["healing", "recovery", "upgrading"])]
+    adopting: bool,
     /// Histories of founding in which a lost cluster comes back from a backup, in groups that are larger than `founders` allows.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     restoring: bool,
@@ -161,6 +165,7 @@ impl Cli {
             _ if self.healing => Kind::Healing,
             _ if self.restoring => Kind::Restoring,
             _ if self.upgrading => Kind::Upgrading,
+            _ if self.adopting => Kind::Adopting,
             kind => kind,
         }
     }
@@ -228,7 +233,7 @@ fn controls(cli: &Cli, threads: usize) -> ExitCode {
         Kind::Founding | Kind::Restoring => !cli.healing && !cli.recovery,
         Kind::Healing => !cli.recovery,
         Kind::Recovery => !cli.healing,
-        Kind::Upgrading => !cli.healing && !cli.recovery,
+        Kind::Upgrading | Kind::Adopting => !cli.healing && !cli.recovery,
     };
     let mut all = true;
     println!("{:<20} {:>10} {:>7} {:>6}  first", "broken on purpose", "histories", "caught", "stuck");

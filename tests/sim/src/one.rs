@@ -12,7 +12,7 @@ use muster_core::decide::{
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{ClusterId, Known, Rule, Why};
+use muster_core::types::{AdoptionStep, ClusterId, Known, Rule, Why};
 
 use crate::control::Control;
 use crate::machine::{Data, Token, Writes};
@@ -60,7 +60,7 @@ impl One<'_> {
         Some(Outcome::Failed(cause.to_owned()))
     }
 
-    fn configure(&mut self, wanted: K3sWanted) -> Outcome {
+    pub fn configure(&mut self, wanted: K3sWanted) -> Outcome {
         let agent_alone = matches!(&wanted, K3sWanted::InCluster { role: Role::Agent, server: None, .. });
         let armed = self.world.control == Control::NoDisarm
             && self.world.machine(self.number).disk.config == Some(K3sWanted::Provisional)
@@ -237,7 +237,8 @@ impl Door for One<'_> {
     async fn commit(&mut self, mut record: Record) -> Result<Record, Why> {
         // A crash may come before the write, or after it and before anything is published.
         let recovers = self.world.recovers.is_some() && matches!(record.data, Kept::Recovering { .. });
-        if self.heal_point(recovers) || self.effect() {
+        let adopts = record.adoption != self.world.machine(self.number).record.adoption;
+        if self.heal_point(recovers || adopts) || self.effect() {
             return Err(Why::named("power-cut", "", ""));
         }
         self.settled = false;
@@ -282,7 +283,7 @@ impl Door for One<'_> {
         machine.record = written;
         machine.in_doubt = false;
         self.world.durable(number);
-        if self.heal_point(false) || self.effect() {
+        if self.heal_point(adopts) || self.effect() {
             Err(Why::named("power-cut", "", ""))
         } else {
             Ok(record)
@@ -326,6 +327,8 @@ impl Door for One<'_> {
             Act::Restart { .. } | Act::Reboot { .. } | Act::ChangeKeys { .. } | Act::ChangeToken { .. }
         );
         let heals = heals || in_turn && self.world.releases.is_some();
+        let step = self.world.machine(self.number).record.adopting();
+        let heals = heals || step.is_some_and(|step| step != AdoptionStep::Watching);
         if self.heal_point(heals) || self.effect() {
             return Outcome::Failed("power cut".to_owned());
         }
@@ -383,7 +386,10 @@ impl Door for One<'_> {
                 self.world.start_k3s(number);
                 Outcome::Done
             }
-            Act::Stop { .. } => {
+            Act::Stop { .. } | Act::StopInTurn { .. } => {
+                if matches!(act, Act::StopInTurn { .. }) {
+                    self.world.check_turn(number);
+                }
                 let machine = self.world.machine(number);
                 machine.k3s = None;
                 machine.k3s_again = None;
@@ -417,6 +423,7 @@ impl Door for One<'_> {
             Act::FetchMuster { .. } | Act::TryMuster => {
                 unreachable!("every machine has the same Muster here")
             }
+            Act::Adopt { wanted } => self.adopt(wanted),
             Act::Pause { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {
                 match self.world.reset_etcd(number, recovery, attempt) {

@@ -23,6 +23,9 @@ impl Suite {
             Kind::Healing => HEALING,
             Kind::Recovery => RECOVERY,
             Kind::Upgrading => UPGRADING,
+            Kind::Adopting => {
+                Self { name: "adoptions", command: "cargo sim --adopting", failed_once: &[], ..FOUNDING }
+            }
         }
     }
 }

@@ -164,6 +164,7 @@ impl World {
             k3s_again: None,
             k3s_dies: None,
             routine: Default::default(),
+            installed: None,
             ears: Ears::default(),
             counter: 0,
             checks: Vec::new(),

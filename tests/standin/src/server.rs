@@ -242,7 +242,16 @@ async fn start_database(shared: &Arc<Shared>, access: Option<Access>) -> Result<
         // A tombstoned member also gets here if its token matches no CA on disk and its server did not
         // answer. It creates a cluster, as k3s does. With the CA on disk, access needs no answer, and the
         // member joins.
-        (false, None) => join::new_cluster(shared, false),
+        (false, None) => {
+            join::new_cluster(shared, false)?;
+            if let Some(etcd) = shared.etcd.get().filter(|_| shared.paths.state_db().exists()) {
+                wait_for_etcd(shared).await;
+                logs::info("Migrating content from sqlite to etcd");
+                let moved = Lone::open(shared.paths.state_db())?.migrate(etcd).await;
+                moved.map_err(|e| format!("failed to migrate content from sqlite to etcd: {e}"))?;
+            }
+            Ok(())
+        }
         (false, Some(access)) => {
             tokio::spawn(join::poll_join(Arc::clone(shared), access));
             Ok(())

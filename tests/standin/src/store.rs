@@ -50,6 +50,18 @@ impl Lone {
         Ok(Self { file, state: Mutex::new(state) })
     }
 
+    /// Copies every key into a new etcd and renames the file, like `migrateFromSQLite`.
+    ///
+    /// # Errors
+    /// etcd's text, or the system's.
+    pub async fn migrate(self, etcd: &Client) -> Result<(), String> {
+        let state = self.state.into_inner().map_err(|_| "the store is poisoned".to_owned())?;
+        for (key, (value, _)) in &state.entries {
+            etcd.put(key, value, None, LIMIT).await?;
+        }
+        std::fs::rename(&self.file, self.file.with_extension("db.migrated")).map_err(|e| e.to_string())
+    }
+
     fn change(&self, key: &str, value: Option<&str>, expected: Option<i64>) -> Result<Option<i64>, String> {
         let mut state = self.state.lock().map_err(|_| "the store is poisoned".to_owned())?;
         let current = state.entries.get(key).map_or(0, |(_, revision)| *revision);

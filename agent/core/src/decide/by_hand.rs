@@ -34,6 +34,6 @@ pub(super) fn data_replaced(seen: &Observed) -> Option<Why> {
     seen.k3s.data_replaced.then(|| Why::new(Rule::DataReplaced, detail, next))
 }
 
-fn start_command(role: Role) -> &'static str {
+pub(super) fn start_command(role: Role) -> &'static str {
     if role == Role::Server { "systemctl start k3s" } else { "systemctl start k3s-agent" }
 }

@@ -24,6 +24,7 @@ const MUSTER_WRITES: &str = "Muster writes it and starts k3s when this machine's
 
 /// Decides whether k3s may start in this role.
 pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<(), Why> {
+    check_adoption(facts)?;
     let is_member = facts.ledger.yes().is_some_and(|ledger| ledger.member);
     let has_data = !facts.disk.ca.is_absent() || !facts.disk.kubelet_certificate.is_absent();
     if let Some(mount) = facts.missing_mount.as_ref().filter(|mount| mount.hides_data(is_member, has_data)) {
@@ -49,6 +50,42 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<()
             }
             Ok(())
         }
+    }
+}
+
+/// The advice for a watched server without data.
+pub(super) const WATCHED_EMPTY: &str = "if its disk is not mounted, mount it and start k3s. If the data is gone, make sure that k3s has a \
+server and a token to join with, run muster adopt --undo, and start k3s";
+
+/// The gate of another tool's unit. It leaves the settings to that tool, and only keeps a server from starting
+/// on empty or half-copied data.
+pub fn may_start_watched(role: K3sRole, facts: &GateFacts) -> Result<(), Why> {
+    check_adoption(facts)?;
+    if role == K3sRole::Agent {
+        return Ok(());
+    }
+    let adoption = facts.ledger.yes().and_then(|ledger| ledger.adoption.as_ref());
+    let (disk, may_be_sqlite) = (&facts.disk, adoption.is_none_or(|adoption| adoption.sqlite));
+    match (&disk.wal, &disk.sqlite) {
+        // k3s takes any log of etcd for a whole one, and does not copy again.
+        (Known::Yes(()), Known::Yes(()) | Known::Unknown(_)) if may_be_sqlite => {
+            refuse(Rule::GateAdopting, "the move from sqlite to etcd broke off", "Muster goes back to sqlite")
+        }
+        (Known::Yes(()), _) if disk.tombstone.is_absent() => Ok(()),
+        (Known::Absent, Known::Yes(())) if may_be_sqlite => Ok(()),
+        _ => {
+            let detail = "this server has no data of a member, and k3s might create a new cluster";
+            refuse(Rule::GateWatchedEmpty, detail, WATCHED_EMPTY)
+        }
+    }
+}
+
+fn check_adoption(facts: &GateFacts) -> Result<(), Why> {
+    match facts.ledger.yes().and_then(|ledger| ledger.adoption.as_ref()) {
+        Some(adoption) if adoption.step.closes_gate() => {
+            refuse(Rule::GateAdopting, "Muster is changing k3s's files", "it starts k3s when that is done")
+        }
+        _ => Ok(()),
     }
 }
 

@@ -15,7 +15,8 @@ use super::plan::{Act, K3sWanted};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
-use crate::types::{Datastore, Known};
+use crate::types::AdoptionStep::{Resuming, Reverting, Stopping, Switching, Trying, Watching};
+use crate::types::{Datastore, Known, Switch};
 
 /// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +74,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         Act::RemoveNode { name, .. } => vec![Question::Quorum, Question::Node(name.clone())],
         Act::Restart { role: Role::Server, .. }
         | Act::Reboot { role: Role::Server }
+        | Act::StopInTurn { role: Role::Server }
         | Act::ChangeKeys { .. }
         | Act::Pause { costs_quorum: false } => {
             vec![Question::Quorum]
@@ -94,6 +96,8 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Retire { .. }
         | Act::Restart { role: Role::Agent | Role::Undecided | Role::Unknown, .. }
         | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
+        | Act::StopInTurn { role: Role::Agent | Role::Undecided | Role::Unknown }
+        | Act::Adopt { .. }
         | Act::Pause { costs_quorum: true }
         | Act::Mark
         | Act::PromoteLearner { .. }
@@ -113,7 +117,19 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
     let ledger = |allows: bool| {
         if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
     };
+    if let Some(step) = record.adopting() {
+        return match (act, step) {
+            (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => restarts(facts),
+            (Act::StopInTurn { .. }, Switching(Switch::Service))
+            | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
+            | (Act::Start { .. }, Trying(_) | Resuming)
+            | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_))
+            | (Act::Backup { .. }, _) => Ok(()),
+            _ => ledger(false),
+        };
+    }
     match act {
+        Act::Adopt { .. } | Act::StopInTurn { .. } => ledger(false),
         // These steps lose nothing. The Lease picks one holder of the address.
         Act::PrepareHost
         | Act::HoldAddress { .. }

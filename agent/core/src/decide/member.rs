@@ -217,7 +217,7 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     })
 }
 
-fn serving(settings: &Settings, role: Role) -> Why {
+pub(super) fn serving(settings: &Settings, role: Role) -> Why {
     let word = if role == Role::Server { "server" } else { "agent" };
     Why::new(Rule::Serving, format!("{word} of cluster {}", settings.cluster), "nothing to do")
 }

@@ -5,6 +5,7 @@
 //! reads the world through `view.rs`, and no rule calls another one.
 
 pub mod address;
+pub mod adoption;
 mod backups;
 mod by_hand;
 mod database;
@@ -86,6 +87,17 @@ const FIRST: &[First] = &[
 
 /// Computes the plan for an observation.
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
+    let mut plan = adoption::decide(seen, settings).unwrap_or_else(|| of_own_k3s(seen, settings));
+    remember(seen, &mut plan);
+    plan.role = role_of(&seen.record);
+    // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
+    let backup = backups::next_step(seen, settings, &plan);
+    plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
+    plan
+}
+
+/// The plan of a machine whose k3s is Muster's to run.
+fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
     let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
@@ -110,8 +122,6 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::named(seen));
     keep_node_name(seen, &mut plan);
-    remember(seen, &mut plan);
-    plan.role = role_of(&seen.record);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::gave_up(seen).is_none();
     // Prepare the host and the binary while peer discovery is still running.
@@ -123,9 +133,6 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
     plan.acts.extend((begins && lacks_k3s && !runs_none).then_some(Act::FetchK3s));
     plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
-    // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
-    let backup = backups::next_step(seen, settings, &plan);
-    plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
     plan
 }
 

@@ -125,6 +125,10 @@ pub enum Act {
         /// Whether to switch to the staged release first.
         next: bool,
     },
+    /// Give k3s's files the content that the adoption's step in the ledger needs.
+    Adopt { wanted: K3sWanted },
+    /// Stop a k3s that serves, once its clients have moved away.
+    StopInTurn { role: Role },
     /// Reboot this machine.
     Reboot { role: Role },
     /// Have k3s take a step towards a new key for Secrets.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::adoption::AdoptionSeen;
 use super::heal::passwords::PasswordsSeen;
 use super::heal::{
     Check, HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, RebootHeld, Requests, RestartSeen, RestoreSeen,
@@ -20,7 +21,7 @@ use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::labels::Labelled;
-use crate::types::{CaHash, ClusterId, Known, LogEnd, MemberSeen};
+use crate::types::{AdoptionStep, CaHash, ClusterId, Known, LogEnd, MemberSeen};
 
 /// The readings of one tick. [`Observed`] describes the fields of the same name.
 #[derive(Debug)]
@@ -67,6 +68,8 @@ pub struct HealReadings {
     pub trial: Option<TrialReading>,
     pub requests: Requests,
     pub restore: RestoreSeen,
+    /// Without `since`.
+    pub adoption: AdoptionSeen,
 }
 
 /// The latest survey of the cluster. By default everything is unknown.
@@ -113,6 +116,7 @@ pub struct Memory {
     watcher: Watcher,
     since: Since,
     serving_since: Option<Duration>,
+    adopting: (Option<AdoptionStep>, Duration),
     trial: Trial,
     settings_trial: SettingsTrial,
     settings_version: u64,
@@ -129,6 +133,7 @@ impl Memory {
             watcher: Watcher::new(now),
             since,
             serving_since: None,
+            adopting: (None, now),
             trial,
             settings_trial,
             settings_version: 0,
@@ -174,6 +179,10 @@ impl Memory {
         // Not in the watcher: with a database, only the completed facts show whether a server serves.
         self.serving_since = seen.serves().then(|| self.serving_since.unwrap_or(now));
         seen.watch.serving_since = self.serving_since;
+        if self.adopting.0 != seen.record.adopting() {
+            self.adopting = (seen.record.adopting(), now);
+        }
+        heal.adoption.since = self.adopting.1;
         let trial = heal.trial.take();
         let mut heal = heal.interpret(&seen);
         if let Some(trial) = trial {
@@ -246,6 +255,7 @@ impl HealReadings {
             restart: self.restart,
             requests: self.requests,
             restore: self.restore,
+            adoption: self.adoption,
             since: Since::default(),
             judged: None,
         }

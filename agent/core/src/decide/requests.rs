@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use super::AnnulRequest;
+use super::adoption::AdoptRequest;
 use super::heal::KeysRequest;
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
-use crate::ledger::Record;
+use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
 use crate::types::{MusterProgress, Upgrade};
 
@@ -70,6 +71,16 @@ impl Expires for Upgrade {
 impl Expires for MusterProgress {
     fn counts(&self, record: &Record, _: ReadAt) -> bool {
         record.certificate.as_ref().is_none_or(|ours| ours.cluster_id == self.release.cluster)
+    }
+}
+
+impl Expires for AdoptRequest {
+    /// Valid until it is in the ledger.
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        match self {
+            Self::Watch { .. } => record.data == Data::None,
+            Self::TakeOver { order } => record.adoption.as_ref().is_some_and(|known| known.order < *order),
+        }
     }
 }
 

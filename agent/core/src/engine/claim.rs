@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use crate::config::Settings;
-use crate::decide::{Observed, Plan, heal, permission_claim, release, requested_backup};
+use crate::decide::{Observed, Plan, adoption, heal, permission_claim, release, requested_backup};
 use crate::gossip::{Ask, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
@@ -85,6 +85,7 @@ pub fn build_claim(
         ending: seen.heal.requests.notice.is_some(),
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
+        adoption: adoption::claim(seen, record),
         asks,
         why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
     }

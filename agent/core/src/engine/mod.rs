@@ -137,6 +137,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::HoldDatabase { .. } | Act::FreeDatabase => Rule::DatastoreFounder,
         Act::Halt => Rule::DatastoreReplaced,
         Act::RaiseDatabase => Rule::DatastoreRestored,
+        Act::Adopt { .. } | Act::StopInTurn { .. } => Rule::Adopting,
         Act::Mark => Rule::MarkFailed,
         Act::Heal { .. } => Rule::RemedyFailed,
     }

@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 use crate::types::{
-    ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule, Upgrade,
+    AdoptionClaim, ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule,
+    Upgrade,
 };
 
 /// The role asked for in the configuration.
@@ -342,6 +343,8 @@ pub struct Claim {
     /// The backup that an operator chose on this machine for a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Box<AdoptionClaim>>,
     /// Its request to other machines. Agents of version 0.1.0 do not set this field, so read it through
     /// [`Claim::asks`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -391,6 +394,7 @@ impl Claim {
             pods_by_route: false,
             backup: None,
             restores: None,
+            adoption: None,
             ending: false,
             balances: false,
             answers: false,

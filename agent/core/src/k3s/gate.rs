@@ -3,7 +3,7 @@
 use super::facts::{DiskFacts, Foreign, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
 use crate::ledger::{Data, Record, RecoveryStep};
-use crate::types::{CaHash, Known};
+use crate::types::{Adoption, CaHash, Known};
 
 /// The ledger's facts that matter for starting k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,6 +21,7 @@ pub struct GateLedger {
     pub role: Option<K3sRole>,
     /// Why a recovery of the cluster keeps k3s from starting as a server here.
     pub fenced: Option<String>,
+    pub adoption: Option<Adoption>,
 }
 
 impl GateLedger {
@@ -42,6 +43,7 @@ impl GateLedger {
         };
         Self {
             fenced: unfinished,
+            adoption: record.adoption.clone(),
             certificate: record.certificate.as_ref().map(|certificate| certificate.ca_hash.clone()),
             provisional_armed: matches!(record.data, Data::Provisional { .. }),
             member: record.is_member(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Role;
-use crate::types::{ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
+use crate::types::{Adoption, AdoptionStep, ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
 
 /// The state of k3s's data on this machine, as this node recorded it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -171,6 +171,9 @@ pub struct Record {
     /// because volumes are bound to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
+    /// Set if another tool installed this machine's k3s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Adoption>,
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 
@@ -183,6 +186,11 @@ impl Record {
     /// Whether this machine knows no cluster and has no data of k3s.
     pub fn is_new(&self) -> bool {
         self.certificate.is_none() && self.data == Data::None
+    }
+
+    /// The step of an adoption, until Muster has taken k3s over.
+    pub fn adopting(&self) -> Option<AdoptionStep> {
+        self.adoption.as_ref().map(|adoption| adoption.step).filter(|step| *step != AdoptionStep::Done)
     }
 
     /// The same record with another state of the data.

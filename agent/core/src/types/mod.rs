@@ -2,6 +2,7 @@
 //!
 //! Nothing here touches a socket, file, clock or random source.
 
+mod adoption;
 mod causes;
 mod columns;
 mod datastore;
@@ -23,6 +24,7 @@ mod url;
 mod why;
 pub mod zones;
 
+pub use adoption::{Adoption, AdoptionClaim, AdoptionStep, Switch};
 pub use causes::{chain, first_cause};
 pub use columns::columns;
 pub use datastore::Datastore;

@@ -76,12 +76,20 @@ pub(super) enum Command {
                             (umask 077; muster invite --cloud-init > user-data)"
     )]
     Invite(invite::InviteArgs),
-    /// Check a k3s cluster that another tool has installed, and show what puts it at risk. Run it on a server, as root.
+    /// Check a k3s cluster that another tool has installed, and let Muster look after it. Run it on a server, as root.
     ///
-    /// It changes nothing. Muster cannot take the cluster over.
-    #[command(after_help = "Example:\n  muster adopt\n\n\
-                      Exit codes: 0 no risk, 1 k3s does not answer, 3 a check could not be made, 4 there is a risk.")]
-    Adopt,
+    /// Without a flag it shows what puts the cluster at risk, and changes nothing.
+    #[command(after_help = "Examples:
+  muster adopt                check the cluster
+  \
+        muster adopt --yes          back it up and watch it
+  \
+        muster adopt --take-over    heal and upgrade it, too
+
+\
+        Exit codes: 0 done, or no risk; 1 failed or refused; 3 a check could not be made;
+4 there is a risk, or a person must act.")]
+    Adopt(super::adopt::AdoptArgs),
     /// Show what muster apply would change on this host. Changes nothing.
     #[command(after_help = "Example:\n  muster plan")]
     Plan(HostArgs),
@@ -276,6 +284,9 @@ pub(super) enum Command {
         /// Directory of k3s's data. With this and --state-dir no configuration is read.
         #[arg(long)]
         k3s_data_dir: Option<PathBuf>,
+        /// The unit is another tool's.
+        #[arg(long)]
+        watched: bool,
     },
     /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
     #[command(hide = true)]
@@ -428,12 +439,33 @@ impl Command {
         matches!(self, Self::Run | Self::Gate { .. } | Self::Clock)
     }
 
+    /// Whether the command changes k3s or the membership, which Muster does only where it runs k3s itself.
+    pub(super) fn needs_own_k3s(&self) -> bool {
+        let may_change = matches!(
+            self,
+            Self::Leave { .. }
+                | Self::Remove(_)
+                | Self::Uninstall(_)
+                | Self::Recover(_)
+                | Self::Fold { .. }
+                | Self::Reset { .. }
+                | Self::Secrets(_)
+                | Self::Upgrade { .. }
+                | Self::Drill(_)
+                | Self::Founding(_)
+                | Self::Token(TokenCommand::Rotate(_))
+        );
+        may_change && !self.only_shows()
+    }
+
     /// Whether the command changes nothing, and may be ended at any moment.
     pub(super) fn only_shows(&self) -> bool {
+        if let Self::Adopt(args) = self {
+            return args.only_looks();
+        }
         matches!(
             self,
             Self::Plan(_)
-                | Self::Adopt
                 | Self::Doctor { .. }
                 | Self::Status(_)
                 | Self::Why { .. }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::cli::args::GateRole;
 use crate::cli::{DONE, FAILED, Invocation};
-use crate::decide::gate::may_start;
+use crate::decide::gate::{may_start, may_start_watched};
 use crate::k3s::config::started::Started;
 use crate::k3s::gate::GateLedger;
 use crate::k3s::service::logtext::GATE_OPENED;
@@ -14,7 +14,12 @@ use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
 use crate::types::Known;
 
-pub(crate) fn gate(ctx: &Invocation, role: GateRole, data_dir: Option<PathBuf>) -> anyhow::Result<u8> {
+pub(crate) fn gate(
+    ctx: &Invocation,
+    role: GateRole,
+    data_dir: Option<PathBuf>,
+    watched: bool,
+) -> anyhow::Result<u8> {
     // The unit names both directories: an existing member must start even if the configuration is
     // half-written.
     let (state_dir, data_dir) = match (&ctx.flags.state_dir, data_dir) {
@@ -35,7 +40,7 @@ pub(crate) fn gate(ctx: &Invocation, role: GateRole, data_dir: Option<PathBuf>) 
         GateRole::Server => K3sRole::Server,
         GateRole::Agent => K3sRole::Agent,
     };
-    match may_start(role, &facts, &paths.data_dir) {
+    match if watched { may_start_watched(role, &facts) } else { may_start(role, &facts, &paths.data_dir) } {
         Ok(()) => {
             // At a terminal this is only a query, and k3s does not start.
             if !std::io::stdin().is_terminal() {

@@ -19,6 +19,8 @@ pub(crate) struct Detail {
 }
 
 impl Detail {
+    pub(crate) const BRIEF: Self = Self { verbose: false, brief: true };
+
     pub(crate) fn is_verbose(self) -> bool {
         self.verbose || !self.brief && !io::stdout().is_terminal()
     }

@@ -47,6 +47,9 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     fs::remove(&status_file)?;
     let runtime = runtime()?;
     runtime.block_on(start_service(verbose))?;
+    if super::adopt::is_watched(ctx) {
+        return super::adopt::follow_until_watched(ctx);
+    }
     if !verbose {
         return arrival::follow_until_ready(ctx);
     }

@@ -1,10 +1,10 @@
 //! Finds and reads the sources of the configuration: drop-ins, kernel command line, environment and flags.
 //! The only place that reads the environment.
 
-pub(crate) mod adopted;
 pub(super) mod fingerprint;
 pub(super) mod flags;
 pub(super) mod fragment;
+pub(crate) mod inherited;
 pub(super) mod kernel;
 pub(super) mod syntax;
 pub(super) mod trust;

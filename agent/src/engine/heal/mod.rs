@@ -65,6 +65,7 @@ impl Real {
             log: self.read_etcd_log(now, record, k3s, peers).await,
             restore: self.read_restore(record).await,
             passwords: self.k3s.observe_passwords(now, &self.http, k3s.votes()).await,
+            adoption: Default::default(),
         }
     }
 

@@ -45,7 +45,7 @@ pub(crate) fn elsewhere(
     let (by, wanted) = (interface(used)?, interface(address)?);
     (by != wanted).then(|| {
         let detail = format!(
-            "pods' packets to other machines leave by {by} ({used}), and this node's address is on {wanted} ({address}). The cluster was created that way by version 0.1.0, and its new machines do the same"
+            "pods' packets to other machines leave by {by} ({used}), and this node's address is on {wanted} ({address}). The cluster was created that way by version 0.1.0 or another installer, and its new machines do the same"
         );
         let next = "to change it, name the interface as flannel-iface in k3s.server-config and k3s.agent-config on every machine and restart \
                     k3s on all: pods on changed and unchanged machines do not reach each other";

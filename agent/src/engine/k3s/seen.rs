@@ -166,7 +166,7 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
 /// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and
 /// the advice does no harm.
 fn stranger(words: String) -> Why {
-    let next = "do not stop it and do not move its data: a cluster may depend on it, and Muster does not take over existing clusters. Leave this machine out of \
+    let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that cluster: muster adopt. Or leave this machine out of \
                 the group (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
     Why::new(Rule::ForeignK3s, words, next)
 }

@@ -108,8 +108,8 @@ fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
             "k3s already runs here ({process}), and Muster has no record of it. Do not stop it: a cluster may depend on it. Muster \
                  changes nothing on this machine"
         ),
-        "leave this machine to its cluster, and switch Muster off here: systemctl disable --now muster. Muster takes over no k3s that \
-             it did not install. If it did install this one and lost its state directory, put that back as it was last: k3s's unit asks \
+        "leave this machine to its cluster, and switch Muster off here: systemctl disable --now muster. To adopt that cluster: \
+         muster adopt. If Muster installed this k3s and lost its state directory, put that back as it was last: k3s's unit asks \
              Muster before each start",
     ))
 }

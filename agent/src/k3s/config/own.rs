@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::config_file::{ConfigFile, MARK, is_edited, is_musters, items, musters_keys, read_mapping};
 use super::extra_files::{extra_config_files, text_for_k3s, variables};
+use super::render::yaml;
 use crate::config::{
     K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
 };
@@ -153,11 +154,34 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
         keys.remove(&key);
         notes.push(ignored(format!("{} sets {}: {reason}", path.display(), brief(&key))));
     }
+    merge_into(&mut all, keys);
+    (all, notes)
+}
+
+/// The settings as they will be once [`write_kept`] has written these keys.
+pub fn with_keys(settings: &K3sSettings, mut keys: BTreeMap<String, Value>) -> K3sSettings {
+    let mut all = settings.clone();
+    all.tls_san.extend(keys.remove("tls-san").iter().flat_map(texts));
+    merge_into(&mut all, keys);
+    all
+}
+
+fn merge_into(settings: &mut K3sSettings, keys: BTreeMap<String, Value>) {
     let agents = keys.iter().filter(|(key, _)| is_for_agents(key));
     let agents = agents.map(|(key, value)| (key.clone(), value.clone())).collect();
-    all.agent_config = merged(agents, &settings.agent_config);
-    all.server_config = merged(keys, &settings.server_config);
-    (all, notes)
+    settings.agent_config = merged(agents, &settings.agent_config);
+    settings.server_config = merged(keys, &settings.server_config);
+}
+
+pub fn kept_file(paths: &Paths) -> PathBuf {
+    paths.config_dir().join(KEPT)
+}
+
+/// Writes the operator's flags of an adopted machine.
+pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), FsError> {
+    let text = format!("# This machine's own flags of k3s. Muster adds them to config.yaml.\n{}", yaml(keys));
+    fs::create_directory(&paths.config_dir(), 0o755)?;
+    fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
 }
 
 fn ignored(detail: String) -> Why {

@@ -1,5 +1,6 @@
 //! Renders files from values: config.yaml, token files, the systemd unit and the OpenRC script.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -79,14 +80,18 @@ pub fn shutdown_file(paths: &Paths) -> WantedFile {
     WantedFile { path, content: Secret::new(text), mode: 0o600 }
 }
 
-/// config.yaml: keys in alphabetical order, every text in double quotes, so that no value can be read as
-/// another type.
 pub fn config_text(spec: &K3sSpec) -> String {
-    let mut text = format!(
+    let head = format!(
         "# Written by muster for k3s {}; changes are overwritten.\n# Add keys with k3s.{}-config in muster's configuration.\n",
         spec.role, spec.role
     );
-    for (key, value) in &spec.keys {
+    head + &yaml(&spec.keys)
+}
+
+/// Keys in alphabetical order, every text in double quotes, so that no value can be read as another type.
+pub(super) fn yaml(keys: &BTreeMap<String, Value>) -> String {
+    let mut text = String::new();
+    for (key, value) in keys {
         let value = match value {
             Value::Array(items) if items.is_empty() => " []".to_owned(),
             Value::Array(items) => items.iter().map(|item| format!("\n  - {}", scalar(item))).collect(),

@@ -147,13 +147,13 @@ fn names_server(key: &str) -> bool {
 fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
     let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
-    let reason = "with it this machine would join the cluster of that server. Muster cannot join a cluster that it did not create, and finds \
+    let reason = "with it this machine would join the cluster of that server. For such a cluster, see muster adopt. Muster finds \
                   the servers of its own group by itself";
     (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
 }
 
 /// The flags with which another installer's service starts k3s, as keys.
-fn flags(unit: &str) -> BTreeMap<String, Value> {
+pub(crate) fn flags(unit: &str) -> BTreeMap<String, Value> {
     let text = unit.replace("\\\n", " ");
     let commands = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart="));
     let words = commands.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));

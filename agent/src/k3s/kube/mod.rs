@@ -34,6 +34,9 @@ const MAX_PAGES: usize = 100;
 
 /// Annotation with the etcd member name of a server.
 pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
+/// Annotations with the flags and the variables of a node's k3s, as JSON.
+pub const NODE_ARGUMENTS: &str = "k3s.io/node-args";
+pub const NODE_ENVIRONMENT: &str = "k3s.io/node-env";
 /// Annotations with the addresses between which flannel carries pods' packets.
 pub const FLANNEL_ADDRESSES: [&str; 2] =
     ["flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/public-ipv6"];
@@ -77,7 +80,7 @@ pub struct NodeInfo {
     /// The networks that it has for pods.
     pub pods: Vec<String>,
     pub labels: BTreeMap<String, String>,
-    /// Muster's own annotations, k3s's about its etcd member and its keys, and flannel's addresses.
+    /// Muster's own annotations, k3s's about its etcd member, keys and flags, and flannel's addresses.
     pub annotations: BTreeMap<String, String>,
     /// Keys of its taints.
     pub taints: Vec<String>,
@@ -89,18 +92,6 @@ impl NodeInfo {
     /// Whether a k3s server runs there. One without its own etcd has only the second label.
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
-    }
-}
-
-/// A node with all its annotations.
-#[derive(Deserialize)]
-#[serde(from = "NodeObject")]
-pub struct AnnotatedNode(pub NodeInfo);
-
-impl From<NodeObject> for AnnotatedNode {
-    fn from(node: NodeObject) -> Self {
-        let annotations = node.metadata.annotations.clone();
-        Self(NodeInfo { annotations, ..node.into() })
     }
 }
 
@@ -162,6 +153,7 @@ impl From<NodeObject> for NodeInfo {
                 || key.starts_with("etcd.k3s.cattle.io/")
                 || key == super::secrets::key_file::ANNOTATION
                 || FLANNEL_ADDRESSES.contains(&key)
+                || [NODE_ARGUMENTS, NODE_ENVIRONMENT].contains(&key)
         };
         Self {
             name: node.metadata.name,
@@ -304,6 +296,16 @@ impl<'a> KubeApi<'a> {
         }
     }
 
+    /// Whether system-upgrade-controller has any plan. Without the controller, the API does not know the path.
+    pub async fn has_upgrade_plans(&self) -> Result<bool, KubeError> {
+        let plans =
+            self.read("/apis/upgrade.cattle.io/v1/plans?limit=1", PAGE_BYTES, "the list of plans").await;
+        match plans {
+            Err(KubeError::Status { status: 404, .. }) => Ok(false),
+            plans => plans.map(|plans: List<IgnoredAny>| !plans.items.is_empty()),
+        }
+    }
+
     /// A node by name. Absent only when the API reports that there is none.
     pub async fn node(&self, name: &str) -> Known<NodeInfo> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
@@ -315,11 +317,6 @@ impl<'a> KubeApi<'a> {
     /// # Errors
     /// When a page is missing. No partial list is returned.
     pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
-        self.nodes_as(selector).await
-    }
-
-    /// As [`Self::nodes`], for a caller that keeps other parts of each.
-    pub async fn nodes_as<T: DeserializeOwned>(&self, selector: &str) -> Result<Vec<T>, KubeError> {
         let what = "the list of nodes";
         let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
         if !selector.is_empty() {

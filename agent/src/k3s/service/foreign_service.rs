@@ -32,7 +32,7 @@ pub fn why_beside(role: K3sRole) -> Why {
     Why::new(Rule::K3sServiceForeign, detail, next)
 }
 
-fn copy_path(paths: &Paths) -> PathBuf {
+pub fn copy_path(paths: &Paths) -> PathBuf {
     paths.state_dir.join("replaced-k3s-service")
 }
 

@@ -321,9 +321,9 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step(name, "remove-node", &detail)
         }
         Act::Stop { role } => {
-            let detail = "stop a k3s that is still joining, so that it starts with another configuration";
-            step(&k3s(role), "stop-k3s", detail)
+            step(&k3s(role), "stop-k3s", "stop k3s, so that it starts with another configuration")
         }
+        Act::StopInTurn { role } => step(&k3s(role), "stop-k3s", "stop k3s in its turn, to take it over"),
         Act::Retire { role } => {
             step(&k3s(role), "retire-k3s", "stop the k3s of the role that this machine gives up")
         }
@@ -375,6 +375,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         | Act::Configure { .. }
         | Act::Start { .. }
         | Act::Mark
+        | Act::Adopt { .. }
         | Act::Seal { .. }
         | Act::Enable { .. } => None,
     }

@@ -1,36 +1,130 @@
 //! Clusters that other tools have installed.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Context, Scenario};
+use super::invite::{join, run};
+use super::{Context, Scenario, heal, upgrade, workload};
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::probe;
+use crate::writer::Writer;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "adopt-looks",
-    "`muster adopt` names the risks of a cluster from k3s's installer as it grows; its advice prevents a second cluster",
-    looks,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "adopt-looks",
+        "`muster adopt` names the risks of a cluster from k3s's installer as it grows; its advice prevents a second cluster",
+        looks,
+    ),
+    Scenario::new(
+        "adopt-sqlite",
+        "one server moves from sqlite to etcd after a move that broke off, and is taken over, upgraded and restored",
+        sqlite,
+    )
+    .with_next_release(),
+    Scenario::new(
+        "adopt-undo",
+        "two operators begin at once; three servers and an agent are taken over while a client writes, and given back",
+        undo,
+    ),
+    Scenario::new("adopt-installer", "a cluster like that of k3s's installer is taken over, and survives a dead server, an upgrade and a restore", |ctx| survives(ctx, Tool::Installer))
+        .nightly()
+        .with_next_release(),
+    Scenario::new("adopt-k3sup", "the same with units like k3sup's", |ctx| survives(ctx, Tool::K3sup)).nightly().with_next_release(),
+    Scenario::new("adopt-ansible", "the same with files like k3s-ansible's", |ctx| survives(ctx, Tool::Ansible)).nightly().with_next_release(),
+];
 
 const TOKEN: &str = "a-password-that-nobody-may-print";
 const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 
-/// Installs and starts k3s as its installer does: flags in the unit, variables in a file next to it.
-fn install(host: &Host, flags: &str, variables: &str) -> Result<()> {
-    let flags: String = flags.split_whitespace().flat_map(|flag| ["\t'", flag, "' \\\n"]).collect();
+/// Installs and starts k3s as its installer does: flags in the unit, variables in a file next to it. With a real
+/// k3s, `MUSTER_LAB_INSTALLER` may name that installer.
+fn install_as(host: &Host, role: &str, flags: &str, variables: &str) -> Result<()> {
+    if let Some(script) = std::env::var_os("MUSTER_LAB_INSTALLER").filter(|_| host.real) {
+        host.write("/run/install.sh", std::fs::read(script).context("MUSTER_LAB_INSTALLER")?)?;
+        host.write_mode("/run/variables", variables, 0o600)?;
+        let line = format!(
+            "set -a; . /run/variables; INSTALL_K3S_SKIP_DOWNLOAD=true sh /run/install.sh {role} {flags}"
+        );
+        return host.shell(&line).map(drop);
+    }
+    let service = if role == "agent" { "k3s-agent" } else { "k3s" };
+    let flags: String = flags
+        .split_whitespace()
+        .flat_map(|flag| {
+            [
+                "	'", flag, "' \
+",
+            ]
+        })
+        .collect();
+    let path = format!("/etc/systemd/system/{service}.service");
     let unit = format!(
-        "[Service]\nType=notify\nEnvironmentFile=-/etc/systemd/system/k3s.service.env\nKillMode=process\n\
-         Delegate=yes\nTimeoutStartSec=0\nRestart=always\nRestartSec=5s\n\
-         ExecStart=/usr/local/bin/k3s \\\n    server \\\n{flags}\n"
+        "[Install]
+WantedBy=multi-user.target
+
+[Service]
+Type=notify
+EnvironmentFile=-/etc/default/%N
+\
+         EnvironmentFile=-{path}.env
+KillMode=process
+Delegate=yes
+TimeoutStartSec=0
+Restart=always
+RestartSec=5s
+\
+         ExecStartPre=-/sbin/modprobe overlay
+ExecStart=/usr/local/bin/k3s \
+    {role} \
+{flags}
+"
     );
-    host.write("/etc/systemd/system/k3s.service", unit)?;
-    host.write_mode(
-        "/etc/systemd/system/k3s.service.env",
-        format!("K3S_TOKEN='{TOKEN}'\n{variables}"),
-        0o600,
-    )?;
-    host.shell("systemctl daemon-reload && systemctl restart k3s").map(drop)
+    host.write(&path, unit)?;
+    host.write_mode(&format!("{path}.env"), variables, 0o600)?;
+    host.shell(&format!(
+        "ln -sf k3s /usr/local/bin/kubectl && systemctl daemon-reload && systemctl enable -q {service} && systemctl restart {service}"
+    ))
+    .map(drop)
+}
+
+fn install(host: &Host, flags: &str, variables: &str) -> Result<()> {
+    install_as(
+        host,
+        "server",
+        flags,
+        &format!(
+            "K3S_TOKEN='{TOKEN}'
+{variables}"
+        ),
+    )
+}
+
+/// Hosts with the programs of k3s and Muster, and no other file of Muster's.
+fn bare(ctx: &mut Context, hosts: u8) -> Result<Lab> {
+    let lab = ctx.cluster().servers(hosts).without_muster().with_k3s().unwatched().start()?;
+    lab.booted(&lab.hosts, ctx.limit(90))?;
+    let kubelet = ctx.conf().kubelet_args.join(", ");
+    for host in &lab.hosts {
+        host.shell("rm -r /etc/muster /etc/systemd/system/muster.service")?;
+        host.write(
+            CONFIG,
+            format!(
+                "node-ip: {}
+kubelet-arg: [{kubelet}]
+",
+                host.address()
+            ),
+        )?;
+    }
+    for server in lab.hosts.iter().take(3) {
+        let text = "disable: [coredns, traefik, servicelb, local-storage, metrics-server]
+";
+        server.write(&format!("{CONFIG}.d/lab.yaml"), text)?;
+    }
+    Ok(lab)
 }
 
 /// Waits until the report has just these risks, and returns it.
@@ -49,26 +143,13 @@ fn risks(ctx: &Context, host: &Host, wanted: &[&str]) -> Result<Value> {
 }
 
 fn looks(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(2).without_muster().with_k3s().unwatched().start()?;
-    lab.booted(&lab.hosts, ctx.limit(90))?;
+    let lab = bare(ctx, 2)?;
     let (first, second) = (&lab.hosts[0], &lab.hosts[1]);
-    let kubelet = ctx.conf().kubelet_args.join(", ");
-    for host in &lab.hosts {
-        host.shell("rm -r /etc/muster")?;
-        let disabled = "coredns, traefik, servicelb, local-storage, metrics-server";
-        host.write(
-            CONFIG,
-            format!("node-ip: {}\ndisable: [{disabled}]\nkubelet-arg: [{kubelet}]\n", host.address()),
-        )?;
-    }
     let said = first.inside(&["muster", "adopt"], ctx.limit(20))?;
     ensure!(said.stderr.contains("no k3s server runs here"), "without k3s: {}", said.stderr);
 
     install(first, "", "")?;
     ensure!(risks(ctx, first, &["no-snapshot", "one-server"])?["datastore"] == "sqlite", "it is not sqlite");
-    if !ctx.binaries.real {
-        first.shell("systemctl stop k3s && rm -r /var/lib/rancher/k3s/server")?;
-    }
     install(first, "--cluster-init", "")?;
     install(second, "", &format!("K3S_URL='https://{}:6443'\n", first.address()))?;
     let report = risks(ctx, second, &["second-cluster", "no-snapshot", "even-voters"])?;
@@ -98,4 +179,222 @@ fn looks(ctx: &mut Context) -> Result<()> {
     let served = ctx.until("the first server serves a CA", 60, || Ok(probe::ca_hash(first)))?;
     ensure!(served == cluster, "the first server created a second cluster");
     Ok(())
+}
+
+/// Where a tool keeps k3s's flags and token.
+#[derive(Clone, Copy)]
+enum Tool {
+    Installer,
+    K3sup,
+    Ansible,
+}
+
+impl Tool {
+    fn install(self, lab: &Lab) -> Result<()> {
+        let (first, at) = (&lab.hosts[0], lab.hosts[0].address());
+        let url = format!("https://{at}:6443");
+        for (nth, host) in lab.hosts.iter().enumerate() {
+            let role = if nth < 3 { "server" } else { "agent" };
+            let joins = |token: &str| format!("K3S_TOKEN='{}'\nK3S_URL='{url}'\n", token.trim());
+            match (self, nth) {
+                (Self::Installer, 0) => install(host, "--cluster-init", ""),
+                (Self::Installer, _) => install_as(host, role, "", &joins(TOKEN)),
+                (Self::K3sup, 0) => install_as(host, role, &format!("--cluster-init --tls-san {at}"), ""),
+                (Self::K3sup, _) => {
+                    let flags = if nth < 3 { format!("--server {url}") } else { String::new() };
+                    install_as(
+                        host,
+                        role,
+                        &flags,
+                        &joins(&first.shell("cat /var/lib/rancher/k3s/server/node-token")?),
+                    )
+                }
+                (Self::Ansible, 3) => {
+                    install_as(host, role, &format!("--server {url}"), &format!("K3S_TOKEN={TOKEN}\n"))
+                }
+                (Self::Ansible, _) => {
+                    let joins =
+                        if nth == 0 { "cluster-init: true".to_owned() } else { format!("server: {url}") };
+                    host.shell(&format!(
+                        "printf '%s\\n' 'token: {TOKEN}' 'tls-san: {at}' '{joins}' >>{CONFIG}"
+                    ))?;
+                    install_as(host, role, "", "")
+                }
+            }?;
+        }
+        Ok(())
+    }
+}
+
+/// The name, mode, owner, target and checksum of every file that an adoption may touch.
+fn files(host: &Host) -> Result<String> {
+    host.shell(
+        "all() { find /etc/rancher /etc/systemd/system /etc/sysctl.d /etc/modules-load.d /etc/muster /usr/local/bin \
+         /var/lib/muster ! -name k3s.yaml \"$@\" 2>/dev/null; }; \
+         { all -printf '%p %m %U %l\\n'; all -type f -size -1024k -exec sha256sum {} +; } | sort",
+    )
+}
+
+fn undo_on(host: &Host, before: &str) -> Result<()> {
+    run(host, "muster adopt --undo")?;
+    let now = files(host)?;
+    let only = |one: &str, other: &str| -> Vec<String> {
+        one.lines().filter(|line| !other.lines().any(|same| same == *line)).map(str::to_owned).collect()
+    };
+    ensure!(now == before, "{} lacks {:?} and has {:?}", host.name, only(before, &now), only(&now, before));
+    Ok(())
+}
+
+/// Each pod with its containers and their restarts.
+fn pods(server: &Host) -> Result<Vec<String>> {
+    let list: Value =
+        serde_json::from_str(&server.shell("kubectl get --raw /api/v1/namespaces/default/pods")?)?;
+    let describe = |pod: &Value| {
+        let container = &pod["status"]["containerStatuses"][0];
+        format!("{} {} {}", pod["metadata"]["uid"], container["containerID"], container["restartCount"])
+    };
+    Ok(list["items"].as_array().context("there is no list")?.iter().map(describe).collect())
+}
+
+/// Waits for every Node, and starts a pod on each.
+fn with_pods(ctx: &Context, lab: &Lab) -> Result<Vec<String>> {
+    let server = &lab.hosts[0];
+    let is_whole =
+        || probe::nodes(server).is_ok_and(|all| all.values().filter(|is| **is).count() == lab.hosts.len());
+    ctx.until("every Node is Ready", 90, || Ok(is_whole().then_some(())))?;
+    if ctx.binaries.real {
+        ctx.until("pods may start", 60, || Ok(server.shell("kubectl get serviceaccount default").ok()))?;
+    }
+    lab.hosts.iter().try_for_each(|host| workload::start_pod(ctx, server, &host.name, host))?;
+    pods(server)
+}
+
+fn api(host: &Host) -> Result<SocketAddr> {
+    Ok(SocketAddr::new(host.address().parse()?, 6443))
+}
+
+/// The settings that the lab's hosts need next to the translated ones.
+fn surround(ctx: &Context, host: &Host) -> Result<()> {
+    let (drop_in, sources) = upgrade::sources(ctx);
+    host.write(drop_in, sources + "\n[host]\nmax-fsync-ms = 10000\n\n[healing]\ngrace-s = 5\ndrain-s = 10\n")
+}
+
+fn sqlite(ctx: &mut Context) -> Result<()> {
+    let lab = bare(ctx, 1)?;
+    let host = &lab.hosts[0];
+    install_as(host, "server", "", "")?;
+    surround(ctx, host)?;
+    let (running, before) = (with_pods(ctx, &lab)?, files(host)?);
+    let said = host.shell("! muster adopt --yes 2>&1")?;
+    ensure!(said.contains("--accept-outage") && files(host)? == before, "without consent: {said}");
+
+    // k3s cannot rename its sqlite file, and ends with an etcd that it would use from then on.
+    let obstacle = "/var/lib/rancher/k3s/server/db/state.db.migrated";
+    let said = run(host, &format!("mkdir -p {obstacle}/x; ! muster adopt --yes --accept-outage 2>&1"))?;
+    ctx.fact("broken_off", said);
+    ctx.says(host, "adoption-failed", 30)?;
+    host.shell(&format!("rm -r {obstacle} && test ! -e /var/lib/rancher/k3s/server/db/etcd/member"))?;
+    undo_on(host, &before)?;
+    ctx.until("sqlite has the pods", 60, || Ok(pods(host).ok().filter(|now| *now == running)))?;
+
+    let client = Writer::start(&lab.net(), host, api(host)?)?;
+    ctx.fact("moved", run(host, "muster adopt --yes --accept-outage 2>&1")?);
+    let outage = client.stop(&[])?.outage();
+    ctx.fact("outage_seconds", outage);
+    let list: Value = serde_json::from_str(&host.shell("kubectl get --raw /api/v1/nodes")?)?;
+    let revision = list["items"][0]["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+    ensure!(revision.len() > 11, "the revision {revision} may be below one that a client has from sqlite");
+
+    // The other tool's unit would create a new cluster now.
+    let db = "/var/lib/rancher/k3s/server/db";
+    host.shell(&format!("systemctl stop k3s && mv {db} {db}.away && systemctl start k3s && test ! -e {db}"))?;
+    ctx.says(host, "gate-watched-empty", 30)?;
+    host.shell(&format!("mv {db}.away {db} && systemctl start k3s"))?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+
+    ctx.fact("taken_over", run(host, "muster adopt --take-over --accept-outage --yes 2>&1")?);
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ensure!(pods(host)? == running, "the pods were {running:?}, and are {:?}", pods(host)?);
+    upgrades_and_restores(ctx, &lab, 1)
+}
+
+fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()> {
+    let (good, server) = (&upgrade::good(ctx), lab.hosts.iter().find(|host| heal::role(host) == "server"));
+    let server = server.context("there is no server")?;
+    lab.hosts.iter().try_for_each(|host| upgrade::put(host, good))?;
+    run(server, &format!("muster upgrade k3s {} --yes", upgrade::short(good)))?;
+    upgrade::reaches(ctx, lab, good, 400)?;
+    ctx.formed(lab, &lab.hosts, servers, 60)?;
+    run(server, "muster backup now")?;
+    workload::start_pod(ctx, server, "later", server)?;
+    run(server, "muster recover --from latest --yes --wait")?;
+    ctx.formed(lab, &lab.hosts, servers, 180)?;
+    let names = workload::pods_on(server, server)?;
+    ensure!(!names.contains(&"later".to_owned()), "the restore has kept a later pod: {names:?}");
+    Ok(())
+}
+
+/// Invites the others from a server that Muster watches, and takes all over. No write fails twice, and no pod restarts.
+fn take_over(ctx: &mut Context, lab: &Lab, first: &Host, running: &[String]) -> Result<()> {
+    let said = first.shell("! muster adopt --take-over --yes 2>&1")?;
+    ensure!(said.contains("does not answer on these servers"), "without the other servers: {said}");
+    let client = Writer::with_retry(&lab.net(), first, api(&lab.hosts[0])?, Some(api(&lab.hosts[1])?))?;
+    for host in lab.hosts.iter().filter(|host| host.name != first.name) {
+        join(ctx, first, "", host)?;
+    }
+    ctx.formed(lab, &lab.hosts, 3, 60)?;
+    ctx.fact("watched", first.shell("muster status; muster why; true")?);
+    ctx.fact("taken_over", run(first, "muster adopt --take-over --yes 2>&1")?);
+    ctx.formed(lab, &lab.hosts, 3, 60)?;
+    let met = client.stop(&lab.hosts)?;
+    ctx.fact("writes", met.writes);
+    ensure!(met.lost.is_empty(), "{} of {} writes lost: {:?}", met.lost.len(), met.writes, met.lost);
+    ensure!(pods(first)? == running, "the pods were {running:?}, and are {:?}", pods(first)?);
+    Ok(())
+}
+
+fn undo(ctx: &mut Context) -> Result<()> {
+    let lab = bare(ctx, 4)?;
+    Tool::Installer.install(&lab)?;
+    let running = with_pods(ctx, &lab)?;
+    lab.hosts[..2].iter().try_for_each(|host| surround(ctx, host))?;
+    let before = lab.hosts.iter().map(files).collect::<Result<Vec<_>>>()?;
+    let [one, other] = std::thread::scope(|scope| {
+        let begin = |nth: usize| {
+            let host = &lab.hosts[nth];
+            scope.spawn(move || run(host, "muster adopt --yes"))
+        };
+        [begin(0), begin(1)].map(|thread| thread.join().expect("the command does not panic"))
+    });
+    let (first, refusal) = match (one, other) {
+        (Ok(_), Err(refusal)) => (&lab.hosts[0], refusal),
+        (Err(refusal), Ok(_)) => (&lab.hosts[1], refusal),
+        both => anyhow::bail!("exactly one may begin: {both:?}"),
+    };
+    ensure!(refusal.to_string().contains(&format!("has begun on {}", first.name)), "{refusal}");
+    take_over(ctx, &lab, first, &running)?;
+
+    lab.hosts.iter().zip(&before).rev().try_for_each(|(host, before)| undo_on(host, before))?;
+    lab.hosts[0].shell("systemctl restart k3s")?;
+    lab.hosts[3].shell("systemctl restart k3s-agent")?;
+    ensure!(pods(&lab.hosts[0])? == running, "a pod has restarted");
+    Ok(())
+}
+
+fn survives(ctx: &mut Context, tool: Tool) -> Result<()> {
+    let lab = bare(ctx, 4)?;
+    tool.install(&lab)?;
+    let (running, (first, rest)) = (with_pods(ctx, &lab)?, (&lab.hosts[0], &lab.hosts[1..]));
+    surround(ctx, first)?;
+    run(first, "muster adopt --yes")?;
+    take_over(ctx, &lab, first, &running)?;
+
+    first.power_cut()?;
+    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&first.name);
+    heal::voters(ctx, rest, &is_replaced, "the agent votes in its place", heal::NOTICED + heal::FILLED)?;
+    first.start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    let said = first.shell("! muster adopt --undo 2>&1")?;
+    ensure!(said.contains("Nothing was changed"), "an agent gets back files that create a cluster: {said}");
+    upgrades_and_restores(ctx, &lab, 3)
 }

@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 /// The longest that one command may take: some wait until k3s serves.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
-fn run(host: &Host, line: &str) -> Result<String> {
+pub(super) fn run(host: &Host, line: &str) -> Result<String> {
     let done = host.inside(&["sh", "-c", line], COMMAND_TIMEOUT)?;
     ensure!(done.success(), "{line} on {}: {}\n{}{}", host.name, done.status, done.stdout, done.stderr);
     Ok(done.stdout)
@@ -36,7 +36,7 @@ fn typed(ctx: &mut Context, host: &Host, command: &str) -> Result<String> {
 }
 
 /// The file stands for the pipe between two calls of ssh.
-fn join(ctx: &mut Context, server: &Host, flags: &str, new: &Host) -> Result<()> {
+pub(super) fn join(ctx: &mut Context, server: &Host, flags: &str, new: &Host) -> Result<()> {
     new.write_mode("/run/invitation", run(server, &format!("muster invite {flags}"))?, 0o600)?;
     let shown = run(new, "cat /run/invitation | sh 2>&1")?;
     ctx.fact(&format!("{:02} {}: invitation {flags}", ctx.facts.len(), new.name), shown);

@@ -89,7 +89,7 @@ fn releases(lab: &Lab) -> Result<Vec<String>> {
 }
 
 /// Waits until all hosts run a release. Returns the lowest number of voting servers meanwhile.
-fn reaches(ctx: &Context, lab: &Lab, release: &str, seconds: u64) -> Result<usize> {
+pub(super) fn reaches(ctx: &Context, lab: &Lab, release: &str, seconds: u64) -> Result<usize> {
     let mut least = usize::MAX;
     ctx.until(&format!("every machine runs {release}"), seconds, || {
         let vote = |host: &&Host| host.status().is_some_and(|status| status.k3s.voter == Some(true));

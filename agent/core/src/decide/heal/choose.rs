@@ -10,6 +10,7 @@ use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, reboot, volumes};
 use crate::config::HealingMode;
+use crate::decide::adoption;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::gossip::Ask;
@@ -41,6 +42,9 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, settings, certificate, .. } = *case;
     if settings.healing.mode == HealingMode::Off || !seen.heal.is_mine(seen.now) {
         return;
+    }
+    if let Some(why) = adoption::holds_members(seen) {
+        return plan.why.push(why);
     }
     let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
     plan.why.extend(nodes.iter().filter_map(|node| of_old_name(seen, node)));

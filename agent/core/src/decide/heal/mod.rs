@@ -46,7 +46,7 @@ pub(super) use quorum_lost::{quorum_lost, servers_lost};
 pub use reboot::{RebootHeld, RebootOrder, asks_for_reboot};
 pub use remedy::Remedy;
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
-pub(super) use restart::{RENEW_NOW, in_turn};
+pub(super) use restart::{RENEW_NOW, in_turn, waits_for_turn};
 pub use secrets::{KeysRequest, KeysSeen, first_key_request, keys_are_rotated, keys_claim};
 pub(super) use secrets::{keys_are_behind, keys_differ, rewrites_secrets, with_other_keys};
 pub use seen::{

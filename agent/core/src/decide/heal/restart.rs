@@ -27,6 +27,7 @@ use super::self_upgrade::other_muster;
 use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
+use crate::decide::adoption;
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
@@ -54,6 +55,9 @@ fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
 /// Whether a restart is due here that waits only for its turn.
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
+    if seen.record.adopting().is_some() {
+        return adoption::is_due(seen);
+    }
     is_barred(seen).is_none() && due(seen, role).any(|due| due.hold.is_none())
 }
 
@@ -97,6 +101,19 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     }
 }
 
+/// Why this machine's turn to restart has not come, for a restart that has no reason in [`REASONS`].
+pub(in crate::decide) fn waits_for_turn(
+    seen: &Observed,
+    role: Role,
+    certificate: &Certificate,
+) -> Option<Cow<'static, str>> {
+    let place = match role {
+        Role::Server => waits_for(seen, certificate, Patience::All),
+        _ => outside_its_slot(seen, role),
+    };
+    place.or_else(|| unwell_machine(seen, role))
+}
+
 /// The machine whose turn left it unhealthy, or through which the cluster cannot be read.
 fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'static, str>> {
     // A server that lacks a key for Secrets recovers only through these restarts.
@@ -106,6 +123,10 @@ fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'sta
     {
         return None;
     }
+    unwell_machine(seen, role)
+}
+
+fn unwell_machine(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if role == Role::Server {
         let (name, unwell) =
             seen.other_servers().find_map(|claim| Some((&claim.name, claim.restart.unwell.as_ref()?)))?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Stage;
+use crate::decide::adoption::AdoptionSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
@@ -158,6 +159,7 @@ pub struct HealSeen {
     pub restart: RestartSeen,
     pub requests: Requests,
     pub restore: RestoreSeen,
+    pub adoption: AdoptionSeen,
 }
 
 /// This machine's Node and its etcd data.

@@ -13,7 +13,7 @@ use super::plan::{
 };
 use super::ready::waits_to_run;
 use super::rules::Case;
-use super::{database, late_disk, member, progress};
+use super::{adoption, database, late_disk, member, progress};
 use roles::Choice;
 
 use crate::config::Settings;
@@ -111,6 +111,9 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
     if settings.balances {
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
+    }
+    if let Some(why) = adoption::holds_members(seen) {
+        return waits(Phase::Joining, why, WAITING_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
         return plan;

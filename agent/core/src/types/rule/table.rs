@@ -79,7 +79,7 @@ rules! {
         HostOtherK3s "host.other-k3s" Either:
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
             | "changes nothing on this machine, and parks"
-            | "do not stop that k3s. To leave the machine to its cluster: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, put the directory back as it was last";
+            | "do not stop that k3s. To adopt its cluster: `muster adopt`. To leave the machine to its cluster: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, put the directory back as it was last";
         HostDefaultRoute "host.default-route" Either:
             "the machine has no default route, so it reaches no Kubernetes service"
             | "parks, unless `node-ip` or `interface` is set"
@@ -415,7 +415,7 @@ rules! {
         ForeignK3s "foreign-k3s" Either:
             "k3s was installed here without Muster, and it has data: a cluster may depend on it"
             | "parks, and changes none of it"
-            | "leave this machine out of the group. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
+            | "adopt its cluster with `muster adopt`, or leave this machine out of the group. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
         UnclaimedData "unclaimed-data" Either:
             "this machine has k3s server data, and Muster has no record of its cluster"
             | "parks, and changes none of it"
@@ -817,6 +817,32 @@ rules! {
             | "looks again"
             | "";
     }
+    "Adoption" STEPS {
+        AdoptionWatching "adoption-watching" Either:
+            "another tool installed k3s here, or on the server that is named, and Muster has not taken it over"
+            | "makes backups and reports. It heals nothing, and new machines wait"
+            | "invite every machine, then run `muster adopt --take-over` on a server";
+        Adopting "adopting" Muster:
+            "k3s is being taken over, or is moving from sqlite to etcd"
+            | "restarts k3s once, in this machine's turn. If k3s does not work then, the old files are put back"
+            | "nothing";
+        AdoptionBlocked "adoption-blocked" Person:
+            "k3s would not run as before with Muster's unit and settings"
+            | "keeps watching. If this is a server, the machines that are left wait"
+            | "see [adopt.md](adopt.md#if-a-machine-is-not-taken-over)";
+        AdoptionFailed "adoption-failed" Person:
+            "k3s did not work after it was taken over, or its move from sqlite broke off"
+            | "has put the old files back. If this is a server, the machines that are left wait"
+            | "remove the cause, and run the command that `muster why` names";
+        GateWatchedEmpty "gate-watched-empty" Person:
+            "a server that Muster only watches has no data, and k3s might create a new cluster"
+            | "keeps k3s from starting"
+            | "mount its disk. If the data is gone, give k3s a server and a token, and run `muster adopt --undo`";
+        AdoptionRefused "adoption-refused" Person:
+            "this machine's k3s belongs to another cluster than its token"
+            | "parks, and leaves k3s alone"
+            | "`muster adopt --undo`";
+    }
     "Steps that failed" STEPS {
         K3sConfigurationFailed "k3s-configuration-failed" Either:
             "k3s's files or its unit could not be written"
@@ -982,6 +1008,8 @@ rules! {
             "Muster has not decided yet whether this machine creates or joins a cluster. Or the disk is a copy, or its data is being moved aside";
         GateLedgerUnreadable "gate-ledger-unreadable" Muster:
             "the ledger cannot be read, and nothing else shows that this data belongs to the cluster";
+        GateAdopting "gate-adopting" Muster:
+            "Muster is changing the files of an adopted k3s, or its move from sqlite broke off";
         GateFenced "gate-fenced" Muster:
             "the cluster was recovered without this server, or this server is still recovering it";
         GateOtherRole "gate-other-role" Muster:

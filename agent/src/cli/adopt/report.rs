@@ -1,34 +1,33 @@
 //! `muster adopt`: reports on a k3s cluster that another tool has installed. Changes nothing.
 
-use std::path::Path;
-
 use anyhow::ensure;
 
-use super::terminal::screen;
-use super::{DONE, Invocation, PARKED, WAITING, require_root, runtime};
-use crate::adopt::Found;
-use crate::adopt::look::{look, running_data_dir};
+use crate::adopt::look::{look, with_its_data};
 use crate::adopt::risks::Assessment;
+use crate::adopt::{Found, Storage, refusals, service};
+use crate::cli::terminal::screen;
+use crate::cli::{DONE, Invocation, PARKED, WAITING, runtime};
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::k3s::Paths;
-use crate::k3s::config::config_file::musters_keys;
+use crate::k3s::K3sRole;
+use crate::k3s::config::config_file::is_musters;
+use crate::k3s::config::extra_files::text_for_k3s;
 use crate::report::{counted, wrap, yes_or_no};
 use crate::types::columns;
 
-pub(super) fn adopt(ctx: &Invocation) -> anyhow::Result<u8> {
-    require_root("this command reads k3s's certificates")?;
-    let (usual, _) = ctx.local_k3s();
-    ensure!(musters_keys(&usual).is_none(), "Muster runs this k3s already. To check it: muster health --all");
-    let data_dir = running_data_dir(Path::new("/proc")).unwrap_or_else(|| usual.data_dir.clone());
-    let paths = Paths { data_dir, ..usual };
+pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
+    let paths = with_its_data(ctx.local_k3s().0, K3sRole::Server);
+    let is_ours = text_for_k3s(&paths.config()).into_result()?.is_some_and(|text| is_musters(&text));
+    ensure!(!is_ours, "Muster runs this k3s already. To check it: muster health --all");
     let found = runtime()?.block_on(async { look(&Http::new(), &paths).await })?;
+    let refusals = service::node_name(&paths.data_dir).and_then(|name| refusals(&found, &paths, &name));
+    let refusals = refusals.unwrap_or_else(|cause| vec![format!("{cause:#}")]);
     let assessment = Assessment::of(&found, clock::wall_seconds());
     let value = serde_json::json!({
         "datastore": found.storage.name(), "data_dir": found.data_dir, "nodes": found.machines,
-        "risks": assessment.risks, "unchecked": assessment.unchecked,
+        "risks": assessment.risks, "unchecked": assessment.unchecked, "refusals": refusals,
     });
-    ctx.print(&value, || text(&found, &assessment, screen::width()))?;
+    ctx.print(&value, || text(&found, &assessment, screen::width()) + &outlook(ctx, &found, &refusals))?;
     Ok(match (assessment.risks.is_empty(), assessment.unchecked.is_empty()) {
         (false, _) => PARKED,
         (true, false) => WAITING,
@@ -56,4 +55,18 @@ fn text(found: &Found, assessment: &Assessment, width: usize) -> String {
         text += &wrap(cause, "Not checked: ", "  ", width);
     }
     text + &format!("Found {}. Nothing was changed.\n", counted(assessment.risks.len(), "risk"))
+}
+
+/// Whether Muster can adopt the cluster, and how.
+fn outlook(ctx: &Invocation, found: &Found, refusals: &[String]) -> String {
+    if !refusals.is_empty() {
+        let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
+        return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());
+    }
+    let command = match found.storage {
+        _ if super::is_watched(ctx) => return "Muster watches this cluster. See: muster status\n".to_owned(),
+        Storage::Sqlite => "muster adopt --yes --accept-outage",
+        Storage::Etcd(_) | Storage::External => "muster adopt --yes",
+    };
+    format!("To let Muster look after this cluster: {command}\n")
 }

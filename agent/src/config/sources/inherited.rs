@@ -1,6 +1,6 @@
 //! Takes cluster-wide settings from k3s's own files, where Muster's key is unset.
 //!
-//! This happens only before a machine is in a cluster. The agent saves the adopted values, and they apply
+//! This happens only before a machine is in a cluster. The agent saves the inherited values, and they apply
 //! from then on: a later edit of those files cannot move k3s's data or change the cluster's networks. A
 //! member that an older version set up has saved nothing, and stays as it is.
 
@@ -23,7 +23,7 @@ use crate::k3s::{ConfigFile, Paths};
 /// Name of the file in the state directory.
 pub(crate) const FILE: &str = "k3s-adopted.json";
 
-/// The keys that can be adopted. Each matches k3s's flag of the same name.
+/// The keys that can be inherited. Each matches k3s's flag of the same name.
 const KEYS: [Key; 7] = [
     Key::K3sDataDir,
     Key::K3sClusterCidr,
@@ -43,9 +43,9 @@ struct Taken {
 
 /// The settings that come from k3s's files, by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Adopted(BTreeMap<String, Taken>);
+pub struct Inherited(BTreeMap<String, Taken>);
 
-impl Adopted {
+impl Inherited {
     /// Reads the values from the files, or the saved values if this machine is in a cluster.
     pub(crate) fn read(
         places: &Places,

@@ -1,0 +1,342 @@
+//! The rules for a machine whose k3s another tool has installed. Until Muster has taken that k3s over, no other
+//! rule applies there, so nothing heals, upgrades, discards or prepares the host.
+//!
+//! **k3s starts only on the cluster's whole data, and with either all of the old files or all of the new ones.**
+//! So the ledger closes the gate before the first file changes, and opens it after the last one.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::founding::trust;
+use super::join::server::stable_server;
+use super::observed::Observed;
+use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
+use super::ready::starting;
+use super::rules::{Case, Says};
+use super::{by_hand, heal, member, parked};
+use crate::config::Settings;
+use crate::founding::Certificate;
+use crate::gossip::{Claim, Role};
+use crate::ledger::{Data, Record};
+use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
+use crate::types::{Adoption, AdoptionClaim, CaHash, Known, Phase, Rule, Switch, Why, brief};
+
+/// How long a server waits to be stopped with the gate closed, before it puts its files back.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The length of a trial in which k3s does not even start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The length of any other trial. k3s syncs etcd's log for every key that it takes from sqlite.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The request that `muster adopt` leaves for the agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AdoptRequest {
+    /// Become a member as this machine's k3s is. The `first` machine writes the certificate: the cluster has
+    /// given that right to it alone.
+    Watch {
+        role: Role,
+        ca: CaHash,
+        first: bool,
+        sqlite: bool,
+    },
+    TakeOver {
+        order: u64,
+    },
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AdoptionSeen {
+    pub request: Option<AdoptRequest>,
+    /// Why k3s would not run as before under Muster, or does not in its trial; absent if that is proved.
+    pub obstacle: Known<String>,
+    /// etcd's log.
+    pub wal: Known<()>,
+    /// sqlite's file. k3s renames it when etcd has every key.
+    pub sqlite: Known<()>,
+    /// How this agent's last [`Act::Adopt`] in the ledger's step ended.
+    pub work: Option<Result<(), String>>,
+    /// When this agent first saw that step.
+    pub since: Duration,
+}
+
+/// `None` on a machine that follows the ordinary rules.
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
+    let Some(adoption) = &seen.record.adoption else { return begins(seen, settings) };
+    let (certificate, role) = (seen.record.certificate.as_ref()?, seen.record.role()?);
+    let case = &Case { seen, settings, certificate, role };
+    Some(match adoption.step {
+        Done => return hears_order(case, adoption),
+        Watching => match parked::decide(seen, settings) {
+            Some(Says::Plan(plan)) => plan,
+            _ => hears_order(case, adoption).unwrap_or_else(|| watches(case, adoption)),
+        },
+        Switching(switch) => switches(case, adoption, switch),
+        Trying(switch) => tries(case, adoption, switch),
+        Stopping(switch) if seen.is_stopped(role) => goes_to(case, adoption, Reverting(switch)),
+        Stopping(_) => works(case, adoption, Some(Act::Stop { role })),
+        Reverting(_) if seen.heal.adoption.work == Some(Ok(())) => goes_to(case, adoption, Resuming),
+        Reverting(_) => works(case, adoption, Some(files(case))),
+        Resuming if case.runs() => {
+            let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
+            goes_to(case, &Adoption { sqlite, ..adoption.clone() }, Watching)
+        }
+        Resuming => works(case, adoption, Some(Act::Start { role })),
+    })
+}
+
+fn begins(seen: &Observed, settings: &Settings) -> Option<Plan> {
+    let request = seen.heal.adoption.request.as_ref().filter(|_| seen.record.data == Data::None)?;
+    let AdoptRequest::Watch { role, ca, first, sqlite } = request else { return None };
+    let certificate = match &seen.record.certificate {
+        Some(known) => Arc::clone(known),
+        None if *first => Arc::new(Certificate {
+            cluster_id: seen.fresh_cluster.clone(),
+            era: seen.record.era,
+            ca_hash: ca.clone(),
+            founder: seen.node.id.clone(),
+            founder_name: seen.node.name.clone(),
+            founder_address: seen.node.address,
+            first_servers: vec![seen.node.id.clone()],
+            parameters_hash: seen.shared.hash.clone(),
+        }),
+        None => {
+            let next = "open the gossip port for UDP between this machine and the one that invited it";
+            let why = Why::new(Rule::NoPeerAnswers, "no machine of the adopted cluster answers", next);
+            let waiting = || waits(Phase::Seeking, why, WAITING_TICK);
+            return Some(trust::certificate(seen, settings).unwrap_or_else(waiting));
+        }
+    };
+    if certificate.ca_hash != *ca {
+        let detail =
+            format!("k3s has the CA {} here, and the group's is {}", ca.short(), certificate.ca_hash.short());
+        let why = Why::new(Rule::AdoptionRefused, detail, "k3s is left alone. Run muster adopt --undo");
+        return Some(waits(Phase::Parked, why, STEADY_TICK));
+    }
+    let step = if *sqlite { Switching(Switch::Datastore) } else { Watching };
+    let next = Record {
+        data: Data::member(*role, &certificate),
+        certificate: Some(certificate),
+        ever_certified: true,
+        adoption: Some(Adoption { step, sqlite: *sqlite, order: 0, failed: None }),
+        ..Record::clone(&seen.record)
+    };
+    Some(commits(Phase::Joining, progress(step), next))
+}
+
+/// Saves a newer order from an operator or a server. Servers pass it on for good, for machines that are off.
+fn hears_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
+    let seen = case.seen;
+    let asked = match seen.heal.adoption.request {
+        Some(AdoptRequest::TakeOver { order }) => Some(order),
+        _ => None,
+    };
+    let told = seen.other_servers().filter_map(|claim| Some(claim.adoption.as_ref()?.order));
+    let order =
+        told.chain(asked).max().filter(|order| *order > adoption.order && seen.is_ready(case.role))?;
+    let next = with(seen, Adoption { order, failed: None, ..adoption.clone() });
+    Some(commits(Phase::Serving, member::serving(case.settings, case.role), next))
+}
+
+fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
+    let Case { seen, settings, role, .. } = *case;
+    let failure = adoption.failed.as_ref().map(|cause| {
+        let next = match adoption.sqlite {
+            true => {
+                "k3s runs on sqlite as before. Remove the cause, run muster adopt --undo, and adopt it again"
+            }
+            false => "k3s runs as before. Remove the cause, then run on a server: muster adopt --take-over",
+        };
+        Why::new(Rule::AdoptionFailed, cause.clone(), next)
+    });
+    let guard = [files(case)];
+    if let Some(why) = failure.clone().filter(|_| adoption.sqlite) {
+        return acts(Phase::Parked, why, guard, STEADY_TICK);
+    }
+    if !seen.is_ready(role) {
+        let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
+        let mut plan = acts(phase, is_down(case), guard, WAITING_TICK);
+        plan.why.extend(failure);
+        return plan;
+    }
+    let mut plan = acts(Phase::Serving, member::serving(settings, role), guard, STEADY_TICK);
+    let voters = heal::voters_changed(seen);
+    if !seen.record.served || voters.is_some() {
+        let voters = voters.unwrap_or_else(|| seen.record.voters.clone());
+        plan.commit = Some(Box::new(Record { served: true, voters, ..Record::clone(&seen.record) }));
+    }
+    let why = match (failure, &seen.heal.adoption.obstacle) {
+        (Some(why), _) => why,
+        (None, Known::Yes(obstacle)) => {
+            let next = "see docs/adopt.md#if-a-machine-is-not-taken-over";
+            Why::new(Rule::AdoptionBlocked, obstacle.clone(), next)
+        }
+        _ if adoption.order == 0 => Why::new(
+            Rule::AdoptionWatching,
+            "Muster backs this cluster up and reports on it. It does not heal or upgrade it yet",
+            "invite every machine, then run on a server: muster adopt --take-over",
+        ),
+        _ => {
+            let hold = held(seen, role).or_else(|| heal::waits_for_turn(seen, role, case.certificate));
+            let Some(hold) = hold else { return goes_to(case, adoption, Switching(Switch::Service)) };
+            plan.wake = WAITING_TICK;
+            Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", hold)
+        }
+    };
+    plan.why.push(why);
+    plan
+}
+
+fn is_down(case: &Case<'_>) -> Why {
+    if case.runs() {
+        return starting(case.seen, case.role);
+    }
+    if case.is_server() && case.seen.heal.adoption.wal.is_absent() {
+        let detail = "this server's k3s data is not on its disk, so the gate keeps k3s from starting";
+        return Why::new(Rule::GateWatchedEmpty, detail, super::gate::WATCHED_EMPTY);
+    }
+    let next = format!("Muster only watches it. To start it: {}", by_hand::start_command(case.role));
+    Why::new(Rule::K3sStopped, "k3s does not run on this machine", next)
+}
+
+/// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
+fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
+        return Some(format!("waits, because it {unread}").into());
+    }
+    if role == Role::Agent && seen.other_servers().next().is_none() {
+        return Some("waits until a server answers".into());
+    }
+    seen.other_servers().find_map(|claim| {
+        let (name, theirs) = (&claim.name, claim.adoption.as_ref()?);
+        if theirs.obstacle.is_some() {
+            return Some(format!("waits, because {name} cannot be taken over: run muster why there").into());
+        }
+        let is_ahead = theirs.switching || role == Role::Agent && theirs.watched;
+        is_ahead.then(|| format!("waits until {name} is taken over").into())
+    })
+}
+
+/// Whether this machine asks for its turn to restart, or is using it.
+pub(super) fn is_due(seen: &Observed) -> bool {
+    let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
+    let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
+    let is_proved = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
+    adoption.step == Switching(Switch::Service) || is_ordered && is_proved()
+}
+
+/// sqlite is copied while k3s is stopped. The new unit is written while k3s runs, because it is made from the
+/// flags that k3s reports: after a crash in between, the machine goes back and begins again.
+fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
+    let (seen, role) = (case.seen, case.role);
+    let AdoptionSeen { work, since, .. } = &seen.heal.adoption;
+    let act = match (work, switch, seen.is_stopped(role)) {
+        (Some(Err(cause)), ..) => return fails(case, adoption, Reverting(switch), cause),
+        (Some(Ok(())), _, true) => return goes_to(case, adoption, Trying(switch)),
+        (_, Switch::Datastore, false) => Act::Stop { role },
+        (None, Switch::Datastore, true) => files(case),
+        (None, Switch::Service, false) if seen.is_ready(role) => files(case),
+        (Some(Ok(())), Switch::Service, false) if seen.age(*since) < STOP_TIMEOUT => Act::StopInTurn { role },
+        (_, Switch::Service, _) => return goes_to(case, adoption, Reverting(switch)),
+    };
+    works(case, adoption, Some(act))
+}
+
+fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
+    let (seen, role) = (case.seen, case.role);
+    let AdoptionSeen { obstacle, wal, sqlite, since, .. } = &seen.heal.adoption;
+    let (is_stopped, unwell) = (seen.is_stopped(role), &seen.heal.restart.wellness.unwell);
+    let gives_up = |cause: &str| fails(case, adoption, Stopping(switch), cause);
+    match (switch, obstacle) {
+        (Switch::Datastore, _) if wal.yes().is_some() && sqlite.is_absent() && case.runs() => {
+            return goes_to(case, &Adoption { sqlite: false, ..adoption.clone() }, Watching);
+        }
+        (Switch::Datastore, _) if wal.yes().is_some() && sqlite.yes().is_some() && is_stopped => {
+            return gives_up(
+                "k3s ended while it copied its data into etcd. For the cause: journalctl -u k3s",
+            );
+        }
+        (Switch::Service, Known::Yes(obstacle)) => return gives_up(obstacle),
+        (Switch::Service, Known::Absent) if seen.is_ready(role) && unwell.is_none() => {
+            return goes_to(case, adoption, Done);
+        }
+        _ => {}
+    }
+    let is_refused = |why: &Why| why.is_any(&[Rule::K3sComponentArgument, Rule::K3sAgentFlag]);
+    let limit =
+        if is_stopped || seen.k3s.trouble.iter().any(is_refused) { START_TIMEOUT } else { TRIAL_TIMEOUT };
+    if seen.age(*since) < limit {
+        return works(case, adoption, is_stopped.then_some(Act::Start { role }));
+    }
+    let said = seen.k3s.trouble.first().map(|why| &*why.detail);
+    let cause = said.or(unwell.as_ref().map(|unwell| &*unwell.cause)).unwrap_or("its Node has not changed");
+    gives_up(&format!("k3s did not work within {} s: {cause}", limit.as_secs()))
+}
+
+/// Gives k3s's files the content that the ledger's step needs.
+fn files(case: &Case<'_>) -> Act {
+    let Case { seen, certificate, role, .. } = *case;
+    let (server, ca) = (stable_server(seen, certificate), certificate.ca_hash.clone());
+    Act::Adopt { wanted: K3sWanted::InCluster { role, server, ca } }
+}
+
+fn with(seen: &Observed, adoption: Adoption) -> Record {
+    Record { adoption: Some(adoption), ..Record::clone(&seen.record) }
+}
+
+fn phase(seen: &Observed, step: AdoptionStep) -> Phase {
+    match step {
+        Done => Phase::Serving,
+        _ if seen.record.served => Phase::Degraded,
+        _ => Phase::Joining,
+    }
+}
+
+fn goes_to(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep) -> Plan {
+    commits(phase(case.seen, step), progress(step), with(case.seen, Adoption { step, ..adoption.clone() }))
+}
+
+fn fails(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep, cause: &str) -> Plan {
+    goes_to(case, &Adoption { failed: Some(brief(cause)), ..adoption.clone() }, step)
+}
+
+fn works(case: &Case<'_>, adoption: &Adoption, act: Option<Act>) -> Plan {
+    acts(phase(case.seen, adoption.step), progress(adoption.step), act, FAST_TICK)
+}
+
+fn progress(step: AdoptionStep) -> Why {
+    let detail = match step {
+        Watching => "Muster watches k3s on this machine",
+        Switching(Switch::Datastore) => "k3s stops, and its sqlite file is copied",
+        Switching(Switch::Service) => "k3s's files are saved and replaced, and k3s stops",
+        Trying(Switch::Datastore) => "k3s moves its data from sqlite to etcd",
+        Trying(Switch::Service) => "k3s starts with Muster's unit, and is checked",
+        Stopping(_) | Reverting(_) | Resuming => "k3s goes back to its earlier files",
+        Done => "Muster has taken k3s over on this machine",
+    };
+    Why::new(Rule::Adopting, detail, "continues by itself; pods keep running")
+}
+
+/// Why no member is added or removed: a live server is not taken over yet.
+pub(super) fn holds_members(seen: &Observed) -> Option<Why> {
+    let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|theirs| theirs.watched);
+    let name = &seen.other_servers().find(is_watched)?.name;
+    let detail = format!("Muster only watches k3s on {name}, so no machine is added or replaced");
+    Some(Why::new(Rule::AdoptionWatching, detail, format!("run muster why on {name}")))
+}
+
+/// `record` is the ledger as it is on disk.
+pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
+    let Adoption { step, order, failed, .. } = record.adoption.as_ref()?;
+    let found = seen.heal.adoption.obstacle.yes().filter(|_| *step == Watching);
+    Some(Box::new(AdoptionClaim {
+        order: *order,
+        watched: *step != Done,
+        switching: !matches!(step, Watching | Done),
+        obstacle: failed.as_ref().or(found).map(|text| brief(text)),
+        failed: failed.is_some(),
+    }))
+}

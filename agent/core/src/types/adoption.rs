@@ -1,0 +1,76 @@
+//! The state of a machine whose k3s another tool has installed.
+
+use serde::{Deserialize, Serialize};
+
+/// A change that needs one restart of k3s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Switch {
+    /// From sqlite to etcd.
+    Datastore,
+    /// From the other tool's unit and settings to Muster's.
+    Service,
+}
+
+/// ```text
+/// Watching -> Switching -> Trying -> Done, or Watching after a switch of the datastore
+///    ^            |          |
+///    |            v          v
+/// Resuming <- Reverting <- Stopping
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AdoptionStep {
+    /// Muster changes nothing of k3s, except that its unit asks the gate.
+    Watching,
+    /// The files are changed, and k3s is stopped.
+    Switching(Switch),
+    /// k3s starts with the changed files.
+    Trying(Switch),
+    /// k3s has failed its trial.
+    Stopping(Switch),
+    /// The files are put back.
+    Reverting(Switch),
+    /// k3s starts as it did before.
+    Resuming,
+    /// The machine is a member like any other.
+    Done,
+}
+
+impl AdoptionStep {
+    /// Whether k3s's files may be half changed, so that it must not start.
+    pub fn closes_gate(self) -> bool {
+        matches!(self, Self::Switching(_) | Self::Stopping(_) | Self::Reverting(_))
+    }
+}
+
+/// The ledger's part.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Adoption {
+    pub step: AdoptionStep,
+    /// Whether the cluster's data is still in sqlite.
+    #[serde(default)]
+    pub sqlite: bool,
+    /// The number of an operator's latest order to take k3s over; 0 before the first.
+    #[serde(default)]
+    pub order: u64,
+    /// Why the last switch was taken back. Only a new order repeats it.
+    #[serde(default)]
+    pub failed: Option<String>,
+}
+
+/// The claim's part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AdoptionClaim {
+    pub order: u64,
+    /// Whether Muster has not taken its k3s over yet.
+    pub watched: bool,
+    /// Whether it is in the middle of a switch.
+    pub switching: bool,
+    /// Why its k3s cannot be taken over. It names flags, never their values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+    /// Whether that showed only in a trial.
+    pub failed: bool,
+}

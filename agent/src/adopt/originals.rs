@@ -1,0 +1,176 @@
+//! k3s's files and flags from before Muster took it over: saving them, clearing them away, and putting them back.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+
+use super::flags::K3sFlags;
+use super::service::{gate_drop_in, unit_file};
+use crate::edge::fs;
+use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
+use crate::k3s::config::{own, render};
+use crate::k3s::facts::{ForeignKind, variables_of};
+use crate::k3s::service::foreign_service;
+use crate::k3s::{K3sRole, Paths};
+use crate::types::Known;
+
+/// No `Debug`: the files hold tokens.
+#[derive(Serialize, Deserialize)]
+pub struct Originals {
+    pub flags: K3sFlags,
+    /// Every file that taking over may change. The unit is the last.
+    files: Vec<(PathBuf, Original)>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Original {
+    Absent,
+    Link(PathBuf),
+    File { hex: String, mode: u32, owner: (u32, u32) },
+}
+
+impl Original {
+    fn of(path: &Path) -> anyhow::Result<Self> {
+        if let Ok(target) = std::fs::read_link(path) {
+            return Ok(Self::Link(target));
+        }
+        let Some(at) = fs::known_metadata(path).into_result()? else { return Ok(Self::Absent) };
+        let hex = hex::encode(fs::read(path)?.unwrap_or_default());
+        Ok(Self::File { hex, mode: at.mode() & 0o7777, owner: (at.uid(), at.gid()) })
+    }
+
+    fn put(&self, path: &Path) -> anyhow::Result<()> {
+        if !matches!(self, Self::Absent) {
+            fs::create_directory(fs::directory_of(path), 0o755)?;
+        }
+        Ok(match self {
+            Self::Absent => fs::remove_synced(path),
+            Self::Link(target) => fs::link_atomic(target, path),
+            Self::File { hex, mode, owner } => {
+                fs::write_atomic_owned(path, &hex::decode(hex)?, *mode, *owner)
+            }
+        }?)
+    }
+}
+
+fn place(paths: &Paths) -> PathBuf {
+    paths.state_dir.join("k3s-originals.json")
+}
+
+/// The operator's drop-ins or environment files.
+fn extra(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Item = PathBuf> + use<>> {
+    let files = extra_config_files(paths).into_result()?.unwrap_or_default();
+    Ok(files.into_iter().filter(move |(kind, _)| *kind == wanted).map(|(_, path)| path))
+}
+
+impl Originals {
+    pub fn read(paths: &Paths) -> Known<Self> {
+        // The parser's message could quote a file.
+        let parse = |text: String| serde_json::from_str(&text).map_err(|_| "it is damaged");
+        let path = place(paths);
+        fs::known_text(&path).and_then(|text| Known::of_result(path.display().to_string(), parse(text)))
+    }
+
+    /// Saves the files, unless an interrupted attempt has done so.
+    pub fn save(paths: &Paths, role: K3sRole, flags: Option<K3sFlags>) -> anyhow::Result<Self> {
+        if let Some(saved) = Self::read(paths).into_result()? {
+            return Ok(saved);
+        }
+        let mut names = vec![
+            paths.config(),
+            own::kept_file(paths),
+            paths.token_file(K3sRole::Server),
+            paths.token_file(K3sRole::Agent),
+            render::shutdown_file(paths).path,
+            foreign_service::copy_path(paths),
+            gate_drop_in(paths, role, false).path,
+        ];
+        names.extend(extra(paths, ForeignKind::ConfigDropIn)?);
+        names.extend(
+            extra(paths, ForeignKind::Environment)?.filter(|path| !fs::known_there(path).is_absent()),
+        );
+        names.push(unit_file(paths, role));
+        let files = names.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
+        let flags = flags.context("k3s's flags cannot be read from its Node")?;
+        let saved = Self { flags, files: files.collect::<anyhow::Result<_>>()? };
+        fs::write_json(&place(paths), &saved)?;
+        Ok(saved)
+    }
+
+    pub fn are_of(&self, paths: &Paths, role: K3sRole) -> bool {
+        self.files.last().is_some_and(|(unit, _)| *unit == unit_file(paths, role))
+    }
+
+    /// Removes the configuration that the saved flags replace. Variables such as proxies stay.
+    pub fn clear_away(&self, paths: &Paths) -> anyhow::Result<()> {
+        for path in extra(paths, ForeignKind::ConfigDropIn)?.chain([paths.config()]) {
+            fs::remove_synced(&path)?;
+        }
+        for path in extra(paths, ForeignKind::Environment)? {
+            let text = text_for_k3s(&path).into_result()?.unwrap_or_default();
+            if !variables_of(&text).is_empty() {
+                let kept: String =
+                    text.split_inclusive('\n').filter(|line| variables_of(line).is_empty()).collect();
+                fs::write_atomic(&path, kept.as_bytes(), 0o600)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts every file back, and forgets the copies. There is no unit meanwhile, so that a boot does not start
+    /// k3s with half of them.
+    pub fn put_back(self, paths: &Paths) -> anyhow::Result<()> {
+        self.files.last().map_or(Ok(()), |(unit, _)| fs::remove_synced(unit))?;
+        self.files.iter().try_for_each(|(path, file)| file.put(path))?;
+        Ok(fs::remove_synced(&place(paths))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_come_back_with_their_bytes_modes_and_links() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let write = |path: &Path, bytes: &[u8], mode| {
+            fs::create_directory(fs::directory_of(path), 0o755).unwrap();
+            fs::write_atomic(path, bytes, mode).unwrap();
+        };
+        let (unit, drop_in) =
+            (unit_file(&paths, K3sRole::Server), paths.config_dir().join("config.yaml.d/a.yml"));
+        let variables = unit.with_extension("service.env");
+        let files: [(&Path, &[u8], u32); 3] = [
+            (&unit, b"theirs", 0o640),
+            (&drop_in, b"\xff\xfed\0:\0 \x001\0", 0o400),
+            (&variables, b"K3S_TOKEN='hunter2'\r\nHTTPS_PROXY='p'\r\n", 0o600),
+        ];
+        files.iter().for_each(|(path, bytes, mode)| write(path, bytes, *mode));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        fs::link_atomic(Path::new("/srv/k3s.yaml"), &paths.config()).unwrap();
+
+        let save = || Originals::save(&paths, K3sRole::Server, Some(K3sFlags::default())).unwrap();
+        save().clear_away(&paths).unwrap();
+        assert_eq!(fs::read_text(&variables).unwrap().unwrap(), "HTTPS_PROXY='p'\n");
+        assert!(fs::known_there(&drop_in).is_absent());
+        for path in [&unit, &paths.config(), &paths.token_file(K3sRole::Server)] {
+            write(path, b"ours", 0o600);
+        }
+
+        // A second attempt must not take Muster's files for the originals.
+        save().put_back(&paths).unwrap();
+        for (path, bytes, mode) in files {
+            assert_eq!(
+                (&*fs::read(path).unwrap().unwrap(), path.metadata().unwrap().mode() & 0o777),
+                (bytes, mode)
+            );
+        }
+        assert_eq!(std::fs::read_link(paths.config()).unwrap(), Path::new("/srv/k3s.yaml"));
+        assert!(fs::known_there(&paths.token_file(K3sRole::Server)).is_absent());
+        assert!(Originals::read(&paths).is_absent());
+    }
+}

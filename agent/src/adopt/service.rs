@@ -1,0 +1,147 @@
+//! The systemd service with which another tool runs k3s on this machine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow};
+use x509_parser::pem::Pem;
+
+use crate::config::texts;
+use crate::edge::fs;
+use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
+use crate::k3s::config::own::operators_files;
+use crate::k3s::config::render::{WantedFile, is_musters_service, unit_path};
+use crate::k3s::config::unsettled;
+use crate::k3s::facts::{ForeignKind, variables_of};
+use crate::k3s::{K3sRole, Paths};
+use crate::types::{Known, Secret, brief};
+
+/// The keys that k3s's installer writes, and for which Muster's unit has an equal value.
+const USUAL_KEYS: &str = "Description Documentation Type KillMode Delegate User LimitNOFILE LimitNPROC LimitCORE \
+                          TasksMax TimeoutStartSec Restart RestartSec WantedBy ExecStart";
+
+pub fn unit_file(paths: &Paths, role: K3sRole) -> PathBuf {
+    paths.root.join(format!("etc/systemd/system/{}.service", role.service()))
+}
+
+/// The text of a unit that Muster did not write.
+pub fn foreign_unit(paths: &Paths, role: K3sRole) -> Known<String> {
+    let text = text_for_k3s(&unit_file(paths, role));
+    text.and_then(|text| if is_musters_service(&text) { Known::Absent } else { Known::Yes(text) })
+}
+
+/// The drop-in that makes the unit ask the gate. `to_etcd` also makes k3s move its data out of sqlite.
+pub fn gate_drop_in(paths: &Paths, role: K3sRole, to_etcd: bool) -> WantedFile {
+    let [muster, state, data] =
+        [&paths.muster, &paths.state_dir, &paths.data_dir].map(|path| unit_path(path));
+    let text = format!(
+        "# Written by muster adopt. To remove it: muster adopt --undo\n[Service]\n\
+         ExecCondition={muster} gate {role} --watched --state-dir {state} --k3s-data-dir {data}\n{}",
+        if to_etcd { "Environment=K3S_CLUSTER_INIT=true\n" } else { "" }
+    );
+    let path = unit_file(paths, role).with_extension("service.d").join("50-muster-gate.conf");
+    WantedFile { path, content: Secret::new(text), mode: 0o644 }
+}
+
+pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
+    let path = gate_drop_in(paths, role, false).path;
+    fs::remove_synced(&path)?;
+    // The directory stays if it has other drop-ins.
+    let _ = fs::remove_directory(fs::directory_of(&path));
+    Ok(())
+}
+
+/// What would be lost or harmed if Muster's unit replaced this one. Each text completes "NODE …".
+pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
+    let file = unit_file(paths, role);
+    let unit =
+        foreign_unit(paths, role).required(&format!("{} is gone", file.display()))?.replace("\\\n", " ");
+    let lines: Vec<(&str, &str)> = unit
+        .lines()
+        .filter(|line| !line.trim_start().starts_with(['#', ';']))
+        .filter_map(|line| line.split_once('=').map(|(key, value)| (key.trim(), value.trim())))
+        .collect();
+    let is_usual = |(key, value): &&(&str, &str)| match *key {
+        "Wants" | "After" => *value == "network-online.target",
+        "ExecStartPre" => value.contains("modprobe") || value.contains("nm-cloud-setup"),
+        "EnvironmentFile" => {
+            let named = value.trim_start_matches('-').replace("%N", role.service());
+            let own = format!("/etc/systemd/system/{}.service.env", role.service());
+            named == own
+                || ["default", "sysconfig"].iter().any(|at| named == format!("/etc/{at}/{}", role.service()))
+        }
+        key => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
+    };
+    let (shown, binary) = (file.display(), paths.binary.display().to_string());
+    let lost = |(key, _): &(&str, &str)| {
+        format!("has {} in {shown}, which Muster replaces. Move that line into a drop-in", brief(key))
+    };
+    let mut found: Vec<String> = lines.iter().filter(|line| !is_usual(line)).map(lost).collect();
+    if !lines.contains(&("KillMode", "process")) {
+        found.push(format!(
+            "lacks KillMode=process in {shown}, so a restart of k3s would end its pods. Add it"
+        ));
+    }
+    if !lines.iter().any(|(key, value)| *key == "ExecStart" && value.split(' ').next() == Some(&binary)) {
+        found.push(format!("does not run k3s from {binary}. Install it there"));
+    }
+    let gate = gate_drop_in(paths, role, false).path;
+    for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
+        if kind == ForeignKind::UnitDropIn && path != gate {
+            let keys = variables_of(&text_for_k3s(&path).into_result()?.unwrap_or_default());
+            let says =
+                |key| format!("has {key} in {}, which would contradict Muster. Remove it", path.display());
+            found.extend(keys.into_iter().map(says));
+        }
+    }
+    Ok(found)
+}
+
+/// The data directory that k3s's unit or files name.
+pub fn data_dir(paths: &Paths, role: K3sRole) -> Option<PathBuf> {
+    let in_unit = foreign_unit(paths, role).yes().and_then(|unit| unsettled::flags(unit).remove("data-dir"));
+    let in_files =
+        || operators_files(paths).into_iter().rev().find_map(|mut file| file.keys.remove("data-dir"));
+    texts(&in_unit.or_else(in_files)?).pop().map(PathBuf::from)
+}
+
+/// The name of this machine's Node, from its kubelet's certificate.
+pub fn node_name(data_dir: &Path) -> anyhow::Result<String> {
+    let path = data_dir.join("agent/client-kubelet.crt");
+    let text =
+        fs::read(&path)?.with_context(|| format!("k3s has no Node here: {} is missing", path.display()))?;
+    let name = || {
+        let pem = Pem::iter_from_buffer(&text).next()?.ok()?;
+        let certificate = pem.parse_x509().ok()?;
+        let subject = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+        crate::config::node_name(subject.strip_prefix("system:node:")?).ok()
+    };
+    name().ok_or_else(|| anyhow!("{} names no Node", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_that_musters_unit_lacks_is_named() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths { binary: "/usr/local/bin/k3s".into(), ..Paths::under(root.path()) };
+        let gate = gate_drop_in(&paths, K3sRole::Agent, false);
+        crate::k3s::config::place::put(std::slice::from_ref(&gate)).unwrap();
+        let said = |unit: &str| {
+            fs::write_atomic(&unit_file(&paths, K3sRole::Agent), unit.as_bytes(), 0o644).unwrap();
+            refusals(&paths, K3sRole::Agent).unwrap().join("; ")
+        };
+        let usual = "[Service]\nEnvironmentFile=-/etc/default/%N\n# Note=1\nKillMode=process\n\
+                     ExecStartPre=-/sbin/modprobe overlay\nExecStart=/usr/local/bin/k3s \\\n agent \\\n '--data-dir=/k3s'\n";
+        assert_eq!(said(usual), "");
+        assert_eq!(data_dir(&paths, K3sRole::Agent), Some("/k3s".into()));
+        assert_eq!(said(&usual.replace('\n', "\r\n")), "");
+        let proxy = said(&format!("{usual}Environment=HTTPS_PROXY=http://me:hunter2@proxy\n"));
+        assert!(proxy.starts_with("has Environment in") && !proxy.contains("hunter2"), "{proxy}");
+        assert!(said(&usual.replace("=process", "=mixed")).contains("end its pods"));
+        assert!(said(&usual.replace("/usr/local/bin", "/opt")).contains("does not run k3s from"));
+        fs::write_atomic(&gate.path.with_file_name("own.conf"), b"[Service]\nExecStart=\n", 0o644).unwrap();
+        assert!(said(usual).starts_with("has ExecStart in"));
+    }
+}

@@ -1,0 +1,124 @@
+//! Translates k3s's flags into Muster's settings. What all machines of a role share goes into the group's
+//! settings, which new machines get, too. The rest stays with its machine.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::flags::K3sFlags;
+use super::{Found, Machine};
+use crate::config::{K3sSettings, is_for_agents};
+use crate::k3s::K3sRole;
+
+/// The drop-in with the translated settings.
+pub const DROP_IN: &str = "/etc/muster/conf.d/40-adopt.toml";
+pub const SERVER_TOKEN: &str = "/etc/muster/k3s-token";
+pub const AGENT_TOKEN: &str = "/etc/muster/k3s-agent-token";
+
+/// The settings that keep a machine's Node and data where they are.
+pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
+    json!({
+        "node-name": flags.values("node-name").join(""),
+        "node-ip": flags.values("node-ip").join(","),
+        "k3s": { "data-dir": data_dir },
+    })
+}
+
+/// The settings of the first machine, whose flags are `own`. Invitations hand them on.
+pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
+    let of_role = |server: bool| found.machines.iter().filter(move |one| one.server == server);
+    let (servers, seeds) = (shared(of_role(true)), of_role(true).filter_map(|one| one.address));
+    let mut agents = shared(of_role(false)).unwrap_or_else(|| servers.clone().unwrap_or_default());
+    agents = agents.only(|name, _| is_for_agents(name));
+    let servers = servers.unwrap_or_default();
+
+    let mut all = of_machine(own, &found.data_dir);
+    all["servers"] = json!(of_role(true).count() | 1);
+    all["founding"] = json!("never");
+    all["seeds"] = json!(seeds.collect::<Vec<_>>());
+    let k3s = &mut all["k3s"];
+    for flag in ["cluster-cidr", "service-cidr", "cluster-dns", "cluster-domain", "flannel-backend"] {
+        if own.has(flag) {
+            k3s[flag] = json!(own.values(flag).join(","));
+        }
+    }
+    k3s["disable"] = json!(own.values("disable"));
+    // Clients may reach any server under a name that only one has so far.
+    let names = of_role(true).filter_map(|one| one.flags.as_ref()).flat_map(|flags| flags.values("tls-san"));
+    k3s["tls-san"] = json!(names.collect::<std::collections::BTreeSet<_>>());
+    (k3s["token-file"], k3s["agent-token-file"]) = (json!(SERVER_TOKEN), json!(AGENT_TOKEN));
+    (k3s["server-config"], k3s["agent-config"]) = (json!(servers.handed_on()), json!(agents.handed_on()));
+    all
+}
+
+/// The flags that these machines have in common. One machine alone does not show which are its own.
+fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
+    let all: Vec<&K3sFlags> = machines.filter_map(|one| one.flags.as_ref()).collect();
+    let is_personal = |name: &str, value: &str| {
+        name.starts_with("node-") || name == "flannel-iface" || value.contains("provider-id")
+    };
+    Some((*all.first()?).clone().only(|name, value| match all.len() {
+        1 => !is_personal(name, value),
+        _ => all.iter().all(|other| other.values(name).contains(value)),
+    }))
+}
+
+/// The flags of this machine that the settings lack, as keys of its `config.user.yaml`.
+pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTreeMap<String, Value> {
+    let table = if role == K3sRole::Server { &settings.server_config } else { &settings.agent_config };
+    let group = K3sFlags::of_keys(table);
+    let rest = flags.clone().only(|name, value| !group.values(name).contains(value));
+    let mut keys = rest.handed_on();
+    let names: Vec<&String> =
+        flags.values("tls-san").iter().filter(|name| !settings.tls_san.contains(name)).collect();
+    keys.extend((!names.is_empty()).then(|| ("tls-san".to_owned(), json!(names))));
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adopt::Storage;
+    use crate::adopt::flags::tests::plain;
+    use crate::types::Known;
+
+    fn group(lines: &[&str]) -> Value {
+        let machine = |line: &&str| Machine {
+            name: String::new(),
+            address: Some([10, 0, 0, 1].into()),
+            server: line.starts_with("server"),
+            ready: true,
+            k3s_version: String::new(),
+            member: None,
+            flags: Some(plain(line)),
+        };
+        let machines = lines.iter().map(machine).collect();
+        let found = Found {
+            data_dir: "/k3s".into(),
+            storage: Storage::Sqlite,
+            machines,
+            certificates: Known::Absent,
+        };
+        of_group(&found, &plain(lines[0]))
+    }
+
+    #[test]
+    fn new_machines_get_only_what_the_old_ones_share() {
+        let all = group(&[
+            "server --kubelet-arg v=2 --kubelet-arg provider-id=1 --node-taint a:NoExecute --tls-san a --debug",
+            "server --kubelet-arg v=2 --kubelet-arg provider-id=2 --node-taint a:NoExecute --tls-san b",
+            "agent --node-label disk=ssd --snapshotter native",
+        ]);
+        assert_eq!((&all["servers"], &all["k3s"]["tls-san"]), (&json!(3), &json!(["a", "b"])));
+        assert_eq!(
+            all["k3s"]["server-config"],
+            json!({ "kubelet-arg": ["v=2"], "node-taint": ["a:NoExecute"] })
+        );
+        assert_eq!(all["k3s"]["agent-config"], json!({ "snapshotter": "native" }));
+
+        let alone = group(&["server --node-external-dns a --secrets-encryption --selinux"]);
+        assert_eq!(alone["k3s"]["server-config"], json!({ "secrets-encryption": "true", "selinux": "true" }));
+        assert_eq!(alone["k3s"]["agent-config"], json!({ "selinux": "true" }));
+    }
+}

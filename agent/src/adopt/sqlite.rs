@@ -1,0 +1,108 @@
+//! Prepares k3s's own move from sqlite to etcd, and takes back one that broke off (`migrateFromSQLite` in k3s's
+//! `pkg/etcd`). k3s renames `state.db` only after etcd has every key.
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+
+use crate::backup::snapshot;
+use crate::edge::{clock, fs};
+use crate::k3s::Paths;
+use crate::k3s::release::fetch::sum_of_file;
+
+/// sqlite's database, and its log of changes that are not in it yet.
+const FILES: [&str; 2] = ["state.db", "state.db-wal"];
+/// The directory of the copy, next to them.
+pub const COPY: &str = "sqlite-copy";
+/// Above any revision that sqlite has reached. A client that resumes a watch must list again: from a revision
+/// that etcd has yet to reach, it would see no changes and no error.
+const FIRST_REVISION: u64 = 100_000_000_000;
+/// The releases of May 2025 fail to move (k3s#12478).
+const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
+/// etcd allocates two logs of 64 MB, and k3s needs room to work.
+const SPARE_BYTES: u64 = 256 << 20;
+
+pub fn directory(paths: &Paths) -> PathBuf {
+    paths.data_dir.join("server/db")
+}
+
+/// Why the move would fail. Each text completes "NODE …".
+pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
+    let (db, mut found) = (directory(paths), Vec::new());
+    if UNABLE.iter().any(|unable| release.starts_with(unable)) {
+        found.push(format!("runs k3s {release}, which cannot move from sqlite to etcd. Upgrade it first"));
+    }
+    // The copy, etcd's database and etcd's log.
+    let size: u64 =
+        FILES.iter().filter_map(|name| db.join(name).metadata().ok()).map(|file| file.len()).sum();
+    let (needed, system) = (3 * size + SPARE_BYTES, nix::sys::statvfs::statvfs(&db)?);
+    if u128::from(system.blocks_available()) * u128::from(system.fragment_size()) < needed.into() {
+        found.push(format!(
+            "needs {} MiB in {} to move from sqlite to etcd. Make room",
+            needed >> 20,
+            db.display()
+        ));
+    }
+    Ok(found)
+}
+
+/// Copies sqlite's files, compares the copy, and gives etcd its first revision. k3s must be stopped.
+pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
+    let db = directory(paths);
+    let member = db.join("etcd/member");
+    ensure!(fs::known_there(&member.join("wal")).is_absent(), "{} has data of etcd already", db.display());
+    fs::create_directory(&db.join(COPY), 0o700)?;
+    for name in FILES {
+        let (from, to) = (db.join(name), db.join(COPY).join(name));
+        fs::remove(&to)?;
+        let sum = sum_of_file(&from).await?;
+        ensure!(sum.is_some() || name != FILES[0], "{} is gone", from.display());
+        if sum.is_some() {
+            let (source, target) = (from.clone(), to.clone());
+            tokio::task::spawn_blocking(move || fs::copy_atomic(&source, &target, 0o600)).await??;
+        }
+        ensure!(sum_of_file(&to).await? == sum, "the copy of {} differs from it", from.display());
+    }
+    let database = member.join("snap/db");
+    fs::create_directory(fs::directory_of(&database), 0o700)?;
+    fs::remove(&database)?;
+    Ok(snapshot::empty_at(FIRST_REVISION, fs::create_new(&database)?)?)
+}
+
+/// Moves an unfinished etcd aside, so that k3s uses sqlite again. A finished one stays.
+pub fn take_back(paths: &Paths) -> anyhow::Result<()> {
+    let db = directory(paths);
+    let is_there = |name: &str| fs::known_there(&db.join(name)).into_result().map(|found| found.is_some());
+    if is_there(FILES[0])? && is_there("etcd/member")? {
+        fs::rename(&db.join("etcd"), &db.join(format!("etcd-unfinished-{}", clock::wall_seconds())))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_etcd_next_to_sqlite_is_moved_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let db = directory(&paths);
+        let is_there = |name: &str| fs::known_there(&db.join(name)).yes().is_some();
+        fs::create_directory(&db, 0o700).unwrap();
+        assert!(prepare(&paths).await.is_err(), "there is nothing to move");
+        fs::write_atomic(&db.join("state.db"), b"objects", 0o600).unwrap();
+
+        prepare(&paths).await.unwrap();
+        assert_eq!(fs::read(&db.join(COPY).join("state.db")).unwrap().unwrap(), b"objects");
+        fs::create_directory(&db.join("etcd/member/wal"), 0o700).unwrap();
+        assert!(prepare(&paths).await.is_err(), "etcd's database must not be replaced");
+        take_back(&paths).unwrap();
+        assert!(!is_there("etcd") && is_there("state.db"));
+
+        prepare(&paths).await.unwrap();
+        fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
+        take_back(&paths).unwrap();
+        assert!(is_there("etcd/member/snap/db"));
+    }
+}

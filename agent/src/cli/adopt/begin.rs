@@ -1,0 +1,191 @@
+//! Sets Muster up next to another tool's k3s. Every refusal comes before the first change.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::Value;
+
+use super::{FIRST_SERVER_LEASE, undo};
+use crate::adopt::flags::K3sFlags;
+use crate::adopt::look::{local_api, look, with_its_data};
+use crate::adopt::{Storage, refusals, service, settings};
+use crate::cli::terminal::screen::Detail;
+use crate::cli::{DONE, Invocation, required, runtime, up};
+use crate::config::{Env, Flags, TokenSource, load, load_without_token};
+use crate::decide::adoption::AdoptRequest;
+use crate::edge::http::Http;
+use crate::edge::systemd::{self, InitKind};
+use crate::edge::{clock, fs};
+use crate::engine::requests;
+use crate::gossip::Role;
+use crate::identity::token;
+use crate::k3s::kube::KubeApi;
+use crate::k3s::{CaBundle, K3sRole, Paths};
+use crate::types::{CaHash, Known, Secret};
+
+const TOKEN_FILE: &str = "/etc/muster/token";
+
+/// A k3s that another tool runs on this machine.
+struct Installed {
+    role: K3sRole,
+    paths: Paths,
+    name: String,
+    ca: CaHash,
+    flags: K3sFlags,
+}
+
+/// `None` if this machine has no such service.
+async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Installed>> {
+    let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
+    let usual = ctx.local_k3s().0;
+    for role in [K3sRole::Server, K3sRole::Agent] {
+        let unit = service::foreign_unit(&usual, role).into_result()?;
+        let state = init.state(role.service()).await.into_result()?;
+        if unit.is_none()
+            || init.kind() != InitKind::Systemd
+            || !state.is_some_and(|one| one.is_up() || one.enabled)
+        {
+            continue;
+        }
+        let paths = with_its_data(usual, role);
+        let name = service::node_name(&paths.data_dir)?;
+        let node =
+            local_api(http, &paths, role)?.node(&name).await.required(&format!("there is no Node {name}"));
+        let node = node.with_context(|| {
+            format!("k3s must work here first (see: systemctl status {})", role.service())
+        })?;
+        let flags =
+            K3sFlags::of(&node).with_context(|| format!("the Node {name} does not list k3s's flags"))?;
+        let pem =
+            fs::known_bytes(&paths.data_dir.join("agent/server-ca.crt")).required("k3s has no CA here")?;
+        return Ok(Some(Installed { role, paths, name, ca: CaBundle::from_pem(pem)?.hash().clone(), flags }));
+    }
+    Ok(None)
+}
+
+fn refuse(reasons: &[String]) -> anyhow::Result<()> {
+    let list: String = reasons.iter().map(|reason| format!("\n- {reason}.")).collect();
+    ensure!(
+        reasons.is_empty(),
+        "Muster cannot adopt this k3s. Nothing was changed. A changed flag counts once k3s has restarted.{list}"
+    );
+    Ok(())
+}
+
+pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8> {
+    if let Some(record) = crate::ledger::peek(&ctx.state_dir())?.filter(|record| !record.is_new()) {
+        ensure!(
+            record.adopting().is_some(),
+            "this machine is in a cluster of Muster already. See: muster status"
+        );
+        return up::up(ctx, Detail::BRIEF);
+    }
+    let (http, runtime) = (Http::new(), runtime()?);
+    let here = runtime.block_on(installed(ctx, &http))?.filter(|here| here.role == K3sRole::Server).context(
+        "Muster adopts a cluster from a server whose k3s runs as /etc/systemd/system/k3s.service, and this machine has \
+         none. Nothing was changed",
+    )?;
+    let found = runtime.block_on(look(&http, &here.paths))?;
+    refuse(&refusals(&found, &here.paths, &here.name)?)?;
+    let sqlite = matches!(found.storage, Storage::Sqlite);
+    ensure!(
+        !sqlite || accepts_outage,
+        "this cluster is in sqlite, and Muster needs etcd. The move stops the API for up to a minute; pods keep running. \
+         Nothing was changed. To begin: muster adopt --yes --accept-outage"
+    );
+
+    let mut document = settings::of_group(&found, &here.flags);
+    let password = |name: &str| {
+        let path = here.paths.data_dir.join("server").join(name);
+        fs::known_text(&path).required(&format!("{} is missing", path.display())).map(Secret::new)
+    };
+    let mut secrets =
+        vec![(settings::SERVER_TOKEN, password("token")?), (settings::AGENT_TOKEN, password("agent-token")?)];
+    let new_token =
+        fs::read_text(Path::new(TOKEN_FILE))?.map_or(token::generate(clock::random()?), Secret::new);
+    secrets.push((TOKEN_FILE, new_token));
+    let mut alone = document.clone();
+    alone["token-file"] = TOKEN_FILE.into();
+    check(&alone, &secrets)?;
+    load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
+    // A token that the operator has given stays.
+    match ctx.load() {
+        Ok(loaded) if loaded.token_source != TokenSource::File(TOKEN_FILE.into()) => drop(secrets.pop()),
+        _ => document = alone,
+    }
+
+    runtime.block_on(become_first(&local_api(&http, &here.paths, here.role)?, &here.name))?;
+    prepare(&here, &document, &secrets, true, sqlite)?;
+    up::up(ctx, Detail::BRIEF)
+}
+
+pub(super) fn invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
+    let Some(here) = runtime()?.block_on(installed(ctx, &Http::new()))? else { return Ok(DONE) };
+    let mut reasons = [here.flags.refusals(), service::refusals(&here.paths, here.role)?].concat();
+    if here.ca != *ca {
+        reasons = vec!["belongs to another cluster than this invitation".to_owned()];
+    } else if is_worker && here.role == K3sRole::Server {
+        reasons.push("is a server. Invite it without --worker".to_owned());
+    }
+    refuse(&reasons.iter().map(|reason| format!("{} {reason}", here.name)).collect::<Vec<_>>())?;
+    prepare(&here, &settings::of_machine(&here.flags, &here.paths.data_dir), &[], false, false)?;
+    Ok(DONE)
+}
+
+/// Loads the settings from a temporary root, so that a value that Muster refuses changes nothing.
+fn check(document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+    let root = tempfile::tempdir_in("/run").context("cannot make a directory in /run")?;
+    write(root.path(), document, secrets)?;
+    let loaded = load(root.path(), &Env::default(), &Flags::default());
+    loaded
+        .map(drop)
+        .map_err(|errors| anyhow!("k3s's flags do not fit Muster's settings. Nothing was changed. {errors}"))
+}
+
+fn write(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::Result<()> {
+    let beneath = |path: &str| -> PathBuf { root.join(path.trim_start_matches('/')) };
+    // The error could quote a secret.
+    let text = toml::to_string(document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
+    fs::create_directory(fs::directory_of(&beneath(settings::DROP_IN)), 0o755)?;
+    for (path, secret) in secrets {
+        fs::write_atomic(&beneath(path), secret.expose().as_bytes(), 0o600)?;
+    }
+    let text = format!("# Written by muster adopt, from the flags of k3s.\n{text}");
+    Ok(fs::write_atomic(&beneath(settings::DROP_IN), text.as_bytes(), 0o600)?)
+}
+
+fn prepare(
+    here: &Installed,
+    document: &Value,
+    secrets: &[(&str, Secret)],
+    first: bool,
+    sqlite: bool,
+) -> anyhow::Result<()> {
+    undo::note_existing(&here.paths)?;
+    write(Path::new("/"), document, secrets)?;
+    let role = if here.role == K3sRole::Server { Role::Server } else { Role::Agent };
+    requests::leave(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
+}
+
+/// The API lets only one of two servers write the Lease, so two operators cannot begin two groups.
+async fn become_first(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
+    let mut lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
+    if lease.as_ref().is_none_or(|lease| lease.holder.is_empty()) {
+        let now = clock::wall_text();
+        let written =
+            api.write_lease(FIRST_SERVER_LEASE, lease.as_ref(), name, &now, Duration::from_secs(1)).await;
+        lease = match (written, api.lease(FIRST_SERVER_LEASE).await) {
+            (_, Known::Yes(lease)) if !lease.holder.is_empty() => Some(lease),
+            (written, _) => return Ok(written?),
+        };
+    }
+    match lease.map(|lease| crate::types::brief(&lease.holder)) {
+        Some(other) if other != name => bail!(
+            "the adoption of this cluster has begun on {other}. Nothing was changed. To follow, run there: muster invite | \
+             ssh root@{name} sh. Only if Muster runs on no machine of this cluster: kubectl -n kube-system delete lease \
+             {FIRST_SERVER_LEASE}"
+        ),
+        _ => Ok(()),
+    }
+}

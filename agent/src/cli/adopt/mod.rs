@@ -1,0 +1,92 @@
+//! `muster adopt`: checks a k3s cluster that another tool has installed, joins it, takes it over, and leaves it.
+
+mod begin;
+mod report;
+mod take_over;
+mod undo;
+
+use anyhow::bail;
+
+use super::terminal::follow::{Ending, Progress, Step, follow};
+use super::{DONE, Invocation, require_root};
+use crate::decide::adoption::AdoptRequest;
+use crate::engine::requests;
+use crate::types::{CaHash, Phase};
+
+/// The Lease that names the one server on which an adoption may begin. It is never renewed.
+const FIRST_SERVER_LEASE: &str = "muster-adoption";
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct AdoptArgs {
+    /// Start Muster here, as a member of the running cluster: backups, health and status. k3s is not restarted.
+    #[arg(long)]
+    yes: bool,
+    /// Replace k3s's unit and settings with Muster's on every machine. k3s restarts once on each, in turns.
+    #[arg(long)]
+    take_over: bool,
+    /// Allow a restart that stops the API for some seconds: on sqlite, or with fewer than three servers.
+    #[arg(long)]
+    accept_outage: bool,
+    /// Remove Muster from this machine, and put k3s's files back as they were. k3s keeps running.
+    #[arg(long, conflicts_with_all = ["take_over", "accept_outage"])]
+    undo: bool,
+    /// For an invitation: prepare to follow the cluster with this CA, if another tool runs k3s here.
+    #[arg(long, hide = true, value_name = "CA")]
+    invited: Option<CaHash>,
+    /// That invitation has only the worker token.
+    #[arg(long, hide = true, requires = "invited")]
+    worker: bool,
+}
+
+impl AdoptArgs {
+    pub(super) fn only_looks(&self) -> bool {
+        !self.yes && !self.take_over && !self.undo && self.invited.is_none()
+    }
+}
+
+pub(super) fn adopt(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
+    require_root("this command reads k3s's certificates")?;
+    match &args.invited {
+        Some(ca) => begin::invited(ctx, ca, args.worker),
+        None if args.undo => undo::undo(ctx),
+        None if args.take_over => take_over::take_over(ctx, args),
+        None if args.yes => begin::first(ctx, args.accept_outage),
+        None => report::report(ctx),
+    }
+}
+
+/// Whether this machine has a k3s that Muster watches, or is about to.
+pub(super) fn is_watched(ctx: &Invocation) -> bool {
+    let is_asked = || matches!(requests::read(&ctx.state_dir()), Ok(Some(AdoptRequest::Watch { .. })));
+    ctx.record().is_ok_and(|record| record.adopting().is_some()) || is_asked()
+}
+
+/// For the commands that need a k3s that Muster runs.
+pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
+    if is_watched(ctx) {
+        bail!(
+            "Muster only watches k3s on this machine. Nothing was changed. To let Muster run it, on a server: muster \
+             adopt --take-over. To remove Muster here: muster adopt --undo"
+        );
+    }
+    Ok(())
+}
+
+/// Follows this machine until Muster watches a k3s that serves.
+pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
+    follow(ctx, |status| {
+        let serves = status.phase == Phase::Serving;
+        let note = status.why.first().filter(|_| !serves).map(|why| why.detail.to_string());
+        let text = format!(
+            "Muster watches k3s on {}, and backs the cluster up. Next, on a server:\n  \
+             muster invite | ssh root@ADDRESS sh    for each other machine\n  \
+             muster adopt --take-over               for healing and upgrades",
+            status.node.name
+        );
+        Progress {
+            steps: vec![Step::new(serves, "Join the running cluster", note.unwrap_or_default())],
+            notes: Vec::new(),
+            ending: serves.then(|| Ending::new(DONE, text)).or_else(|| Ending::if_parked(status)),
+        }
+    })
+}

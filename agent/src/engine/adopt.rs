@@ -1,0 +1,133 @@
+//! Reads the facts of an adoption, and changes k3s's files for its steps. `decide/adoption.rs` decides them.
+
+use anyhow::{Context, bail};
+
+use super::Real;
+use crate::adopt::flags::K3sFlags;
+use crate::adopt::originals::Originals;
+use crate::adopt::{service, settings, sqlite};
+use crate::decide::K3sWanted;
+use crate::decide::adoption::{AdoptRequest, AdoptionSeen};
+use crate::edge::fs;
+use crate::engine::Outcome;
+use crate::k3s::K3sRole;
+use crate::k3s::config::{own, place};
+use crate::k3s::service::foreign_service;
+use crate::ledger::Record;
+use crate::types::AdoptionStep::{self, Reverting, Switching, Trying, Watching};
+use crate::types::{Known, Switch, lock};
+
+/// The last step whose files this agent has changed, and how that ended.
+pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;
+
+impl Real {
+    pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
+        let step = record.adopting();
+        self.adoption_work.take_if(|(done, _)| Some(*done) != step);
+        let obstacle = match (step, record.role().and_then(K3sRole::of)) {
+            (Some(Watching), Some(role)) => Some(self.obstacle(record, role)),
+            (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
+            _ => None,
+        };
+        let obstacle = obstacle.map_or_else(Known::default, |found| {
+            Known::of_result("k3s's flags", found.map_err(|cause| format!("{cause:#}")))
+                .and_then(|found| found.map_or(Known::Absent, Known::Yes))
+        });
+        let disk = self.k3s.facts().map(|facts| &facts.disk).filter(|_| step.is_some());
+        let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
+        let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
+        AdoptionSeen { request, obstacle, wal, sqlite, work, ..AdoptionSeen::default() }
+    }
+
+    fn running_flags(&self) -> Option<K3sFlags> {
+        K3sFlags::of(self.k3s.facts()?.live.yes()?.node.yes()?)
+    }
+
+    /// The proof: compares the flags that k3s runs with to those that Muster would write.
+    fn obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
+        let flags = self.running_flags().context("its Node does not have them")?;
+        if let Some(refusal) =
+            flags.refusals().into_iter().chain(service::refusals(&self.k3s.paths, role)?).next()
+        {
+            return Ok(Some(format!("{} {refusal}", self.node.name)));
+        }
+        let (role_now, certificate) =
+            record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
+        let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
+        let k3s = own::with_keys(&self.settings.k3s, settings::own_keys(&flags, &self.settings.k3s, role));
+        let differences = match self.spec_with(&K3sWanted::InCluster { role: role_now, server, ca }, &k3s) {
+            Ok(spec) => {
+                flags.differences(&K3sFlags::of_keys(&spec.context("it has no role")?.keys)).join(", ")
+            }
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let text =
+            format!("Muster's settings would change these flags of k3s on {}: {differences}", self.node.name);
+        Ok((!differences.is_empty()).then_some(text))
+    }
+
+    /// The same comparison with the flags that k3s reports once it has started from Muster's files.
+    fn difference_after_start(&self, role: K3sRole) -> anyhow::Result<Option<String>> {
+        let paths = &self.k3s.paths;
+        let is_new =
+            |flags: &K3sFlags| flags.values("token-file") == [paths.token_file(role).display().to_string()];
+        let now = self.running_flags().filter(is_new).context("its Node does not show the new ones yet")?;
+        let differences =
+            Originals::read(paths).required("the old ones are gone")?.flags.differences(&now).join(", ");
+        let text =
+            format!("k3s started with other values of these flags on {}: {differences}", self.node.name);
+        Ok((!differences.is_empty()).then_some(text))
+    }
+
+    pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
+        let step = lock(&self.ledger).record().adopting().context("no adoption is under way")?;
+        let done = self.change_files(step, wanted).await;
+        self.adoption_work = Some((step, done.as_ref().map(drop).map_err(|cause| format!("{cause:#}"))));
+        done
+    }
+
+    async fn change_files(&mut self, step: AdoptionStep, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
+        let (paths, role) = (&self.k3s.paths.clone(), K3sRole::of(wanted.role()).context("it has no role")?);
+        match step {
+            Switching(Switch::Service) => self.replace_service(role, wanted).await?,
+            Switching(Switch::Datastore) => sqlite::prepare(paths).await?,
+            Reverting(Switch::Service) => {
+                Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
+            }
+            Reverting(Switch::Datastore) => sqlite::take_back(paths)?,
+            _ => {}
+        }
+        if step != Switching(Switch::Service) {
+            let gate = service::gate_drop_in(paths, role, step == Switching(Switch::Datastore));
+            // An earlier run may have ended between its write and the reload.
+            if place::put(&[gate])?.is_empty() && self.adoption_work == Some((Watching, Ok(()))) {
+                return Ok(Outcome::AlreadySo);
+            }
+        }
+        self.k3s.forget();
+        self.k3s.init.reload().await?;
+        Ok(Outcome::Done)
+    }
+
+    async fn replace_service(&mut self, role: K3sRole, wanted: &K3sWanted) -> anyhow::Result<()> {
+        if matches!(wanted, K3sWanted::InCluster { server: None, .. }) && role == K3sRole::Agent {
+            bail!("no server was live");
+        }
+        let paths = &self.k3s.paths.clone();
+        let saved = Originals::save(paths, role, self.running_flags())?;
+        saved.clear_away(paths)?;
+        own::write_kept(paths, &settings::own_keys(&saved.flags, &self.settings.k3s, role))?;
+        self.configure(wanted).await?;
+        fs::remove(&foreign_service::copy_path(paths))?;
+        service::remove_gate(paths, role)
+    }
+
+    /// Stops a serving k3s, once no balancer sends clients here. Until then every tick asks the guard again.
+    pub(super) async fn stop_in_turn(&mut self, role: K3sRole) -> Outcome {
+        if role == K3sRole::Server && !self.ready.may_stop() {
+            return Outcome::Begun;
+        }
+        self.ready.stopped();
+        self.k3s.stop(role).await
+    }
+}
