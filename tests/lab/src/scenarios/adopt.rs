@@ -20,7 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "adopt-sqlite",
-        "one server moves from sqlite to etcd after a move that broke off, and is taken over, upgraded and restored",
+        "one server moves from sqlite to etcd after a move that broke off, is taken over, gets a new agent, and is upgraded and restored",
         sqlite,
     )
     .with_next_release(),
@@ -280,8 +280,8 @@ fn surround(ctx: &Context, host: &Host) -> Result<()> {
 }
 
 fn sqlite(ctx: &mut Context) -> Result<()> {
-    let lab = bare(ctx, 1)?;
-    let host = &lab.hosts[0];
+    let both = bare(ctx, 2)?;
+    let (lab, host, new) = (both.part(&both.hosts[..1]), &both.hosts[0], &both.hosts[1]);
     install_as(host, "server", "", "")?;
     surround(ctx, host)?;
     let (running, before) = (with_pods(ctx, &lab)?, files(host)?);
@@ -315,7 +315,11 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     ctx.fact("taken_over", run(host, "muster adopt --take-over --accept-outage --yes 2>&1")?);
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     ensure!(pods(host)? == running, "the pods were {running:?}, and are {:?}", pods(host)?);
-    upgrades_and_restores(ctx, &lab, 1)
+
+    new.shell(&format!("rm -r {CONFIG} {CONFIG}.d /usr/local/bin/k3s"))?;
+    join(ctx, host, "", new)?;
+    ctx.formed(&both, &both.hosts, 1, 60)?;
+    upgrades_and_restores(ctx, &both, 1)
 }
 
 fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()> {
