@@ -192,7 +192,7 @@ enum Tool {
 impl Tool {
     fn install(self, lab: &Lab) -> Result<()> {
         let (first, at) = (&lab.hosts[0], lab.hosts[0].address());
-        let url = format!("https://{at}:6443");
+        let (url, data) = (format!("https://{at}:6443"), "--data-dir /var/lib/rancher/k3s");
         for (nth, host) in lab.hosts.iter().enumerate() {
             let role = if nth < 3 { "server" } else { "agent" };
             let joins = |token: &str| format!("K3S_TOKEN='{}'\nK3S_URL='{url}'\n", token.trim());
@@ -210,7 +210,7 @@ impl Tool {
                     )
                 }
                 (Self::Ansible, 3) => {
-                    install_as(host, role, &format!("--server {url}"), &format!("K3S_TOKEN={TOKEN}\n"))
+                    install_as(host, role, &format!("{data} --server {url}"), &format!("K3S_TOKEN={TOKEN}\n"))
                 }
                 (Self::Ansible, _) => {
                     let joins =
@@ -218,7 +218,7 @@ impl Tool {
                     host.shell(&format!(
                         "printf '%s\\n' 'token: {TOKEN}' 'tls-san: {at}' '{joins}' >>{CONFIG}"
                     ))?;
-                    install_as(host, role, "", "")
+                    install_as(host, role, data, "")
                 }
             }?;
         }
