@@ -20,7 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "adopt-sqlite",
-        "one server moves from sqlite to etcd after a move that broke off, is taken over, gets a new agent, and is upgraded and restored",
+        "one server moves from sqlite to etcd after a move that broke off, is taken over, gets a new agent, loses power, and is upgraded and restored",
         sqlite,
     )
     .with_next_release(),
@@ -319,6 +319,9 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     new.shell(&format!("rm -r {CONFIG} {CONFIG}.d /usr/local/bin/k3s"))?;
     join(ctx, host, "", new)?;
     ctx.formed(&both, &both.hosts, 1, 60)?;
+    host.power_cut()?;
+    host.start()?;
+    ctx.formed(&both, &both.hosts, 1, 90)?;
     upgrades_and_restores(ctx, &both, 1)
 }
 
