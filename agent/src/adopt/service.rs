@@ -50,7 +50,7 @@ pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What would be lost or harmed if Muster's unit replaced this one. Each text completes "NODE …".
+/// Lists what would be lost or harmed if Muster's unit replaced this one. Each text completes "NODE …".
 pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let file = unit_file(paths, role);
     let unit =

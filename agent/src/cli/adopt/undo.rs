@@ -101,7 +101,7 @@ async fn guard(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
         None if record.role().is_none() => return Ok(()),
         Some(AdoptionStep::Watching) => return Ok(()),
         Some(AdoptionStep::Done) => {}
-        None => bail!("this machine has joined anew since its adoption"),
+        None => bail!("this machine has joined again since its adoption"),
         Some(_) => {
             bail!("k3s is being switched over on this machine. Wait until muster why no longer says adopting")
         }
