@@ -2,7 +2,8 @@
 //!
 //! With `--keep-unit`, nspawn makes its own cgroups under the one it was started from; two hosts started from
 //! one cgroup would share them. So each host gets a cgroup of its own in every hierarchy before nspawn
-//! starts.
+//! starts. In the v2 hierarchy each boot gets a new cgroup below the host's, which keeps the limits and the
+//! counters.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 /// The v1 controllers that a host is confined to. Others (hugetlb, perf_event, net_cls) stay with the
 /// machine.
 const V1: [&str; 8] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio"];
+/// The v2 controllers that a host gets.
+const V2: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 
 /// The cgroup of one host: one directory per mounted hierarchy.
 #[derive(Debug, Clone)]
@@ -42,6 +45,21 @@ pub fn v1_controllers() -> Vec<&'static str> {
     V1.into_iter().filter(|c| Path::new(ROOT).join(c).join("cgroup.procs").exists()).collect()
 }
 
+/// Makes the v2 controllers available in the cgroups below `dir`.
+fn delegate(dir: &Path) -> Result<()> {
+    let file = dir.join("cgroup.controllers");
+    let offered = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+    let wanted = offered.split_whitespace().filter(|name| V2.contains(name));
+    // In one write: `cpu` alone would be accepted in a cgroup with processes, and make those below unusable.
+    let line: String = wanted.map(|name| format!("+{name} ")).collect();
+    fs::write(dir.join("cgroup.subtree_control"), line).with_context(|| {
+        format!(
+            "enable the controllers below {} (in a container, the lab needs --privileged --cgroupns=host)",
+            dir.display()
+        )
+    })
+}
+
 impl Cgroup {
     /// The cgroup named `name`. Nothing is created yet.
     pub fn new(name: &str) -> Self {
@@ -65,20 +83,28 @@ impl Cgroup {
         Self::hierarchies().into_iter().map(|dir| dir.join(&self.name)).collect()
     }
 
-    /// Creates the directories. Returns the `cgroup.procs` files that a process must write its id to.
+    /// The cgroup that the power supply makes again for each boot, if the machine has a v2 hierarchy.
+    pub fn of_boot(&self) -> Option<PathBuf> {
+        let v2 = Self::hierarchies().into_iter().find(|dir| dir.join("cgroup.controllers").exists())?;
+        Some(v2.join(&self.name).join("boot"))
+    }
+
+    /// Creates the directories, except [`Cgroup::of_boot`]. Returns the `cgroup.procs` files that a process
+    /// must write its id to.
     ///
     /// # Errors
-    /// A directory cannot be created, or a v1 cpuset cannot be filled (a new cpuset is empty and accepts no
-    /// process).
+    /// A directory cannot be created, the controllers cannot be enabled, or a v1 cpuset cannot be filled (a
+    /// new cpuset is empty and accepts no process).
     pub fn create(&self) -> Result<Vec<PathBuf>> {
-        if mode() == Mode::V2 {
-            // Best effort: if the root cgroup delegates no controllers, hosts run without them.
-            drop(fs::write(Path::new(ROOT).join("cgroup.subtree_control"), "+cpu +memory +pids +io +cpuset"));
-        }
+        let of_boot = self.of_boot();
         let mut procs = Vec::new();
         for dir in self.dirs() {
             fs::create_dir_all(&dir).with_context(|| format!("make cgroup {}", dir.display()))?;
-            if mode() == Mode::V1 && dir.parent().is_some_and(|p| p.ends_with("cpuset")) {
+            if mode() == Mode::V2 {
+                delegate(Path::new(ROOT))?;
+                // This also keeps the machine's systemd from disabling them at the root while the host is off.
+                delegate(&dir)?;
+            } else if dir.parent().is_some_and(|p| p.ends_with("cpuset")) {
                 for file in ["cpuset.cpus", "cpuset.mems"] {
                     let from = Path::new(ROOT).join("cpuset").join(file);
                     let value = fs::read(&from).with_context(|| format!("read {}", from.display()))?;
@@ -86,7 +112,8 @@ impl Cgroup {
                     fs::write(&to, value).with_context(|| format!("write {}", to.display()))?;
                 }
             }
-            procs.push(dir.join("cgroup.procs"));
+            let entered = of_boot.as_ref().filter(|boot| boot.starts_with(&dir)).unwrap_or(&dir);
+            procs.push(entered.join("cgroup.procs"));
         }
         Ok(procs)
     }

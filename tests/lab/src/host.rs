@@ -204,11 +204,14 @@ impl Host {
             .env("HOST_NAMESPACE", self.net().host(self.index))
             .env("STAYS_OFF_FILE", self.stays_off_file());
         command.env("CLEARS_NETWORK", if self.real { "yes" } else { "" });
+        command.env("BOOT_CGROUP", self.cgroup().of_boot().unwrap_or_default());
         command.args(["sh", "-c", POWER_SUPPLY, "sh"]).args(self.cgroup().create()?);
         command.args(["--", "systemd-nspawn"]);
         command.args(["--quiet", "--register=no", "--keep-unit", "--capability=all", "--resolv-conf=off"]);
         command.args(["--link-journal=no", "--timezone=off", "--boot"]);
-        command.arg("-D").arg(self.root()).arg("-M").arg(format!("{}-{}", self.lab, self.index));
+        // On cgroup v2, runc and systemd restrict devices with BPF programs.
+        command.arg("--system-call-filter=bpf");
+        command.arg("-D").arg(self.root()).arg("-M").arg(paths::cgroup(&self.lab, self.index));
         command.arg(format!("--hostname={}", self.hostname()));
         command.arg(format!("--network-namespace-path={}", self.net().host_path(self.index).display()));
         // `network`: a host's net.* sysctls are its own. A kubelet also sets vm.* and kernel.*: then they are

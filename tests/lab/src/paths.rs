@@ -10,7 +10,7 @@ pub const MARK: &str = "muster-";
 pub const RUN: &str = "/run/muster-lab";
 /// Disks of all labs: one directory each.
 pub const WORK: &str = "/var/lib/muster-lab";
-/// The record of the kernel's settings before the first lab with a real k3s.
+/// The record of the kernel's settings before the first lab.
 pub const KERNEL_RECORD: &str = "/run/muster-lab-kernel.json";
 /// Root file systems and releases of k3s, shared by all labs.
 pub const CACHE: &str = "/var/cache/muster-lab";
@@ -30,7 +30,7 @@ pub fn prefix(lab: &str) -> String {
     format!("{MARK}{lab}.")
 }
 
-/// Name of the cgroup of one host.
+/// Name of the cgroup of one host, and of its container.
 pub fn cgroup(lab: &str, index: u8) -> String {
     format!("{}{index}", prefix(lab))
 }

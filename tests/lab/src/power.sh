@@ -10,6 +10,17 @@ boot() {
   sh -c 'while [ "$1" != -- ]; do echo $$ > "$1" || exit 90; shift; done; shift; exec "$@"' sh "$@"
 }
 
+# nspawn enables controllers in the cgroup that it starts in, and cgroup v2 then admits no process there.
+renew_cgroup() {
+  tries=100
+  until [ ! -d "$BOOT_CGROUP" ] || find "$BOOT_CGROUP" -depth -type d -delete; do
+    # The last processes of the previous boot may still be ending.
+    [ $((tries -= 1)) -gt 0 ] || return 1
+    sleep 0.1
+  done
+  mkdir "$BOOT_CGROUP"
+}
+
 # The network namespace outlives the host. A real kernel keeps no rule, lease or pod network across a boot.
 clear_network() {
   ip netns exec "$HOST_NAMESPACE" sh -c \
@@ -18,7 +29,7 @@ clear_network() {
 
 while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do
   if [ -n "$CLEARS_NETWORK" ]; then clear_network; fi
-  boot "$@"
+  { [ -z "$BOOT_CGROUP" ] || renew_cgroup; } && boot "$@"
   code=$?
   ip -n "$SWITCH_NAMESPACE" link set "$PORT" down
   if [ "$code" != "$REBOOT" ] || [ -e "$STAYS_OFF_FILE" ]; then exit "$code"; fi

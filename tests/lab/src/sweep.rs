@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -13,6 +13,9 @@ use crate::kernel::Kernel;
 use crate::process::Process;
 use crate::run::Run;
 use crate::{host, net, paths};
+
+/// Since version 256, a killed nspawn leaves a mount here, and refuses the next container of that name.
+const NSPAWN_EXPORTS: &str = "/run/systemd/nspawn/unix-export";
 
 /// The names of all labs that have something on this machine.
 pub fn labs() -> Vec<String> {
@@ -54,7 +57,11 @@ pub fn remove(lab: &str) -> Result<()> {
         }
     }
     let (work, run) = (paths::work_dir(lab), paths::run_dir(lab));
-    let mut mounts: Vec<_> = host::mounts().into_iter().filter(|mount| mount.starts_with(&work)).collect();
+    let is_ours = |mount: &PathBuf| {
+        let exported = mount.strip_prefix(NSPAWN_EXPORTS).ok().and_then(Path::to_str);
+        mount.starts_with(&work) || exported.is_some_and(|host| host.starts_with(&prefix))
+    };
+    let mut mounts: Vec<_> = host::mounts().into_iter().filter(is_ours).collect();
     mounts.sort();
     for mount in mounts.iter().rev() {
         note("mount", Run::new("umount").arg(mount).ok().map(drop));
