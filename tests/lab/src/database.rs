@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use crate::net::{GATEWAY, Net};
 use crate::process::{Process, Started};
 use crate::run::Run;
+use crate::setup::packages;
 use crate::wait;
 
 pub const DATABASE: &str = "k3s";
@@ -96,6 +97,7 @@ impl Database {
     /// # Errors
     /// A program is missing or fails.
     pub fn start(net: &Net, kind: Kind) -> Result<Self> {
+        packages::also(&packages::DATABASES, &|line| eprintln!("==> {line}"))?;
         let room = tempfile::Builder::new().prefix("muster-lab-db").tempdir_in(MEMORY)?;
         let authority = certificates(room.path())?;
         let mut database = Self { kind, authority, net: net.clone(), room, data: "first", server: None };

@@ -1,12 +1,21 @@
-//! Settings of this machine's kernel that hosts with a real k3s change. The last such lab puts them back.
+//! This machine's kernel, which all hosts share: its modules, and the settings that labs change. The last lab
+//! puts the settings back.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::paths;
+use crate::run::Run;
+
+/// Muster and k3s look for these modules, and a host cannot load them. The kernel loads all others on demand.
+const MODULES: [&str; 5] = ["overlay", "br_netfilter", "nf_conntrack", "nf_tables", "vxlan"];
+/// The switches of br_netfilter for this machine's own bridges.
+const BRIDGE_SETTINGS: &str = "/proc/sys/net/bridge";
+/// All hosts count as one user, and the default of 128 lasts for about twenty of them.
+const INOTIFY_INSTANCES: (&str, u32) = ("fs/inotify/max_user_instances", 1024);
 
 /// The settings without a namespace that the kubelet, Muster or a host's systemd sets.
 const SHARED_SETTINGS: [&str; 15] = [
@@ -27,6 +36,31 @@ const SHARED_SETTINGS: [&str; 15] = [
     "vm/panic_on_oom",
 ];
 
+/// Loads the modules that hosts need. They stay loaded.
+///
+/// # Errors
+/// The kernel lacks br_netfilter, or cannot load it.
+pub fn load_modules() -> Result<()> {
+    let bridges = Path::new(BRIDGE_SETTINGS);
+    let filtered_before = bridges.exists();
+    // This fails on a kernel that has everything built in and no list of modules.
+    let loaded = Run::new("modprobe").arg("--all").args(MODULES).ok();
+    ensure!(
+        bridges.exists(),
+        "the hosts need the kernel modules {}. Load them on this machine, or outside its container: {}",
+        MODULES.join(", "),
+        loaded.map_or_else(|error| format!("{error:#}"), |_| format!("{BRIDGE_SETTINGS} is missing"))
+    );
+    if !filtered_before {
+        // Otherwise this machine's firewall would begin to filter the bridges of its virtual machines.
+        for tables in ["arptables", "iptables", "ip6tables"] {
+            let switch = bridges.join(format!("bridge-nf-call-{tables}"));
+            fs::write(&switch, "0").with_context(|| format!("write {}", switch.display()))?;
+        }
+    }
+    Ok(())
+}
+
 /// The kernel's settings, and the record of what they were before the first lab.
 #[derive(Debug)]
 pub struct Kernel {
@@ -46,7 +80,8 @@ impl Kernel {
         Self { settings: "/proc/sys".into(), record: paths::KERNEL_RECORD.into() }
     }
 
-    /// Notes that a lab is about to change the settings. The first lab saves their values.
+    /// Notes that a lab is about to change the settings, and raises a limit for it. The first lab saves their
+    /// values.
     ///
     /// # Errors
     /// The record cannot be written.
@@ -60,7 +95,13 @@ impl Kernel {
             }
             record.labs.push(lab.to_owned());
             Ok(())
-        })
+        })?;
+        let (limit, least) = (self.settings.join(INOTIFY_INSTANCES.0), INOTIFY_INSTANCES.1);
+        if fs::read_to_string(&limit).is_ok_and(|now| now.trim().parse().is_ok_and(|now: u32| now < least)) {
+            // Where this is refused, a small lab still runs.
+            drop(fs::write(limit, format!("{least}\n")));
+        }
+        Ok(())
     }
 
     /// Notes that a lab is gone. The last lab restores the saved values.
@@ -125,13 +166,28 @@ mod tests {
     }
 
     #[test]
+    fn a_low_limit_is_raised_while_a_lab_exists_and_a_high_one_stays() {
+        let directory = tempfile::tempdir().unwrap();
+        let (kernel, _) = kernel(directory.path());
+        let limit = directory.path().join(INOTIFY_INSTANCES.0);
+        fs::create_dir_all(limit.parent().unwrap()).unwrap();
+        for (before, meanwhile) in [("128\n", "1024\n"), ("8192\n", "8192\n")] {
+            fs::write(&limit, before).unwrap();
+            kernel.lend_to("lab").unwrap();
+            assert_eq!(fs::read_to_string(&limit).unwrap(), meanwhile);
+            kernel.take_back_from("lab").unwrap();
+            assert_eq!(fs::read_to_string(&limit).unwrap(), before);
+        }
+    }
+
+    #[test]
     fn a_setting_that_changes_after_the_last_lab_stays() {
         let directory = tempfile::tempdir().unwrap();
         let (kernel, panic) = kernel(directory.path());
         kernel.lend_to("real").unwrap();
         kernel.take_back_from("real").unwrap();
         fs::write(&panic, "5\n").unwrap();
-        kernel.take_back_from("stand-in").unwrap();
+        kernel.take_back_from("unknown").unwrap();
         assert_eq!(fs::read_to_string(&panic).unwrap(), "5\n");
     }
 }

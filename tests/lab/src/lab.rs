@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::conf::Conf;
 use crate::faults::{self, Fault};
 use crate::host::Host;
-use crate::kernel::Kernel;
+use crate::kernel::{self, Kernel};
 use crate::net::{self, Net};
 use crate::process::Process;
 use crate::run::Run;
 use crate::setup::binaries::Binaries;
 use crate::setup::layer::Layer;
+use crate::setup::libc;
 use crate::{cgroup, paths, sweep};
 
 /// The parameters of a lab.
@@ -121,9 +122,8 @@ impl Lab {
             fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
         }
         disk_for(&paths::work_dir(&spec.name))?;
-        if binaries.real {
-            Kernel::here().lend_to(&spec.name)?;
-        }
+        kernel::load_modules()?;
+        Kernel::here().lend_to(&spec.name)?;
         let layer = Layer {
             lab: &spec.name,
             binaries,
@@ -132,6 +132,8 @@ impl Lab {
             bare_k3s: spec.bare_k3s,
             hurried: spec.hurried,
         };
+        let layer = layer.build(rootfs)?;
+        libc::add_to_layer(&layer)?;
         let mut lab = Self {
             name: spec.name.clone(),
             servers: spec.conf.servers,
@@ -139,7 +141,7 @@ impl Lab {
             real: binaries.real,
             hosts: Vec::new(),
             owner: if spec.owned { Process::current() } else { None },
-            layers: vec![layer.build(rootfs)?, rootfs.to_owned()],
+            layers: vec![layer, rootfs.to_owned()],
             volatile: spec.volatile,
         };
         lab.net().create()?;

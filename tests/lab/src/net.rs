@@ -59,7 +59,7 @@ impl Net {
     /// `ip` fails: no root, no bridge in the kernel, or the namespace exists.
     pub fn create(&self) -> Result<()> {
         let sw = self.switch();
-        Run::new("ip").args(["netns", "add", &sw]).ok().context("make the switch's namespace")?;
+        add_namespace(&sw).context("make the switch's namespace")?;
         batch(
             &sw,
             &format!(
@@ -74,7 +74,7 @@ impl Net {
     /// `ip` fails, or the host exists.
     pub fn add_host(&self, index: u8) -> Result<()> {
         let (sw, host, port) = (self.switch(), self.host(index), Self::port(index));
-        Run::new("ip").args(["netns", "add", &host]).ok()?;
+        add_namespace(&host)?;
         batch(
             &sw,
             &format!(
@@ -177,6 +177,15 @@ pub fn namespaces(prefix: &str) -> Result<Vec<String>> {
     let text = Run::new("ip").args(["netns", "list"]).ok()?;
     let names = text.lines().filter_map(|line| line.split_whitespace().next());
     Ok(names.filter(|name| name.starts_with(prefix)).map(str::to_owned).collect())
+}
+
+/// A new namespace copies this machine's IPv4 settings, which Docker and some distributions change. It gets
+/// the kernel's defaults instead.
+fn add_namespace(name: &str) -> Result<()> {
+    Run::new("ip").args(["netns", "add", name]).ok()?;
+    let defaults = ["ip_forward", "conf.all.rp_filter", "conf.default.rp_filter"];
+    let sysctl = Run::new("ip").args(["netns", "exec", name, "sysctl", "-q", "-w"]);
+    sysctl.args(defaults.map(|key| format!("net.ipv4.{key}=0"))).ok().map(drop)
 }
 
 /// Removes one namespace by name.

@@ -178,6 +178,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Prepare => {
             let tell = |text: &str| eprintln!("==> {text}");
             packages::ensure(&tell)?;
+            packages::also(&packages::DATABASES, &tell)?;
             println!("{}", rootfs::ensure(&tell)?.display());
         }
         Command::Status { output } => rehearse::status(name, output)?,

@@ -70,9 +70,11 @@ impl Profile {
     }
 }
 
+/// The sources: where this program was built, unless `MUSTER_LAB_SOURCES` names another place.
 pub fn workspace() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.ancestors().nth(2).unwrap_or(here).to_owned()
+    let built = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let built = built.ancestors().nth(2).unwrap_or(built);
+    std::env::var_os("MUSTER_LAB_SOURCES").map_or_else(|| built.to_owned(), PathBuf::from)
 }
 
 /// Builds the binaries that are not given.

@@ -5,6 +5,7 @@ pub mod binaries;
 pub mod download;
 pub mod images;
 pub mod layer;
+pub mod libc;
 pub mod packages;
 pub mod rootfs;
 

@@ -13,6 +13,8 @@ use crate::run::Run;
 
 /// The Debian release inside the hosts.
 const SUITE: &str = "bookworm";
+/// The keys of Debian's archive. Ubuntu's apt does not trust them by itself.
+pub const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// The packages of a host: systemd, troubleshooting tools, the programs that k3s and its stand-in call,
 /// cloud-init (inactive unless a host enables it), rpm for testing that package format, the balancers'
 /// programs, and busybox for the images of pods.
@@ -43,9 +45,11 @@ const PACKAGES: [&str; 21] = [
 const DISABLED: [&str; 2] = ["haproxy.service", "keepalived.service"];
 /// With this file cloud-init stays out of the boot.
 pub const CLOUD_INIT_OFF: &str = "etc/cloud/cloud-init.disabled";
-/// Units that must not run in a host: etcd belongs to k3s; the others only cost time.
-const MASKED: [&str; 9] = [
+/// Units that must not run in a host: etcd belongs to k3s, and systemd-binfmt would delete this machine's
+/// rules for foreign programs. The others only cost time.
+const MASKED: [&str; 10] = [
     "etcd.service",
+    "systemd-binfmt.service",
     "apt-daily.timer",
     "apt-daily-upgrade.timer",
     "dpkg-db-backup.timer",
@@ -93,7 +97,7 @@ pub fn ensure(tell: Tell) -> Result<PathBuf> {
     tell(&format!("root file system: mmdebstrap {SUITE} into {} (once)", target.display()));
     let part = Path::new(paths::CACHE).join(format!("part-{}", std::process::id()));
     let mut run = Run::new("mmdebstrap").args(["--quiet", "--variant=minbase"]);
-    run = run.arg(format!("--include={}", PACKAGES.join(",")));
+    run = run.arg(format!("--keyring={KEYRING}")).arg(format!("--include={}", PACKAGES.join(",")));
     for option in proxy_options() {
         run = run.arg(format!("--aptopt={option}"));
     }
