@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
-use super::{DONE, Invocation, print_json};
+use super::{DONE, FAILED, Invocation, print_json};
 use crate::config::{K3sSettings, k3s_version};
 use crate::engine::requests;
 use crate::gossip::Role;
@@ -291,7 +291,7 @@ fn k3s(
     }
     let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
-        return Ok(DONE);
+        return Ok(FAILED);
     }
     here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;

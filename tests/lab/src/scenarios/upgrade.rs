@@ -162,6 +162,8 @@ fn interrupted(ctx: &mut Context) -> Result<()> {
     ctx.until("it names the server that is off", 60, || {
         Ok(server.shell("muster upgrade")?.contains(&format!("waits until {}", off.name)).then_some(()))
     })?;
+    let unconfirmed = server.shell(&format!("muster upgrade k3s {}; echo code $?", short(good)))?;
+    ensure!(unconfirmed.contains("--yes") && unconfirmed.contains("code 1"), "without --yes: {unconfirmed}");
     std::thread::sleep(Duration::from_secs(20));
     ensure!(upgraded(&lab)? == 0, "a server restarted while another one was off");
     off.start()?;
