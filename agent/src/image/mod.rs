@@ -15,7 +15,7 @@ mod mounts;
 mod render;
 mod rows;
 mod scan;
-mod secrets;
+pub(crate) mod secrets;
 mod tree;
 
 use std::path::{Path, PathBuf};

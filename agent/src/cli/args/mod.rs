@@ -170,10 +170,11 @@ pub(super) enum Command {
         after_help = "Examples:\n  muster uninstall\n  muster uninstall --give-up-cluster    on the last server"
     )]
     Uninstall(uninstall::UninstallArgs),
-    /// Write one archive for a bug report, without secrets. Run it as root.
+    /// Write one archive for a bug report, with known secrets masked. Run it as root.
     ///
-    /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s.
-    #[command(after_help = "Example:\n  muster support")]
+    /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. A journal
+    /// can hold anything, even an application's password: read the archive before you share it.
+    #[command(after_help = "Examples:\n  muster support\n  muster support --no-journals")]
     Support(support::SupportArgs),
     /// Show what this machine decided, and when. Needs root.
     ///

@@ -1,6 +1,7 @@
-//! `muster support`: writes one archive for a bug report, without secrets.
+//! `muster support`: writes one archive for a bug report, with secrets masked.
 
-pub(super) mod redact;
+mod redact;
+mod shapes;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,10 +37,13 @@ pub(super) struct SupportArgs {
     /// Where to write the archive. Without this: muster-support-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
+    /// Leave the journals out. Programs can write anything there, including secrets that Muster cannot recognise.
+    #[arg(long)]
+    no_journals: bool,
 }
 
 pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8> {
-    require_root("muster support must read this machine's secrets in order to leave them out")?;
+    require_root("muster support must read this machine's secrets in order to mask them")?;
     let name = format!("muster-support-{}", clock::utc(clock::wall_seconds()).replace([':', '-'], ""));
     let to = std::path::absolute(args.to.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
     if !fs::known_there(&to).is_absent() {
@@ -47,7 +51,11 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
     }
     let root = Path::new("/");
     let redactor = Redactor::of_machine(root, &Env::of_command(), &ctx.flags);
-    let files = runtime()?.block_on(collect(ctx))?;
+    let runtime = runtime()?;
+    let mut files = runtime.block_on(collect(ctx))?;
+    if !args.no_journals {
+        files.extend(runtime.block_on(journals()));
+    }
     fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
     if ctx.json {
         print_json(&serde_json::json!({ "archive": to }))?;
@@ -55,9 +63,16 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
     }
     println!("Wrote {}", to.display());
     paragraph!(
-        "It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. Tokens, \
-         passwords and keys are masked. Names and addresses are not: read it before you share it."
+        "It has the status, the settings, the decision log and the host checks. The secrets of Muster and k3s on this machine are \
+         masked, and so is text that looks like a secret. Names and addresses are not."
     );
+    if !args.no_journals {
+        paragraph!(
+            "It also has the end of the journals of Muster and k3s. A journal can hold anything, even an application's password. \
+             To leave the journals out: muster support --no-journals"
+        );
+    }
+    println!("Read it before you share it.");
     Ok(DONE)
 }
 
@@ -83,7 +98,12 @@ async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
         let text = fs::read_text(Path::new(path)).ok().flatten();
         files.extend(text.map(|text| (format!("{}.txt", path[1..].replace('/', "-")), text)));
     }
-    let Known::Yes(init) = systemd::detect() else { return Ok(files) };
+    Ok(files)
+}
+
+async fn journals() -> Vec<(String, String)> {
+    let mut files = Vec::new();
+    let Known::Yes(init) = systemd::detect() else { return files };
     for service in SERVICES {
         // Unlike `tail`, this has the times and reaches into earlier boots.
         let args = ["-u", service, "-n", &JOURNAL_LINES.to_string(), "-o", "short-iso", "--no-pager", "-q"];
@@ -99,7 +119,7 @@ async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
         };
         files.push((format!("journal-{service}.txt"), text));
     }
-    Ok(files)
+    files
 }
 
 fn pack(directory: &str, files: &[(String, String)], redactor: &Redactor) -> std::io::Result<Vec<u8>> {
@@ -132,7 +152,7 @@ mod tests {
         [backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"/etc/muster/store\"\n\
         [discovery.hetzner]\nfind = \"label:muster=shop\"\ntoken-file = \"/etc/muster/cloud\"\n";
     /// Each file, its text, and the secret in it.
-    const FILES: [(&str, &str, &str); 8] = [
+    const FILES: [(&str, &str, &str); 18] = [
         ("etc/muster/token", "{}\n", TOKEN),
         ("etc/muster/previous", "{}\n", "planted-previous-token-0123456789"),
         ("etc/muster/database", "{}\n", "planted database password"),
@@ -145,6 +165,28 @@ mod tests {
         ("etc/rancher/node/password", "{}\n", "planted-node"),
         ("etc/rancher/k3s/muster-agent-token", "K10abc::node:{}\n", "planted-agent"),
         ("var/lib/rancher/k3s/server/token", "K10abc::server:{}\n", "planted-server"),
+        (
+            "etc/rancher/k3s/registries.yaml",
+            "configs:\n  r:\n    auth:\n      password: {} # ours\n",
+            "planted a b",
+        ),
+        (
+            "etc/rancher/k3s/config.yaml",
+            "private-registry: /etc/r.yaml\nvpn-auth-file: /etc/vpn\ntoken: >-\n  {}\n",
+            "planted-block",
+        ),
+        ("etc/r.yaml", "configs: {r: {auth: {auth: bWU6cGxhbnRlZC1iYXNlNjQ=}}}\n", "planted-base64"),
+        ("etc/vpn", "name=tailscale,joinKey={},controlServerURL=https://vpn\n", "planted-vpn"),
+        ("etc/rancher/k3s/config.yaml.d/1.yaml", "a: [\netcd-s3-secret-key: \"{}\"\n", "planted-broken"),
+        ("etc/rancher/k3s/config.yaml.d/2.yaml", "agent-token: 'planted\"quote'\n", "planted\\\"quote"),
+        ("etc/rancher/k3s/k3s.yaml", "users:\n- user:\n    client-key-data: {}\n", "planted-admin"),
+        ("etc/systemd/system/k3s.service.env", "HTTPS_PROXY='http://me:{}@proxy'\n", "planted-env"),
+        ("etc/default/k3s-agent", "K3S_TOKEN={}\n", "planted-default"),
+        (
+            "var/lib/rancher/k3s/server/cred/encryption-config.json",
+            r#"{"keys":[{"secret":"{}"}]}"#,
+            "planted-aes",
+        ),
     ];
     /// Secrets of other programs, which are in no file of Muster.
     const STRANGERS: &str = "Authorization: Bearer planted-bearer\nk3s server --token planted-argv\nHTTPS_PROXY=http://me:planted-proxy@proxy:3128\n\

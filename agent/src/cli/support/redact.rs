@@ -3,20 +3,24 @@
 
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
+use super::shapes;
 use crate::config::token::next_token_file;
 use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, load};
 use crate::edge::fs;
+use crate::k3s::config::config_file::read_mapping;
 use crate::k3s::config::spec::Passwords;
 use crate::types::Secret;
 
 const MASK: &str = "***";
 /// A shorter text would match ordinary words.
 const SHORTEST_SECRET: usize = 4;
-/// How the names of secret values end, as in `password=...` or `--token ...`.
-const SECRET_NAMES: [&str; 9] =
-    ["token", "password", "passwd", "secret", "-key", "_key", "joinkey", "signature", "credential"];
+/// The files outside `/etc/rancher/k3s` from which k3s gets flags and variables. `{}` is the service.
+const SERVICE_FILES: [&str; 4] =
+    ["systemd/system/{}.service", "systemd/system/{}.service.env", "default/{}", "sysconfig/{}"];
 
 /// The secrets of one machine.
 pub(crate) struct Redactor(Vec<Secret>);
@@ -39,6 +43,7 @@ impl Redactor {
             state_dir.join("token"),
             data_dir.join("server/token"),
             data_dir.join("server/agent-token"),
+            data_dir.join("server/cred/ipsec.psk"),
         ]);
         let fixed = [
             "muster/token",
@@ -49,11 +54,21 @@ impl Redactor {
         ];
         files.extend(fixed.map(|path| root.join("etc").join(path)));
 
-        let mut found: Vec<String> = files
-            .iter()
-            .filter_map(|path| fs::read_text(path).ok()?)
-            .flat_map(|text| in_file(&text))
-            .collect();
+        let mut mixed: Vec<String> =
+            files_of_k3s(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
+        for (key, value) in
+            mixed.iter().filter_map(|text| read_mapping(text).ok()).flatten().collect::<Vec<_>>()
+        {
+            let Some(path) = value.as_str().map(|path| beneath(Path::new(path))) else { continue };
+            if key == "private-registry" {
+                mixed.extend(read(&path));
+            } else if key.strip_suffix("-file").is_some_and(shapes::is_secret_name) {
+                files.push(path);
+            }
+        }
+        let secret: Vec<String> = files.iter().filter_map(|path| read(path)).collect();
+        let mut found: Vec<String> = secret.iter().flat_map(|text| in_file(text)).collect();
+        found.extend(mixed.iter().chain(&secret).flat_map(|text| among_settings(text)));
         found.extend(settings.iter().flat_map(in_setting));
         let mut secrets: Vec<Secret> = found.into_iter().map(Secret::new).collect();
         secrets.extend(next_token_file::read(&state_dir).map(|next| next.token));
@@ -63,17 +78,83 @@ impl Redactor {
             secrets.extend(own.token.cluster().cloned());
             secrets.extend(own.cluster_keys().map(|keys| Secret::new(keys.worker_token.expose().to_owned())));
         }
-        secrets.retain(|secret| secret.expose().len() >= SHORTEST_SECRET);
-        // One secret may contain another.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.expose().len()));
-        Self(secrets)
+        let mut secrets: Vec<String> = secrets.iter().flat_map(|secret| spellings(secret.expose())).collect();
+        secrets.retain(|secret| secret.len() >= SHORTEST_SECRET);
+        secrets.sort_unstable();
+        secrets.dedup();
+        Self(secrets.into_iter().map(Secret::new).collect())
     }
 
     pub(crate) fn redact(&self, text: &str) -> String {
-        let text = without_private_keys(text);
-        let text = self.0.iter().fold(text, |text, secret| text.replace(secret.expose(), MASK));
-        without_secret_words(&text)
+        let known = self.0.iter().flat_map(|secret| text.match_indices(secret.expose()));
+        let mut places: Vec<_> =
+            known.map(|(at, secret)| at..at + secret.len()).chain(shapes::find(text)).collect();
+        places.sort_by_key(|place| place.start);
+        let (mut masked, mut end) = (String::with_capacity(text.len()), None);
+        for place in places {
+            if end.is_none_or(|end| place.start > end) {
+                masked.push_str(&text[end.unwrap_or(0)..place.start]);
+                masked.push_str(MASK);
+            }
+            end = end.max(Some(place.end));
+        }
+        masked + &text[end.unwrap_or(0)..]
     }
+}
+
+/// A file that cannot be read has no secret to look for. Its secrets are still masked by their shape.
+fn read(path: &Path) -> Option<String> {
+    fs::known_bytes(path).yes().map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+}
+
+/// The files that have k3s's settings, and Muster's copies of them.
+fn files_of_k3s(root: &Path, state_dir: &Path, data_dir: &Path) -> Vec<PathBuf> {
+    let list = |directory: &Path, prefix: &str| -> Vec<PathBuf> {
+        let names = fs::known_names(directory);
+        let names = names.yes().into_iter().flatten().filter(|name| name.starts_with(prefix));
+        names.map(|name| directory.join(name)).collect()
+    };
+    let etc = root.join("etc");
+    let of_service = |service| SERVICE_FILES.map(|path| etc.join(path.replace("{}", service))).to_vec();
+    [
+        list(&etc.join("rancher/k3s"), ""),
+        list(&etc.join("rancher/k3s/config.yaml.d"), ""),
+        list(state_dir, "k3s-"),
+        of_service("k3s"),
+        of_service("k3s-agent"),
+        vec![data_dir.join("server/cred/encryption-config.json")],
+    ]
+    .concat()
+}
+
+/// A secret as it is, and as a log quotes it once or twice.
+fn spellings(secret: &str) -> [String; 3] {
+    let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
+    [secret.to_owned(), escaped(secret), escaped(&escaped(secret))]
+}
+
+/// The secrets in a file that has other values, too. Their shape finds them even if the file has an error.
+/// Only a parser knows YAML's escapes and blocks.
+fn among_settings(text: &str) -> Vec<String> {
+    fn named(name: &str, value: &Json) -> Vec<String> {
+        match value {
+            Json::String(text) if shapes::is_secret_name(name) => vec![text.trim().to_owned()],
+            Json::Array(items) => items.iter().flat_map(|item| named(name, item)).collect(),
+            Json::Object(table) => table.iter().flat_map(|(name, value)| named(name, value)).collect(),
+            _ => Vec::new(),
+        }
+    }
+    let mut found: Vec<String> = shapes::values(text).into_iter().map(|at| text[at].to_owned()).collect();
+    // A comment or the next value may follow on the same line.
+    let starts = found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));
+    found.extend(starts.collect::<Vec<_>>());
+    found.extend(read_mapping(text).into_iter().flatten().flat_map(|(name, value)| named(&name, &value)));
+    // A login is `USER:PASSWORD`, and a registry's `auth` is a login in base64.
+    let decoded = found.iter().filter_map(|value| String::from_utf8(STANDARD.decode(value).ok()?).ok());
+    let logins = decoded.chain(found.iter().cloned());
+    let passwords: Vec<String> =
+        logins.filter_map(|login| Some(login.split_once(':')?.1.to_owned())).collect();
+    [found, passwords].concat()
 }
 
 /// Each line of a secret file, and its last part: the value of `name = value`, or the password of a k3s
@@ -108,78 +189,87 @@ fn in_setting(setting: &ExplicitSetting) -> Vec<String> {
     parts.filter(|part| !shown.contains(part)).map(str::to_owned).collect()
 }
 
-fn without_private_keys(text: &str) -> String {
-    let (mut kept, mut inside) = (Vec::new(), false);
-    for part in text.split("PRIVATE KEY-----") {
-        // The end of a journal may begin or end within a key.
-        let is_labelled = |word: &str| {
-            part.rsplit_once("-----").is_some_and(|(_, label)| label.starts_with(word) && label.len() < 20)
-        };
-        kept.push(if inside || is_labelled("END ") { MASK } else { part });
-        inside = is_labelled("BEGIN ");
-    }
-    kept.join("PRIVATE KEY-----")
-}
-
-/// Masks the words that look like secrets, and those that follow the name of one.
-fn without_secret_words(text: &str) -> String {
-    let is_separator = |c: char| c.is_whitespace() || "\"',&;\\".contains(c);
-    let (mut masked, mut secret_follows) = (String::with_capacity(text.len()), false);
-    for piece in text.split_inclusive(is_separator) {
-        let word = piece.trim_end_matches(is_separator);
-        if !word.is_empty() {
-            masked.push_str(&if secret_follows { MASK.to_owned() } else { masked_word(word) });
-            let is_name = word.starts_with("--") && !word.contains('=') || word.ends_with('=');
-            secret_follows =
-                word == "Bearer" || word == "Basic" || is_name && is_secret_name(word.trim_end_matches('='));
-        }
-        masked.push_str(&piece[word.len()..]);
-        secret_follows &= !piece.ends_with('\n');
-    }
-    masked
-}
-
-fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    SECRET_NAMES.iter().any(|end| name.ends_with(end))
-}
-
-fn masked_word(word: &str) -> String {
-    let named = word
-        .match_indices('=')
-        .map(|(at, _)| at + 1)
-        .find(|at| *at < word.len() && is_secret_name(&word[..at - 1]));
-    let k3s_token = word.find("K10").filter(|at| word[*at..].contains("::"));
-    let web_token = word.find("eyJ").filter(|at| word[*at..].matches('.').count() >= 2);
-    let end = [named, k3s_token, web_token].into_iter().flatten().min();
-    let (kept, mask) = end.map_or((word, ""), |at| (&word[..at], MASK));
-    match kept.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.rsplit_once('@')?.1))) {
-        Some((scheme, host)) => format!("{scheme}://{MASK}@{host}{mask}"),
-        None => format!("{kept}{mask}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn redacted(text: &str) -> String {
+        Redactor(Vec::new()).redact(text)
+    }
+
     #[test]
     fn ordinary_lines_stay_as_they_are() {
-        let text = "{\"rule\":\"token-changing\"} the token is in --token-file /etc/muster/token, see https://10.0.0.1:6443/readyz\n";
-        assert_eq!(Redactor(Vec::new()).redact(text), text);
+        for text in [
+            "{\"rule\":\"token-changing\"} the token is in --token-file /etc/muster/token, see https://10.0.0.1:6443/readyz\n",
+            r#"{"token":{"worker":true},"auth":null} key="kube-system/coredns" --anonymous-auth=false"#,
+            "&{Name:node1 Token: Port:6443} name: coredns, value: 10m, größe: 1 €",
+            "container web start failed in pod web_default(1): ErrImagePull",
+        ] {
+            assert_eq!(redacted(text), text);
+        }
+    }
+
+    #[test]
+    fn a_secret_is_masked_by_its_shape_and_the_rest_of_its_line_stays() {
+        for (text, masked) in [
+            (r#"{"password":"a b","user":"me"}"#, r#"{"password":"***","user":"me"}"#),
+            (r#"{"apiKey": "a\"b\\", "n": 1}"#, r#"{"apiKey": "***", "n": 1}"#),
+            (r#"msg="{\"password\":\"a\\\"b\",\"n\":1}""#, r#"msg="{\"password\":\"***\",\"n\":1}""#),
+            ("k3s[7]:   password: a b\nnext", "k3s[7]:   password: ***\nnext"),
+            ("client-key-data: TUhj", "client-key-data: ***"),
+            ("login with password: a€b failed", "login with password: *** failed"),
+            ("password: 'it''s' # mine", "password: '***' # mine"),
+            ("password = \"a b\" next", "password = \"***\" next"),
+            ("apiKey=a,b next DB_PASS=c", "apiKey=*** next DB_PASS=***"),
+            ("up: [up --authkey abc --reset]", "up: [up --authkey *** --reset]"),
+            (r#"["--token","abc","--debug"]"#, r#"["--token","***","--debug"]"#),
+            ("dial me:a/b@tcp(db:3306)/k3s", "dial ***@tcp(db:3306)/k3s"),
+            ("postgres://me:a,b@db/k3s", "postgres://***@db/k3s"),
+            ("&{Username:me Password:a b Auth: Port:1}", "&{Username:me Password:*** Auth: Port:1}"),
+            ("{Name:DB_PASSWORD,Value:a, b,ValueFrom:nil,}", "{Name:DB_PASSWORD,Value:***,ValueFrom:nil,}"),
+            (r#"{"name":"API_TOKEN","value":"abc"}"#, r#"{"name":"API_TOKEN","value":"***"}"#),
+            ("- name: API_TOKEN\n  value: a b", "- name: API_TOKEN\n  value: ***"),
+            ("map[Authorization:[token abc] Accept:[*]]", "map[Authorization:[***] Accept:[*]]"),
+            ("sent Bearer abc to tskey-auth-abc", "sent Bearer *** to ***"),
+            ("password=\"cut off", "password=\"***"),
+        ] {
+            assert_eq!(redacted(text), masked);
+        }
+        assert_eq!(redacted(&format!("got muster-2026-01-01-3d-{}", "ab".repeat(32))), "got ***");
+    }
+
+    #[test]
+    fn a_kubelets_container_is_dropped_and_its_error_stays() {
+        let dump = "Name:db,Args:[sh -c a\nplanted],Env:[]EnvVar{EnvVar{Name:DB,Value:planted,},},";
+        let error = "} start failed in pod db_default(1): ErrImagePull\n";
+        let line = format!("container &Container{{{dump}{error}");
+        let masked = format!("container &Container{{***{error}");
+        assert_eq!(redacted(&line.repeat(2)), masked.repeat(2));
+        assert_eq!(redacted(&format!("{dump}{error}{line}")), format!("***{error}{masked}"));
+        assert_eq!(
+            redacted(&format!("&Container{{Args:[planted]}}\n{line}")),
+            format!("&Container{{***\n{masked}")
+        );
     }
 
     #[test]
     fn a_private_key_is_removed_also_if_only_its_end_is_there() {
         let key = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQ\n-----END EC PRIVATE KEY-----";
-        let whole = without_private_keys(&format!("before\n{key}\nafter"));
+        let whole = redacted(&format!("before\n{key}\nafter"));
         assert!(
             whole.starts_with("before") && whole.ends_with("after") && !whole.contains("MHcCAQ"),
             "{whole}"
         );
-        assert!(
-            !without_private_keys(&key[31..]).contains("MHcCAQ")
-                && !without_private_keys(&key[..37]).contains("MHcCAQ")
-        );
+        assert!(!redacted(&key[31..]).contains("MHcCAQ") && !redacted(&key[..37]).contains("MHcCAQ"));
+    }
+
+    #[test]
+    fn no_text_makes_it_panic() {
+        let signs =
+            ["token", "--", ":", "=", " ", "\"", "'", "\\", "{", "}", "[", "]", "@", "://", "€", "\n"];
+        for number in 0..1_usize << 12 {
+            let text: String = (0..3).map(|digit| signs[(number >> (4 * digit)) & 15]).collect();
+            assert!(redacted(&format!("{text}token{text}\npassword=planted")).ends_with("password=***"));
+        }
     }
 }

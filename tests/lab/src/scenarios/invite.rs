@@ -98,6 +98,11 @@ fn invite(ctx: &mut Context) -> Result<()> {
         "the archive lacks the status or the journal"
     );
     ensure!(!archive.contains(token.trim()), "the archive has the token");
+    let files = run(
+        first,
+        "muster support --no-journals --to /root/short.tar.gz >/dev/null && tar -tzf /root/short.tar.gz",
+    )?;
+    ensure!(files.contains("status.txt") && !files.contains("journal"), "with --no-journals: {files}");
 
     let release = upgrade::good(ctx);
     lab.hosts.iter().try_for_each(|host| upgrade::put(host, &release))?;

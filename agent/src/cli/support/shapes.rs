@@ -1,0 +1,210 @@
+//! Finds the parts of a text that look like secrets, whichever program wrote them.
+
+use std::ops::Range;
+
+use crate::image::secrets::token_in;
+use crate::types::Rule;
+
+/// How the names of secret values end.
+const SECRET_NAMES: [&str; 15] = [
+    "token",
+    "password",
+    "passwd",
+    "passphrase",
+    "-pass",
+    "-pwd",
+    "secret",
+    "key",
+    "key-data",
+    "signature",
+    "credential",
+    "credentials",
+    "auth",
+    "authorization",
+    "cookie",
+];
+/// Values that no secret has.
+const KEYWORDS: [&str; 7] = ["true", "false", "null", "nil", "<nil>", "|", ">"];
+/// How Go begins to print a container. Its variables and arguments may be anything.
+const CONTAINERS: [&str; 3] = ["&Container{", "&EphemeralContainer{", "v1.Container{"];
+/// What follows the container that a kubelet before 1.34 logs when it cannot start it.
+const AFTER_CONTAINER: &str = "} start failed in pod";
+
+/// The places of everything that may be a secret. They may overlap.
+pub(super) fn find(text: &str) -> Vec<Range<usize>> {
+    [private_keys(text), containers(text), values(text)].concat()
+}
+
+/// The places of single secrets: the values of secret names, passwords in URLs, and tokens.
+pub(super) fn values(text: &str) -> Vec<Range<usize>> {
+    let (mut found, mut start, mut pair) = (Vec::new(), 0, NameAndValue::default());
+    for line in text.split_inclusive('\n') {
+        let in_line = named_values(line.trim_end(), &mut pair).into_iter().chain(secret_words(line));
+        found.extend(in_line.filter(|at| !at.is_empty()).map(|at| start + at.start..start + at.end));
+        start += line.len();
+    }
+    found
+}
+
+pub(super) fn is_secret_name(name: &str) -> bool {
+    let plain = name.to_ascii_lowercase().replace('_', "-");
+    // Kubernetes calls the name of an object its key.
+    plain != "key" && SECRET_NAMES.iter().any(|end| plain.ends_with(end)) && Rule::named(name).is_none()
+}
+
+/// The end of a journal may begin or end within a key.
+fn private_keys(text: &str) -> Vec<Range<usize>> {
+    const LABEL: &str = "PRIVATE KEY-----";
+    let (mut found, mut begin, mut last) = (Vec::new(), None, 0);
+    for (at, _) in text.match_indices(LABEL) {
+        let Some(dashes) = text[last..at].rfind("-----").map(|dashes| last + dashes) else { continue };
+        if text[dashes..].starts_with("-----END ") {
+            found.push(begin.take().unwrap_or(last)..dashes);
+        } else if text[dashes..].starts_with("-----BEGIN ") {
+            begin = begin.or(Some(at + LABEL.len()));
+        }
+        last = at + LABEL.len();
+    }
+    found.extend(begin.map(|begin| begin..text.len()));
+    found
+}
+
+/// A container spans several lines if one of its values does, so a journal may begin within one.
+fn containers(text: &str) -> Vec<Range<usize>> {
+    let ends_of = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
+    let mut starts: Vec<usize> = CONTAINERS.into_iter().flat_map(ends_of).collect();
+    starts.sort_unstable();
+    let head = &text[..starts.first().copied().unwrap_or(text.len())];
+    let nexts = starts.iter().skip(1).copied().chain([text.len()]);
+    let whole = starts.iter().zip(nexts).map(|(&start, next)| {
+        let end = text[start..next].find(AFTER_CONTAINER).or_else(|| text[start..].find('\n'));
+        start..end.map_or(text.len(), |end| start + end)
+    });
+    head.find(AFTER_CONTAINER).map(|end| 0..end).into_iter().chain(whole).collect()
+}
+
+/// The runs of characters that pass a test, each with its place.
+fn words(line: &str, is_part: fn(char) -> bool) -> impl Iterator<Item = (usize, &str)> {
+    let mut next = 0;
+    line.split_inclusive(move |c| !is_part(c)).filter_map(move |piece| {
+        let (at, word) = (next, piece.trim_end_matches(|c| !is_part(c)));
+        next += piece.len();
+        (!word.is_empty()).then_some((at, word))
+    })
+}
+
+/// Follows pairs such as `name: DB_PASSWORD` and `value: …`, which may stand on two lines.
+#[derive(Default)]
+struct NameAndValue {
+    name_follows: bool,
+    is_secret: bool,
+}
+
+impl NameAndValue {
+    fn is_secret_value(&mut self, word: &str) -> bool {
+        if std::mem::replace(&mut self.name_follows, word.eq_ignore_ascii_case("name")) {
+            self.is_secret = is_secret_name(word);
+        }
+        word.eq_ignore_ascii_case("value") && std::mem::take(&mut self.is_secret)
+    }
+}
+
+fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
+    let names = words(line, |c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let secret = names.filter(|(_, name)| {
+        pair.is_secret_value(name) || is_secret_name(name) || ["Bearer", "Basic"].contains(name)
+    });
+    secret.filter_map(|(at, name)| value_of(line, at, name)).collect()
+}
+
+/// The value that follows the name at this place of a line.
+fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
+    let (before, after) = (&line[..at], &line[at + name.len()..]);
+    let bare = after.trim_start_matches(['\\', '"', '\'']);
+    let (rest, unquoted_length): (&str, fn(&str) -> usize) = match bare.trim_start().split_at_checked(1)? {
+        (":", rest) if bare == after && before.contains('{') => (rest, go_field_length),
+        (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
+            (rest, str::len)
+        }
+        (":" | "=", rest) => (rest, word_length),
+        (",", rest) if name.starts_with("--") => (rest, word_length),
+        _ if bare.starts_with(' ') && (name.starts_with('-') || !is_secret_name(name)) => (bare, word_length),
+        _ => return None,
+    };
+    // In `Token: Name:x` and in `token= name=x`, the secret is empty.
+    let is_empty = rest.starts_with(' ') && (after.starts_with('=') || starts_go_field(&rest[1..]));
+    let value = rest.trim_start();
+    let start = line.len() - value.len();
+    let backslashes = value.len() - value.trim_start_matches('\\').len();
+    match value[backslashes..].chars().next()? {
+        '"' | '\'' => {
+            let (quote, inside) = value.split_at(backslashes + 1);
+            Some(start + quote.len()..start + quote.len() + quoted_length(inside, quote))
+        }
+        // The fields of a structure have names of their own.
+        '{' => None,
+        '[' => Some(start + 1..start + value.find(']').unwrap_or(value.len())),
+        _ if is_empty && !begins_message(before) => None,
+        _ => {
+            let value = &value[..unquoted_length(value)];
+            let first = value.split([',', '}', ' ']).next().unwrap_or(value);
+            (!KEYWORDS.contains(&first.trim_end_matches(['-', '+']))).then_some(start..start + value.len())
+        }
+    }
+}
+
+/// Whether only a journal's own fields and YAML's indentation come before a name.
+fn begins_message(before: &str) -> bool {
+    let before = before.trim_end_matches([' ', '\t', '-', '"', '\'']);
+    before.is_empty() || before.ends_with("]:")
+}
+
+fn word_length(value: &str) -> usize {
+    let end = value.find(|c: char| c.is_whitespace() || c == '"').unwrap_or(value.len());
+    value[..end].trim_end_matches('\\').len()
+}
+
+fn starts_go_field(text: &str) -> bool {
+    let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric());
+    text.starts_with(|c: char| c.is_ascii_uppercase()) && rest.starts_with(':')
+}
+
+/// Go prints texts without quotes, so a value ends only at the next field or with its structure.
+fn go_field_length(value: &str) -> usize {
+    let is_end = |&(at, sign): &(usize, &str)| match sign {
+        "}" => !value[at + 1..].starts_with(char::is_alphanumeric),
+        _ => starts_go_field(&value[at + 1..]),
+    };
+    value.match_indices([' ', ',', '}']).find(is_end).map_or(value.len(), |(at, _)| at)
+}
+
+/// The length up to the closing quote. In a text that was quoted again, `quote` begins with backslashes.
+fn quoted_length(inside: &str, quote: &str) -> usize {
+    let mut from = 0;
+    while let Some(at) = inside[from..].find(quote).map(|at| from + at) {
+        from = at + quote.len();
+        let backslashes = at - inside[..at].trim_end_matches('\\').len();
+        if quote == "'" && inside[from..].starts_with('\'') {
+            from += 1;
+        } else if quote == "'" || backslashes.is_multiple_of(2 * quote.len()) {
+            return at;
+        }
+    }
+    inside.len()
+}
+
+/// Tokens that have a form of their own, and the user and password in the address of a server.
+fn secret_words(line: &str) -> impl Iterator<Item = Range<usize>> {
+    words(line, |c| !c.is_whitespace() && !"\"\\".contains(c)).flat_map(|(start, word)| {
+        let tokens = [
+            word.find("K10").filter(|at| word[*at..].contains("::")),
+            word.find("eyJ").filter(|at| word[*at..].matches('.').count() >= 2),
+            word.find("tskey-"),
+            word.find("muster-").filter(|_| token_in(word.as_bytes()).is_some()),
+        ];
+        let token = tokens.into_iter().flatten().min().map(|at| at..word.len());
+        let in_url = word.find("://").zip(word.rfind('@')).map(|(scheme, host)| scheme + 3..host);
+        let of_mysql = || word.rfind("@tcp(").or_else(|| word.rfind("@unix(")).map(|host| 0..host);
+        token.into_iter().chain(in_url.or_else(of_mysql)).map(move |at| start + at.start..start + at.end)
+    })
+}
