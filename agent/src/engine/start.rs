@@ -38,6 +38,7 @@ use crate::gossip::{
 };
 use crate::identity::keys::ClusterKeys;
 use crate::k3s::config::own;
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::{ConfigFile, Paths};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
@@ -281,30 +282,33 @@ const UNDO_OR_RESET: &str =
     "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset";
 
 fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
-    let ledger = Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
-        let (rule, next) = match error {
-            LedgerError::Damaged { newer: true, .. } => (
-                Rule::LedgerNewer,
-                "put the newer program back: it reads this file. Leave the state directory where it is, \
+    let mut ledger =
+        Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
+            let (rule, next) = match error {
+                LedgerError::Damaged { newer: true, .. } => (
+                    Rule::LedgerNewer,
+                    "put the newer program back: it reads this file. Leave the state directory where it is, \
                  because it holds this machine's votes. k3s keeps running",
-            ),
-            LedgerError::Damaged { .. } => (Rule::LedgerUnreadable, UNDO_OR_RESET),
-            LedgerError::Held { .. } => {
-                (Rule::AlreadyRunning, "if you started one by hand, stop that one, and not the service")
-            }
-            LedgerError::Io(_) | LedgerError::Key(_) => (
-                Rule::LedgerUnwritable,
-                "make the state directory writable, with room for a few kilobytes; tried again by itself",
-            ),
-        };
-        Why::new(rule, chain(&error), next)
-    })?;
+                ),
+                LedgerError::Damaged { .. } => (Rule::LedgerUnreadable, UNDO_OR_RESET),
+                LedgerError::Held { .. } => {
+                    (Rule::AlreadyRunning, "if you started one by hand, stop that one, and not the service")
+                }
+                LedgerError::Io(_) | LedgerError::Key(_) => (
+                    Rule::LedgerUnwritable,
+                    "make the state directory writable, with room for a few kilobytes; tried again by itself",
+                ),
+            };
+            Why::new(rule, chain(&error), next)
+        })?;
     if let Some(part) = ledger.cloned_from {
         tracing::warn!(
             differs = part,
             "the ledger was another machine's: put aside, and a new identity was made"
         );
     }
+    // The start of gossip writes the ledger, so older programs are locked out before k3s's files change.
+    ledger.has_new_passwords = PasswordHistory::of(settings).has_changed();
     Ok(ledger)
 }
 
@@ -397,4 +401,29 @@ fn network(address: IpAddr) -> Arc<dyn Network> {
         return Arc::new(GroupNetwork { group: discovery::sweep::GROUP, interface });
     }
     Arc::new(UdpNetwork)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::{GroupToken, successor};
+
+    #[test]
+    fn only_a_token_with_new_passwords_raises_the_version_of_the_ledger() {
+        let state = tempfile::tempdir().unwrap();
+        let mut settings = crate::config::testing::settings(&[]);
+        settings.state_dir = state.path().to_owned();
+        let first = settings.token.cluster().unwrap().clone();
+        let with_passwords = successor::next_with_passwords(&first, [7; 32]).unwrap();
+        for (token, version) in [
+            (successor::next(&first, [7; 32]).unwrap(), 1),
+            (successor::next(&with_passwords, [8; 32]).unwrap(), 2),
+            (with_passwords, 2),
+        ] {
+            settings.token = GroupToken::Cluster(token);
+            open_ledger(&settings).unwrap().next_generation().unwrap();
+            let text = fs::read_text(&state.path().join("ledger.json")).unwrap().unwrap();
+            assert!(text.contains(&format!(r#"{{\"version\":{version},"#)), "not version {version}");
+        }
+    }
 }

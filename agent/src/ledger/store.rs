@@ -56,8 +56,8 @@ struct Outer {
     ledger: String,
 }
 
-/// The newest version that this program accepts. It writes this one only while it watches another tool's k3s:
-/// an older program would replace that k3s's files.
+/// The newest version that this program accepts. It writes this one only where a program that reads
+/// version 1 would do harm: it would replace the files of a k3s that is only watched, or put old passwords back.
 const VERSION: u64 = 2;
 
 /// The part of a ledger that is read first, to decide whether the rest can be.
@@ -85,6 +85,8 @@ pub struct Ledger {
     unknown: Unknown,
     /// Set if the file belonged to another machine and was moved aside. Names the part that differed.
     pub cloned_from: Option<&'static str>,
+    /// Whether the token has changed k3s's passwords. It counts from the next write on.
+    pub has_new_passwords: bool,
     in_doubt: bool,
     _lock: File,
 }
@@ -125,6 +127,7 @@ impl Ledger {
                     unknown,
                     record: inner.record,
                     cloned_from: None,
+                    has_new_passwords: false,
                     in_doubt: false,
                     _lock: lock,
                 });
@@ -137,6 +140,7 @@ impl Ledger {
             record: Record::new(cluster),
             unknown: Unknown::default(),
             cloned_from,
+            has_new_passwords: false,
             in_doubt: false,
             _lock: lock,
         };
@@ -188,7 +192,7 @@ impl Ledger {
 
     fn write(&self, record: &Record) -> Result<(), LedgerError> {
         let inner = Inner {
-            version: if record.adopting().is_some() { VERSION } else { 1 },
+            version: if record.adopting().is_some() || self.has_new_passwords { VERSION } else { 1 },
             key: STANDARD.encode(self.key.pkcs8()),
             fingerprint: self.fingerprint.clone(),
             record: record.clone(),

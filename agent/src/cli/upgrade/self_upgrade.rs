@@ -10,10 +10,13 @@ use super::{awaited_machines, follow_upgrade};
 use crate::cli::rollout::{ServingServer, refuse_old_machines};
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::config::Settings;
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
 use crate::gossip::Role;
+use crate::identity::successor;
+use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::release::{Arch, check_elf};
 use crate::report::{Status, StatusPeer, listed};
 use crate::types::{MusterRelease, MusterStage};
@@ -78,7 +81,12 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
         let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
         ensure!(programs.insert(arch.to_string(), bytes).is_none(), "two files are for {arch}");
         if Some(arch) == Arch::here() {
-            version = Some(version_of(file)?);
+            let program = std::path::absolute(file)?.display().to_string();
+            let found = version_of(&program)?;
+            can_run(&program, &found, server).with_context(|| {
+                format!("{} (Muster {found}) cannot run this cluster. Do not install it", file.display())
+            })?;
+            version = Some(found);
         }
     }
     let mut release = MusterRelease {
@@ -113,14 +121,36 @@ fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
     Ok((arch.context(other)?, bytes))
 }
 
-fn version_of(file: &Path) -> anyhow::Result<String> {
-    let program = std::path::absolute(file)?.display().to_string();
-    let output = runtime()?.block_on(exec::run(&program, &["--version"], Duration::from_secs(10)));
-    let output = output.with_context(|| {
+fn ask(program: &str, args: &[&str]) -> anyhow::Result<exec::Output> {
+    Ok(runtime()?.block_on(exec::run(program, args, Duration::from_secs(10)))?)
+}
+
+fn version_of(program: &str) -> anyhow::Result<String> {
+    let output = ask(program, &["--version"]).with_context(|| {
         format!("{program} does not run here. If it is not executable: chmod +x {program}")
     })?;
-    let version = output.stdout.trim().strip_prefix("muster ").filter(|version| version.len() <= 40);
+    let version = output.stdout.lines().next().and_then(|line| line.trim().strip_prefix("muster "));
+    let version = version.filter(|version| version.len() <= 40);
     version.map(str::to_owned).with_context(|| format!("{program} is not Muster"))
+}
+
+fn can_run(program: &str, version: &str, server: &ServingServer<'_>) -> anyhow::Result<()> {
+    understands_token(program, version, &server.settings)?;
+    ask(program, &["config", "show"]).map(drop).context("it refuses the configuration of this machine")
+}
+
+fn understands_token(program: &str, version: &str, settings: &Settings) -> anyhow::Result<()> {
+    match version {
+        "0.1.0" if settings.token.cluster().is_some_and(successor::follows) => {
+            bail!("it does not know that the token was changed")
+        }
+        // Two releases have this version. The later one knows new passwords, and has the command `adopt`.
+        "0.2.0" if PasswordHistory::of(settings).has_changed() => {
+            ensure!(ask(program, &["adopt", "--help"]).is_ok(), "it does not know k3s's new passwords");
+            Ok(())
+        }
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -155,5 +185,33 @@ mod tests {
         assert_eq!(code([done, done, done, None]), None);
         assert_eq!(code([done, done, done, Some(MusterStage::Skipped)]), Some(DONE));
         assert_eq!(code([ready, Some(MusterStage::Failed), ready, None]), Some(FAILED));
+    }
+
+    #[test]
+    fn each_released_program_is_refused_from_the_change_of_the_token_that_it_does_not_know() {
+        let Some(released) = std::env::var_os("MUSTER_RELEASED").map(PathBuf::from) else {
+            return eprintln!("skipped: MUSTER_RELEASED is not set");
+        };
+        let mut settings = crate::config::testing::settings(&[]);
+        let first = settings.token.cluster().unwrap().clone();
+        let (next, with_passwords) = (
+            successor::next(&first, [7; 32]).unwrap(),
+            successor::next_with_passwords(&first, [7; 32]).unwrap(),
+        );
+        let tokens = [first, next, with_passwords];
+        for (commit, expected) in [
+            ("cc5b38d", [true, false, false]),
+            ("659c1a1", [true, false, false]),
+            ("3784cd8", [true, true, false]),
+            ("372f1c9", [true, true, true]),
+        ] {
+            let program = released.join(commit).join("muster").display().to_string();
+            let version = version_of(&program).unwrap();
+            let accepted = tokens.clone().map(|token| {
+                settings.token = crate::identity::GroupToken::Cluster(token);
+                understands_token(&program, &version, &settings).is_ok()
+            });
+            assert_eq!(accepted, expected, "{commit}");
+        }
     }
 }

@@ -95,6 +95,7 @@ pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
     // The client does not repeat the one request that was on its way to the server without power.
     ensure!(met.lost.len() <= 1, "writes were lost: {:?}", met.lost);
     ensure!(first.shell("muster token worker")? != old_worker, "the worker token is the same");
+    super::mixed::old_programs_keep_new_passwords(ctx, last)?;
 
     let mut boot = |index: u8, token: &str| {
         let host = ctx.add_host(&mut lab, index, &format!("node{index}"))?;

@@ -154,9 +154,9 @@ fn new_key(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-/// It has Muster's version line, and nothing else.
+/// It prints Muster's version line, and fails to `run`.
 const BROKEN: &str =
-    "#include <stdio.h>\nint main(int n, char **arg) { puts(\"muster 9.0.0\"); return arg[1][0] != '-'; }\n";
+    "#include <stdio.h>\nint main(int n, char **arg) { puts(\"muster 9.0.0\"); return arg[1][0] == 'r'; }\n";
 
 fn new_muster(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).default_waits().up()?;

@@ -214,6 +214,41 @@ fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Vers
     ctx.formed(lab, &lab.hosts, 3, 60).map(drop)
 }
 
+/// On a server whose passwords were changed: the command refuses each release that does not know them, and
+/// such a release changes nothing when it is put in place by hand. The first one that knows them serves.
+pub(super) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) -> Result<()> {
+    let files = || server.shell("sha256sum /etc/rancher/k3s/muster-*-token");
+    let before = files()?;
+    // Its unit is the same.
+    let with_passwords = Release { commit: "372f1c9", unit: LATEST.unit };
+    for (release, parks) in [
+        (&FIRST, Some("ledger-unreadable")),
+        (&SECOND, Some("ledger-newer")),
+        (&LATEST, Some("ledger-newer")),
+        (&with_passwords, None),
+    ] {
+        let Some([old, new]) = versions(ctx, release)? else { return Ok(()) };
+        let serves = |ctx: &Context| {
+            ctx.until("the server serves", 60, || {
+                Ok(server.status().filter(|status| status.phase == "serving").map(drop))
+            })
+        };
+        serves(ctx)?;
+        server.write_mode("/root/old", &old.program, 0o755)?;
+        let refusal = server.shell("! muster upgrade muster /root/old 2>&1")?;
+        ensure!(refusal.contains("Do not install") == parks.is_some(), "{}: {refusal}", release.commit);
+        server.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
+        old.exchange(server)?;
+        match parks {
+            Some(rule) => drop(ctx.says(server, rule, 30)?),
+            None => serves(ctx)?,
+        }
+        ensure!(files()? == before, "{} has changed k3s's passwords", release.commit);
+        new.exchange(server)?;
+    }
+    Ok(())
+}
+
 fn ledger(host: &Host) -> Result<Value> {
     let outer: Value = serde_json::from_slice(&host.read(LEDGER).context("no ledger")?)?;
     Ok(serde_json::from_str(outer["ledger"].as_str().context("no inner text")?)?)
