@@ -33,8 +33,10 @@ pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
         found.push(format!("runs k3s {release}, which cannot move from sqlite to etcd. Upgrade it first"));
     }
     // The copy, etcd's database and etcd's log.
-    let size: u64 =
-        FILES.iter().filter_map(|name| db.join(name).metadata().ok()).map(|file| file.len()).sum();
+    let mut size = 0;
+    for name in FILES {
+        size += fs::known_metadata(&db.join(name)).into_result()?.map_or(0, |file| file.len());
+    }
     let (needed, system) = (3 * size + SPARE_BYTES, nix::sys::statvfs::statvfs(&db)?);
     if u128::from(system.blocks_available()) * u128::from(system.fragment_size()) < needed.into() {
         found.push(format!(
@@ -104,5 +106,14 @@ mod tests {
         fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
         take_back(&paths).unwrap();
         assert!(is_there("etcd/member/snap/db"));
+    }
+
+    #[test]
+    fn a_database_of_unknown_size_is_not_moved() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&directory(&paths), 0o700).unwrap();
+        std::os::unix::fs::symlink("state.db", directory(&paths).join("state.db")).unwrap();
+        assert!(refusals(&paths, "v1.36.3+k3s1").is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! `muster adopt --undo`: gives k3s its files back, and removes Muster's. k3s keeps running, and the same command
 //! continues after an interruption.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,11 +21,16 @@ use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};
 use crate::gossip::Role;
 use crate::host::{self, LocalMachine};
+use crate::k3s::kube::KubeApi;
+use crate::k3s::lease::LeaseSeen;
 use crate::k3s::{K3sRole, Paths};
-use crate::types::AdoptionStep;
+use crate::ledger::Record;
+use crate::report::Status;
+use crate::types::{AdoptionStep, Known, NodeReady};
 
 /// The suffix under which an invitation keeps a file that it replaces.
 const KEPT_BY_INVITATION: &str = ".before-invite";
+const UNFINISHED: &str = "the undo is not finished. Run this command again";
 
 #[derive(Serialize, Deserialize)]
 struct Before {
@@ -42,11 +47,12 @@ fn place(paths: &Paths) -> PathBuf {
 /// Muster's files and directories, each directory after its content.
 fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     fn add(path: PathBuf, all: &mut Vec<PathBuf>) -> anyhow::Result<()> {
-        if path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        let Some(found) = fs::known_entry(&path).into_result()? else { return Ok(()) };
+        if found.is_dir() {
             let names = fs::known_names(&path).into_result()?.unwrap_or_default();
             names.iter().try_for_each(|name| add(path.join(name), all))?;
         }
-        all.extend(path.symlink_metadata().is_ok().then_some(path));
+        all.push(path);
         Ok(())
     }
     let mut all = Vec::new();
@@ -72,23 +78,40 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
     let before: Before = required(fs::known_json(&place(&paths)), "Muster has not adopted this machine")?;
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.yes().is_some_and(|unit| unit.is_up());
+        // A stopped or parked agent knows no peers.
+        let status = ctx.status().ok().filter(|status| was_running && status.certificate.is_some());
         stop_installed(&*init, &["muster"]).await?;
-        if !before.undoing
-            && let Err(reason) = guard(ctx, &paths).await
-        {
-            if was_running {
-                init.start("muster").await?;
+        let http = Http::new();
+        let checks = async {
+            if !before.undoing {
+                guard(ctx, &paths).await?;
             }
-            bail!("{reason:#}. Nothing was changed");
-        }
+            let others = other_servers(crate::ledger::peek(&ctx.state_dir())?.as_ref(), status.as_ref());
+            match Handover::plan(&http, &paths, &others).await {
+                Err(cause) if others.is_empty() => {
+                    eprintln!(
+                        "The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}"
+                    );
+                    Ok(None)
+                }
+                planned => planned.context("other servers may still run Muster, so k3s must work here first"),
+            }
+        };
+        let handover = match checks.await {
+            Ok(handover) => handover,
+            Err(reason) => {
+                if was_running && !before.undoing {
+                    init.start("muster").await?;
+                }
+                bail!("{reason:#}. Nothing was changed");
+            }
+        };
         let before = Before { undoing: true, ..before };
         fs::write_json(&place(&paths), &before)?;
-        if let Err(cause) = pass_lease_on(ctx, &paths).await {
-            eprintln!("The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}");
+        if let Some(handover) = handover {
+            handover.write().await.context(UNFINISHED)?;
         }
-        remove(&*init, &paths, &before.existing)
-            .await
-            .context("the undo is not finished. Run this command again")
+        remove(&*init, &paths, &before.existing).await.context(UNFINISHED)
     })?;
     println!("Muster is gone from this machine, and k3s has its own files again. It was not restarted.");
     Ok(DONE)
@@ -120,20 +143,80 @@ async fn guard(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A new adoption may begin only when no server has Muster any more.
-async fn pass_lease_on(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
-    let (http, paths) = (Http::new(), &with_its_data(paths.clone(), K3sRole::Server));
-    let Ok(api) = local_api(&http, paths, K3sRole::Server) else { return Ok(()) };
-    let name = service::node_name(&paths.data_dir)?;
-    let Some(lease) = api.lease(FIRST_SERVER_LEASE).await.into_result()?.filter(|lease| lease.holder == name)
-    else {
-        return Ok(());
-    };
-    let peers = ctx.status().map(|status| status.peers).unwrap_or_default();
-    let next = peers.iter().find(|peer| peer.live && peer.role == Role::Server).map_or("", |peer| &peer.name);
-    Ok(api
-        .write_lease(FIRST_SERVER_LEASE, Some(&lease), next, &clock::wall_text(), Duration::from_secs(1))
-        .await?)
+/// Whether Muster runs on another server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Peer {
+    Live,
+    Unknown,
+    Silent,
+}
+
+/// The other servers that have had Muster. The ledger remembers them while there is no status.
+fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<String, Peer> {
+    let remembered = record.into_iter().flat_map(|record| {
+        record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name))
+    });
+    let unheard = if status.is_some() { Peer::Silent } else { Peer::Unknown };
+    let mut servers: BTreeMap<String, Peer> = remembered.map(|peer| (peer.name.clone(), unheard)).collect();
+    for peer in status.iter().flat_map(|status| &status.peers).filter(|peer| peer.role == Role::Server) {
+        let known = servers.entry(peer.name.clone()).or_insert(Peer::Silent);
+        if peer.live {
+            *known = Peer::Live;
+        }
+    }
+    servers
+}
+
+/// The server that may still have Muster, a live one first. Muster counts as removed only where it is silent
+/// and the Node is Ready or gone: a machine that is off may return with it.
+async fn next_holder(
+    others: &BTreeMap<String, Peer>,
+    node: impl AsyncFn(&str) -> Known<bool>,
+) -> Option<&str> {
+    let mut others: Vec<_> = others.iter().collect();
+    others.sort_by_key(|(_, peer)| **peer);
+    for (name, peer) in others {
+        if *peer != Peer::Silent || !matches!(node(name).await, Known::Yes(true) | Known::Absent) {
+            return Some(name);
+        }
+    }
+    None
+}
+
+/// A change of the Lease that this server holds. A new adoption may begin only when no server has Muster.
+struct Handover<'a> {
+    api: KubeApi<'a>,
+    lease: LeaseSeen,
+    /// Empty to free the Lease.
+    to: String,
+}
+
+impl<'a> Handover<'a> {
+    /// `None` if this machine does not hold the Lease.
+    async fn plan(
+        http: &'a Http,
+        paths: &Paths,
+        others: &BTreeMap<String, Peer>,
+    ) -> anyhow::Result<Option<Self>> {
+        let paths = &with_its_data(paths.clone(), K3sRole::Server);
+        if fs::known_there(&paths.data_dir.join("server/cred")).into_result()?.is_none() {
+            return Ok(None);
+        }
+        let (api, name) = (local_api(http, paths, K3sRole::Server)?, service::node_name(&paths.data_dir)?);
+        let lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
+        let Some(lease) = lease.filter(|lease| lease.holder == name) else { return Ok(None) };
+        let is_ready =
+            async |name: &str| api.node(name).await.map(|node| node.ready == Known::Yes(NodeReady::Ready));
+        let mut others = others.clone();
+        others.remove(&name);
+        let to = next_holder(&others, is_ready).await.unwrap_or_default().to_owned();
+        Ok(Some(Self { api, lease, to }))
+    }
+
+    async fn write(&self) -> anyhow::Result<()> {
+        let (now, lasts) = (clock::wall_text(), Duration::from_secs(1));
+        Ok(self.api.write_lease(FIRST_SERVER_LEASE, Some(&self.lease), &self.to, &now, lasts).await?)
+    }
 }
 
 async fn remove(init: &dyn Init, paths: &Paths, existing: &BTreeSet<PathBuf>) -> anyhow::Result<()> {
@@ -151,7 +234,9 @@ async fn remove(init: &dyn Init, paths: &Paths, existing: &BTreeSet<PathBuf>) ->
         let replaced = path.to_str().and_then(|name| name.strip_suffix(KEPT_BY_INVITATION)).map(Path::new);
         match replaced {
             Some(original) => fs::rename(&path, original)?,
-            None if path.is_dir() && !path.is_symlink() => fs::remove_tree(&path)?,
+            None if fs::known_entry(&path).into_result()?.is_some_and(|found| found.is_dir()) => {
+                fs::remove_tree(&path)?
+            }
             None => fs::remove(&path)?,
         }
     }
@@ -168,4 +253,41 @@ async fn remove(init: &dyn Init, paths: &Paths, existing: &BTreeSet<PathBuf>) ->
         fs::remove(&paths.muster)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::testing::id;
+    use crate::ledger::Remembered;
+
+    #[tokio::test]
+    async fn the_lease_is_freed_only_when_no_other_server_can_have_muster() {
+        let mut record = Record::new("lab");
+        let address = "10.0.0.2:7846".parse().unwrap();
+        record.peers.insert(id(2), Remembered { name: "node2".into(), address, voter: true });
+        let holder = async |status: Option<&Status>, node: Known<bool>| {
+            let others = other_servers(Some(&record), status);
+            next_holder(&others, async |_: &str| node.clone()).await.map(str::to_owned)
+        };
+        assert_eq!(holder(None, Known::Yes(true)).await.as_deref(), Some("node2"), "without a status");
+
+        let mut status = crate::report::testing::cluster();
+        status.peers.iter_mut().for_each(|peer| peer.live = peer.name != "node2");
+        assert_eq!(holder(Some(&status), Known::Yes(false)).await.as_deref(), Some("node3"));
+        status.peers.iter_mut().for_each(|peer| peer.live = false);
+        for off in [Known::Yes(false), Known::default()] {
+            assert_eq!(holder(Some(&status), off).await.as_deref(), Some("node2"));
+        }
+        assert_eq!(holder(Some(&status), Known::Yes(true)).await, None);
+    }
+
+    #[test]
+    fn a_path_that_cannot_be_examined_is_not_absent() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        assert_eq!(musters_files(&paths).unwrap(), Vec::<PathBuf>::new());
+        std::os::unix::fs::symlink("etc", root.path().join("etc")).unwrap();
+        assert!(musters_files(&paths).is_err());
+    }
 }

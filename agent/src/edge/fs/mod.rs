@@ -119,8 +119,13 @@ pub fn known_metadata(path: &Path) -> Known<std::fs::Metadata> {
 
 /// Whether the path exists: yes, absent, or unknown. Symbolic links are not followed.
 pub fn known_there(path: &Path) -> Known<()> {
+    known_entry(path).map(drop)
+}
+
+/// The metadata of a directory entry itself. Symbolic links are not followed.
+pub fn known_entry(path: &Path) -> Known<std::fs::Metadata> {
     match std::fs::symlink_metadata(path) {
-        Ok(_) => Known::Yes(()),
+        Ok(found) => Known::Yes(found),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Known::Absent,
         Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
     }
