@@ -9,10 +9,10 @@ use crate::engine::permission::today;
 use crate::gossip::WantedRole;
 use crate::host::{Obstacles, before_start};
 use crate::identity::Birth;
-use crate::k3s::config::held;
 use crate::k3s::config::own::with_users_keys;
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::unsettled::blocks_founding;
+use crate::k3s::config::{held, unreadable};
 use crate::k3s::secrets::encryption;
 use crate::k3s::{K3sRole, Paths, release};
 use crate::ledger::Data;
@@ -77,6 +77,9 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     };
     // A configuration in another directory belongs to another machine.
     let here = settings.filter(|_| ctx.flags.config_dir.is_none());
+    let unreadable: Vec<Why> = here.iter().flat_map(|here| unreadable::reasons(&Paths::of(here))).collect();
+    // Another user may not read the files, and that is no fault of theirs.
+    let unreadable = if super::context::is_root() { unreadable } else { Vec::new() };
     let unsettled = here.as_ref().and_then(unsettled);
     if unsettled.is_none() {
         remarks.extend(here.iter().flat_map(without_effect));
@@ -84,7 +87,8 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let found = here.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
     let Obstacles { permanent: mut host, others } = found.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
-    host.extend(unsettled);
+    host.extend(unsettled.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
+    host.extend(unreadable);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
     let well = problems.is_empty() && host.is_empty();

@@ -2,7 +2,7 @@
 //!
 //! Every fact is three-valued. This module does no I/O: the texts come from `probe`.
 
-pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind, MissingMount};
+pub use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind, MissingMount, UNREADABLE};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -34,11 +34,11 @@ pub fn parse_version(text: &str) -> Option<&str> {
 }
 
 /// The critical keys of a configuration drop-in, and those with an equally critical argument. A file that
-/// cannot be parsed has the key `(unreadable)`.
+/// cannot be parsed has the key [`UNREADABLE`].
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
-        Err(_) => vec!["(unreadable)".to_owned()],
+        Err(_) => vec![UNREADABLE.to_owned()],
     }
 }
 

@@ -38,7 +38,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 pub use ca::{CaBundle, CaError};
-pub use config::config_file::{ConfigFileError, parse_config};
+pub use config::config_file::parse_config;
 use muster_core::k3s::token;
 pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step};
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};

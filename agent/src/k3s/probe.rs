@@ -369,7 +369,7 @@ fn identity(path: &Path) -> Known<FileIdentity> {
 /// config.yaml as it is on disk. One that cannot be parsed is unknown, not absent.
 pub fn config(paths: &Paths) -> Known<ConfigFile> {
     let path = paths.config();
-    fs::known_text(&path)
+    text_for_k3s(&path)
         .and_then(|text| Known::of_result(path.display().to_string(), crate::k3s::parse_config(&text)))
 }
 

@@ -177,6 +177,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::SecretsKeysDiffer, FILES),
     (Rule::K3sChangeHeld, FILES),
     (Rule::K3sFileContradicts, FILES),
+    (Rule::K3sFileUnreadable, FILES),
     (Rule::K3sFileOverrides, FILES),
     (Rule::NetworkPluginMissing, Looks),
     (Rule::K3sVariableIgnored, FILES),

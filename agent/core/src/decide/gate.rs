@@ -158,6 +158,14 @@ fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     for file in foreign.iter().filter(|file| file.kind == ForeignKind::ConfigDropIn) {
         let harmful = |key: &&String| !has_data || overrides_data(key);
         if let Some(key) = file.keys.iter().find(harmful) {
+            if key == crate::k3s::facts::UNREADABLE {
+                let detail = format!("{} is not valid YAML", file.path.display());
+                return refuse(
+                    Rule::GateForeignConfig,
+                    detail,
+                    "correct it. To find the line: muster config check",
+                );
+            }
             let detail = format!("{} sets {key}", file.path.display());
             return refuse(Rule::GateForeignConfig, detail, "remove that key: muster alone decides it");
         }

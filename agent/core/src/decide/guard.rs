@@ -16,7 +16,7 @@ pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::AdoptionStep::{Resuming, Reverting, Stopping, Switching, Trying, Watching};
-use crate::types::{Datastore, Known, Switch};
+use crate::types::{Datastore, Known, Switch, Unread};
 
 /// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +45,8 @@ pub struct GuardFacts {
     /// state of it.
     pub wrong_database: bool,
     pub learner: Option<Learner>,
+    /// A file that must be readable before k3s restarts.
+    pub unreadable: Option<Unread>,
 }
 
 impl GuardFacts {
@@ -64,6 +66,7 @@ impl GuardFacts {
             server_down: Known::unknown("whether k3s runs", unasked),
             wrong_database: matches!(bar(seen), Some(Blocker::Wrong(_) | Blocker::Restored(_))),
             learner: seen.k3s.learner,
+            unreadable: seen.heal.restart.settings.unreadable.clone(),
         }
     }
 }
@@ -117,6 +120,11 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
     let ledger = |allows: bool| {
         if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
     };
+    let starts_again =
+        matches!(act, Act::Restart { .. } | Act::Reboot { .. } | Act::StopInTurn { .. } | Act::Pause { .. });
+    if let Some(file) = facts.unreadable.as_ref().filter(|_| starts_again) {
+        return Err(Refusal::Unknown(file.clone()));
+    }
     if let Some(step) = record.adopting() {
         return match (act, step) {
             (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => restarts(facts),

@@ -44,6 +44,9 @@ pub struct DiskFacts {
     pub kubelet_certificate: Known<()>,
 }
 
+/// The key of a [`Foreign`] file that cannot be parsed.
+pub const UNREADABLE: &str = "(unreadable)";
+
 /// A file system for k3s's data that is not mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingMount {

@@ -30,7 +30,7 @@ use crate::k3s::config::last_good::LastGood;
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::spec::Passwords;
 use crate::k3s::config::started::Started;
-use crate::k3s::config::{own, unsettled};
+use crate::k3s::config::{own, unreadable, unsettled};
 use crate::k3s::data::data_mounts;
 use crate::k3s::data::discard::Discarder;
 use crate::k3s::facts::{K3sFacts, MissingMount};
@@ -300,6 +300,7 @@ impl K3s {
     pub(super) fn warnings(&mut self, address: IpAddr) -> Vec<Why> {
         let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
+        short.extend(unreadable::reasons(&self.paths));
         short.extend(encryption::kept(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return short };
         if let Known::Yes(role) = facts.running() {

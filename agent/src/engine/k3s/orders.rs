@@ -30,7 +30,13 @@ impl K3s {
     /// Writes k3s's configuration and unit.
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
         self.order_shutdown();
-        let spec = &self.last_good.instead_of(spec);
+        let runs = self.facts().is_some_and(|facts| facts.running() == Known::Yes(spec.role));
+        let spec = &match self.last_good.choose(spec) {
+            Ok(spec) => spec,
+            // The fault is reported, and must not hold up the other steps of a machine that serves.
+            Err(_) if runs => return Ok(Outcome::AlreadySo),
+            Err(fault) => return Err(fault.into()),
+        };
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec, &self.paths);
         let unit_path = unit.path.clone();

@@ -8,7 +8,8 @@ use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use crate::edge::fs::any_there;
 use crate::edge::systemd::UnitState;
 use crate::k3s::Paths;
-use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember};
+use crate::k3s::config::unreadable;
+use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember, UNREADABLE};
 use crate::k3s::gate::GateLedger;
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::probe::gate_facts;
@@ -37,6 +38,9 @@ impl K3s {
         seen.trouble.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
         let refused = gated(facts, record, &self.paths);
         seen.trouble.splice(0..0, refused);
+        if seen.ready != Known::Yes(true) {
+            seen.trouble.splice(0..0, unreadable::for_k3s(&self.paths).iter().map(unreadable::why));
+        }
         seen
     }
 
@@ -197,7 +201,7 @@ fn trouble(facts: &K3sFacts) -> Vec<Why> {
     let said = findings.into_iter().flatten().filter(meant).rev().map(reason);
     let next = "remove these keys: Muster sets them";
     let foreign = facts.foreign.yes().into_iter().flatten();
-    let foreign = foreign.filter(|file| !file.keys.is_empty() && file.kind != ForeignKind::Environment);
+    let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
     let foreign = foreign.map(|foreign| {
         Why::new(
             Rule::ForeignK3sConfig,

@@ -7,8 +7,9 @@ use std::sync::Mutex;
 pub(crate) use muster_core::k3s::facts::{ConfigFile, digest_of};
 use serde_json::Value;
 
+use super::extra_files::text_for_k3s;
+use super::yaml::{self, YamlError};
 use crate::config::{deciding_argument, plain_key};
-use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::types::{Datastore, lock};
 
@@ -34,19 +35,11 @@ pub(crate) fn is_musters(text: &str) -> bool {
 
 /// The keys of `config.yaml`. `None` if it is unreadable or not Muster's.
 pub(crate) fn musters_keys(paths: &Paths) -> Option<BTreeMap<String, Value>> {
-    read_mapping(fs::known_text(&paths.config()).yes().filter(|text| is_musters(text))?).ok()
-}
-
-/// A configuration file that k3s could not read either: half-written, or not a mapping.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a YAML mapping: {cause}")]
-pub struct ConfigFileError {
-    /// The parser's message, with line and column.
-    pub cause: String,
+    read_mapping(text_for_k3s(&paths.config()).yes().filter(|text| is_musters(text))?).ok()
 }
 
 /// Reads a text. An empty one is a file without keys.
-pub fn parse_config(text: &str) -> Result<ConfigFile, ConfigFileError> {
+pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
     let map = read_mapping(text)?;
     let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
     let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
@@ -73,14 +66,9 @@ pub(crate) fn deciding(key: &str, value: &Value) -> Option<String> {
     deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
 }
 
-/// The most events that a file's YAML aliases may expand to. It is far more than k3s needs, and stops alias
-/// bombs. With the library's limit of a million, 278 bytes took 65 MiB; with ten thousand, 1,401 bytes took
-/// 33 MiB.
-const MOST_REPEATED: usize = 1_000;
-
-/// The normalised keys of a YAML mapping. If a key has two spellings, such as `etcd-arg` and `etcd-arg+`, all
-/// values count.
-pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
+/// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
+/// a key has two spellings, such as `debug` and `--debug`, all values count.
+pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
     // Every tick parses the same few files several times.
     static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
     if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
@@ -93,42 +81,34 @@ pub(crate) fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, Config
     Ok(keys)
 }
 
-fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, ConfigFileError> {
-    let blank = text.lines().all(|line| {
-        let line = line.trim();
-        line.is_empty() || line.starts_with('#') || line == "---"
-    });
-    if blank {
-        return Ok(BTreeMap::new());
+fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
+    let mut flags = BTreeMap::new();
+    for (key, value) in yaml::entries(text)? {
+        match key.trim().strip_suffix('+') {
+            Some(key) => append(&mut flags, key, value),
+            None => drop(flags.insert(key.trim().to_owned(), value)),
+        }
     }
-    let limits = serde_saphyr::alias_limits! { max_total_replayed_events: MOST_REPEATED };
-    let options = serde_saphyr::options! { alias_limits: limits };
-    let map: BTreeMap<String, Value> =
-        serde_saphyr::from_str_with_options(text, options).map_err(|error| ConfigFileError {
-            cause: odd_space(text).unwrap_or_else(|| first_line(&error.to_string())),
-        })?;
-    let mut plain: BTreeMap<String, Value> = BTreeMap::new();
-    for (key, value) in map {
-        let merge = |other: &mut Value| *other = items(other).chain(items(&value)).cloned().collect();
-        plain.entry(plain_key(&key).to_owned()).and_modify(merge).or_insert(value);
-    }
+    let mut plain = BTreeMap::new();
+    flags.into_iter().for_each(|(key, value)| append(&mut plain, plain_key(&key), value));
     Ok(plain)
+}
+
+fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
+    let value = match keys.remove(key) {
+        None => value,
+        Some(before) => {
+            let mut all = if let Value::Array(all) = before { all } else { vec![before] };
+            all.extend(items(&value).cloned());
+            all.into()
+        }
+    };
+    keys.insert(key.to_owned(), value);
 }
 
 /// The items of a list. Any other value counts as a list of one.
 pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
-}
-
-/// Web pages put non-breaking spaces into examples. YAML treats them as text.
-fn odd_space(text: &str) -> Option<String> {
-    let line =
-        text.lines().position(|line| line.split('#').next().is_some_and(|line| line.contains('\u{a0}')))?;
-    Some(format!("line {} has a non-breaking space. Type a plain space there", line + 1))
-}
-
-fn first_line(text: &str) -> String {
-    text.lines().next().unwrap_or_default().to_owned()
 }
 
 fn scalar(value: &Value) -> String {
@@ -186,6 +166,8 @@ mod tests {
             ("cluster-init: true\ncluster-init+: false", true),
             ("cluster-init: [false, true, false]", true),
             ("cluster-init: [false]", false),
+            ("cluster-init: true\ncluster-init: false", false),
+            ("cluster-init: false\ncluster-init: true\n---\n", true),
             ("other: x", false),
         ];
         for (text, set) in cases {
@@ -213,7 +195,7 @@ mod tests {
     #[test]
     fn a_non_breaking_space_is_named() {
         let refused = read_mapping("# pasted\ndebug:\u{a0}true\n").unwrap_err();
-        assert!(refused.cause.starts_with("line 2 has a non-breaking space"), "{refused}");
+        assert!(refused.to_string().starts_with("line 2: it has a non-breaking space"), "{refused}");
     }
 
     #[test]

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use super::yaml;
 use crate::edge::fs;
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::{K3sRole, Paths};
-use crate::types::{Known, try_known};
+use crate::types::{Known, try_known, try_yes};
 
 /// The files other than `config.yaml` that k3s or its service reads, in k3s's order.
 pub(crate) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
@@ -34,13 +35,20 @@ pub(crate) fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathB
             }
             ForeignKind::Environment | ForeignKind::UnitDropIn => name.ends_with(".conf"),
         };
-        files.extend(names.into_iter().filter(ends).map(|name| (kind, directory.join(name))));
+        for path in names.into_iter().filter(ends).map(|name| directory.join(name)) {
+            if !try_known!(fs::known_entry(&path)).is_some_and(|entry| entry.is_dir()) {
+                files.push((kind, path));
+            }
+        }
     }
     Known::Yes(files)
 }
 
 /// The text of a file as k3s reads it.
 pub(crate) fn text_for_k3s(path: &Path) -> Known<String> {
+    if try_yes!(fs::known_metadata(path)).len() > yaml::MAX_BYTES as u64 {
+        return Known::unknown(path.display().to_string(), yaml::TOO_LARGE);
+    }
     fs::known_bytes(path).map(|bytes| as_k3s_reads(&bytes))
 }
 

@@ -6,15 +6,16 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::held;
+use super::config_file::musters_keys;
 use super::spec::K3sSpec;
-use super::started::Started;
+use super::started::{NOT_SETTINGS, Started};
+use super::{held, unreadable};
 use crate::config::is_for_operators;
 use crate::decide::heal::{SettingsSeen, SettingsVerdict, Untried};
 use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::k3s::secrets::key_file;
-use crate::types::chain;
+use crate::types::{Unread, chain};
 
 const GOOD_FILE: &str = "k3s-good-settings.json";
 /// It is read every time, because an operator deletes it to try the same flags again.
@@ -51,6 +52,19 @@ impl Flags {
     }
 }
 
+/// The wanted way into the cluster, with the settings that are in `config.yaml`. `None` unless Muster has
+/// written that file for the same role.
+fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
+    let written =
+        musters_keys(paths).filter(|keys| keys.get("token-file") == wanted.keys.get("token-file"))?;
+    let is_setting = |key: &str| !NOT_SETTINGS.contains(&key) && !key.starts_with("datastore-");
+    let mut spec = wanted.clone();
+    spec.keys.retain(|key, _| !is_setting(key));
+    spec.keys.extend(written.into_iter().filter(|(key, _)| is_setting(key)));
+    let encrypts = spec.encrypts() || wanted.encrypts();
+    Some(spec.with_encryption(encrypts))
+}
+
 pub struct LastGood {
     paths: Paths,
     good: Option<Flags>,
@@ -78,8 +92,19 @@ impl LastGood {
         self.paths.state_dir.join(FAILED_FILE)
     }
 
-    /// The configuration for k3s: the wanted one, unless exactly its flags have failed here.
-    pub fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
+    /// The configuration to write. While a file that it depends on cannot be read, k3s keeps its settings.
+    ///
+    /// # Errors
+    /// When the operator's file cannot be read, and Muster has written no settings for this role.
+    pub fn choose(&mut self, wanted: &K3sSpec) -> Result<K3sSpec, Unread> {
+        match unreadable::of_users_file(&self.paths) {
+            Some(fault) => with_written_settings(wanted, &self.paths).ok_or(fault),
+            None => Ok(self.instead_of(wanted)),
+        }
+    }
+
+    /// The wanted configuration, unless exactly its flags have failed here.
+    fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let (text, flags, mut spec) =
             (fs::known_text(&self.failed_file()), Flags::of(wanted), wanted.clone());
         let failed = text.yes().and_then(|text| serde_json::from_str::<Failed>(text).ok());
@@ -120,7 +145,8 @@ impl LastGood {
     /// The state of the settings, without their trial, which the core times.
     pub fn read(&mut self) -> SettingsSeen {
         self.runs_failed = self.runs_failed && !(self.written == self.good && self.runs_written());
-        SettingsSeen { tried: None, failed: self.failed.clone(), runs_failed: self.runs_failed }
+        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next();
+        SettingsSeen { tried: None, unreadable, failed: self.failed.clone(), runs_failed: self.runs_failed }
     }
 
     /// Saves a verdict. After a failed write, the next observation gives it again.
@@ -145,6 +171,8 @@ impl LastGood {
 mod tests {
     use serde_json::json;
 
+    use super::super::own::tests::{host, write};
+    use super::super::render::config_text;
     use super::*;
     use crate::k3s::K3sRole;
 
@@ -200,5 +228,19 @@ mod tests {
         let bad = spec(json!({ "debug": true }));
         let (_root, paths) = after(&K3sSpec { role: K3sRole::Agent, ..spec(json!({})) }, &bad);
         assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+    }
+
+    #[test]
+    fn a_typo_in_the_operators_file_takes_no_setting_from_k3s() {
+        let has =
+            json!({ "token-file": "/t", "server": "old", "kube-apiserver-arg": ["audit-log-path=/log"] });
+        let (_root, paths) = host(&config_text(&spec(has)));
+        write(&paths, "etc/rancher/k3s/config.user.yaml", "kube-apiserver-arg: [\n");
+        let choose = |keys| LastGood::load(&paths).choose(&spec(keys)).map(|spec| json!(spec.keys));
+        assert_eq!(
+            choose(json!({ "token-file": "/t", "server": "new" })),
+            Ok(json!({ "token-file": "/t", "server": "new", "kube-apiserver-arg": ["audit-log-path=/log"] }))
+        );
+        assert!(choose(json!({ "token-file": "/of-another-role" })).is_err());
     }
 }

@@ -10,4 +10,6 @@ pub mod place;
 pub mod render;
 pub mod spec;
 pub mod started;
+pub(crate) mod unreadable;
 pub mod unsettled;
+pub(crate) mod yaml;

@@ -86,21 +86,15 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
 
 fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
     let mut all = settings.clone();
-    let (path, text) = match users_file(paths) {
-        Known::Yes(found) => found,
-        Known::Absent => return (all, Vec::new()),
-        Known::Unknown(unread) => return (all, vec![ignored(unread.to_string())]),
-    };
-    let mut keys = match read_mapping(&text) {
-        Ok(keys) => keys,
-        Err(error) => return (all, vec![ignored(format!("{} is {error}", path.display()))]),
-    };
+    // `unreadable.rs` reports a fault, and k3s then keeps the settings that it has.
+    let Known::Yes((path, text)) = users_file(paths) else { return (all, Vec::new()) };
+    let Ok(mut keys) = read_mapping(&text) else { return (all, Vec::new()) };
     if let Some(names) = keys.remove("tls-san") {
         all.tls_san.extend(texts(&names));
     }
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
-    let has = fs::known_text(&paths.config()).yes().and_then(|text| crate::k3s::parse_config(text).ok());
+    let has = text_for_k3s(&paths.config()).yes().and_then(|text| crate::k3s::parse_config(text).ok());
     let (told, has) = (crate::k3s::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
     for (key, differs) in [
         ("node-name", has.as_ref().is_some_and(|has| has.node_name != told.node_name)),
@@ -220,12 +214,19 @@ pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
 pub(crate) fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     let path = paths.config();
     match text_for_k3s(&path) {
-        Known::Yes(text) if !is_musters(&text) => return Known::Yes((path, text)),
+        Known::Yes(text) if !is_musters(&text) && !is_wiped(text.as_bytes()) => {
+            return Known::Yes((path, text));
+        }
         Known::Unknown(unread) => return Known::Unknown(unread),
         Known::Yes(_) | Known::Absent => {}
     }
     let path = path.with_file_name(KEPT);
     text_for_k3s(&path).map(|text| (path, text))
+}
+
+/// A crash can leave a file empty or full of zeros. It must not replace the operator's kept file.
+fn is_wiped(content: &[u8]) -> bool {
+    content.iter().all(|byte| *byte == 0)
 }
 
 /// A readable file in which an operator sets k3s's flags.
@@ -283,7 +284,7 @@ pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
 /// Whether the configuration that Muster wrote here names an interface for pods' packets. `None` if Muster
 /// wrote none.
 pub fn names_interface(paths: &Paths) -> Option<bool> {
-    let text = fs::known_text(&paths.config()).yes()?.clone();
+    let text = text_for_k3s(&paths.config()).yes()?.clone();
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
 
@@ -292,7 +293,7 @@ pub fn names_interface(paths: &Paths) -> Option<bool> {
 /// # Errors
 /// When it cannot be renamed, or its author cannot be determined. It stays in place then.
 pub(crate) fn keep(config: &Path) -> Result<(), FsError> {
-    match fs::read(config)? {
+    match fs::read(config)?.filter(|text| !is_wiped(text)) {
         Some(text) if !text.starts_with(MARK.as_bytes()) => {
             let kept = config.with_file_name(KEPT);
             fs::rename(config, &kept)?;
@@ -318,8 +319,8 @@ pub(crate) mod tests {
     use serde_json::json;
 
     use super::super::config_file::with_checksum;
-    use super::super::place;
     use super::super::render::WantedFile;
+    use super::super::{place, unreadable};
     use super::*;
     use crate::k3s::testing::settings;
     use crate::types::Secret;
@@ -460,16 +461,25 @@ pub(crate) mod tests {
         let (_root, paths) = host("");
         fs::remove(&paths.config()).unwrap();
         nix::unistd::mkfifo(&paths.config(), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("not a regular file"));
+        assert!(rules(&unreadable::reasons(&paths)).contains("not a regular file"));
     }
 
     #[test]
     fn a_file_that_nobody_can_read_is_kept_and_named() {
         let (_root, paths) = host("tls-san: [\n");
-        let (all, notes) = with_users_keys(&settings(), &paths);
-        assert_eq!((all.server_config.len(), notes.len()), (0, 1));
-        assert_eq!(notes[0].rule, "k3s-config-ignored");
+        assert_eq!(unreadable::reasons(&paths)[0].rule, "k3s-file-unreadable");
         disarm(&paths).unwrap();
         assert!(fs::known_there(&paths.config_dir().join(KEPT)).yes().is_some());
+    }
+
+    #[test]
+    fn a_wiped_configuration_does_not_replace_the_kept_file() {
+        for wiped in ["", "\0\0\0\0"] {
+            let (_root, paths) = host(wiped);
+            write(&paths, "etc/rancher/k3s/config.user.yaml", WRITTEN);
+            assert!(with_users_keys(&settings(), &paths).0.server_config.contains_key("kubelet-arg"));
+            keep(&paths.config()).unwrap();
+            assert_eq!(fs::read_text(&kept_file(&paths)).unwrap().as_deref(), Some(WRITTEN));
+        }
     }
 }

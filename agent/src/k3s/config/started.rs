@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::config_file::{items, read_mapping};
-use super::extra_files::extra_config_files;
+use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::drop_ins;
 use crate::edge::fs;
 use crate::k3s::Paths;
@@ -20,7 +20,7 @@ use crate::k3s::secrets::key_file;
 use crate::types::{KeyState, chain};
 
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
-const NOT_SETTINGS: [&str; 7] =
+pub(super) const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
 /// The key of the binary's entry.
 const BINARY: &str = "k3s";
@@ -35,7 +35,7 @@ impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn now(paths: &Paths) -> Option<Self> {
         let mut parts = BTreeMap::new();
-        let config = read_mapping(fs::known_text(&paths.config()).yes()?).ok()?;
+        let config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
         let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
         let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
         for (key, value) in &config {

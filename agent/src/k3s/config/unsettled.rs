@@ -30,7 +30,7 @@ pub fn blocks_founding(
         return None;
     }
     let unread = |what: String| {
-        let next = "correct that file, or remove it: k3s could not read it either. Until then no cluster is \
+        let next = "correct that file, or remove it. Until then no cluster is \
                     created, because the file may set its networks";
         Some(Why::new(Rule::K3sConfigUnsettled, what, next))
     };
@@ -49,7 +49,7 @@ pub fn blocks_founding(
                 look(&path, &keys, not_overruled);
                 users = keys;
             }
-            Err(error) => return unread(format!("{} is {error}", path.display())),
+            Err(error) => return unread(format!("cannot read {}: {error}", path.display())),
         },
         Known::Absent => {}
         Known::Unknown(cause) => return unread(cause.to_string()),

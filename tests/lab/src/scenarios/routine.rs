@@ -197,5 +197,38 @@ fn bad_setting(ctx: &mut Context) -> Result<()> {
             Ok(lab.hosts.iter().all(is_well).then_some(()))
         })?;
     }
+    survives_typos(ctx, workers[0])
+}
+
+/// Muster restarts an only worker as soon as its settings change, so a missing bar would show at once.
+fn survives_typos(ctx: &mut Context, worker: &Host) -> Result<()> {
+    const OWN: &str = "/etc/rancher/k3s/config.user.yaml";
+    const DROP_IN: &str = "/etc/rancher/k3s/config.yaml.d/60-pods.yaml";
+    let pid = || super::packages::pid(worker, "k3s-agent.service");
+    let restarts = |ctx: &Context, before| {
+        ctx.until("k3s restarts with the change", 120, || Ok(pid().ok().filter(|now| *now != before)))?;
+        serves(ctx, worker)
+    };
+    let has_label = || worker.k3s_config().is_some_and(|config| config.contains("rack=1"));
+    let first = pid()?;
+    worker.write(DROP_IN, "node-label+:\n  - row=1\n - seat=1\n")?;
+    worker.write(OWN, "node-label: [rack=1]\n---\n")?;
+    ctx.until("the operator's flag is in k3s's file", 30, || Ok(has_label().then_some(())))?;
+    worker.write(OWN, "node-label: [rack=1\n")?;
+    let refusal = worker.shell("! muster config check 2>&1")?;
+    ensure!(
+        refusal.contains("60-pods.yaml: line 3") && refusal.contains("config.user.yaml: line"),
+        "{refusal}"
+    );
+    ctx.until("the restart waits for the drop-in, and both files are reported", 30, || {
+        let text = worker.status_text().unwrap_or_default();
+        Ok((text.contains("60-pods.yaml can be read") && text.contains("config.user.yaml: line"))
+            .then_some(()))
+    })?;
+    ensure!(pid()? == first && has_label(), "a typo has restarted k3s, or has taken its flag");
+    ctx.fact("refusal", refusal);
+    worker.write(DROP_IN, "node-label+:\n  - row=1\n  - seat=1\n---\n")?;
+    restarts(ctx, first)?;
+    ensure!(has_label(), "k3s has restarted without the operator's flag");
     Ok(())
 }

@@ -295,3 +295,18 @@ fn a_backup_is_brought_back_only_for_the_founding_that_names_it() {
     let beside = Record { certificate: Some(certificate(2)), ..named };
     assert!(holds(&restores("monday", 1), &beside, &down).is_err());
 }
+
+#[test]
+fn k3s_is_not_restarted_into_a_file_that_cannot_be_read() {
+    let mut seen = alone(&settings(&[]));
+    let fault = Unread { what: "60-pods.yaml".into(), cause: "line 4".into() };
+    crate::decide::tests::heal_of(&mut seen).restart.settings.unreadable = Some(fault);
+    for (role, act) in [
+        (Role::Agent, Act::Restart { role: Role::Agent, next: false }),
+        (Role::Agent, Act::Reboot { role: Role::Agent }),
+        (Role::Server, Act::Pause { costs_quorum: true }),
+    ] {
+        assert!(holds(&act, &with(member(role)), &facts()).is_ok(), "{act:?}");
+        assert!(holds(&act, &with(member(role)), &GuardFacts::new(&seen)).is_err(), "{act:?}");
+    }
+}

@@ -41,7 +41,9 @@ pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
         |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced, Rule::K3sFileContradicts]);
     let changed = seen.host.short.iter().find(fatal);
     let said = |why: &Why| format!("waits until {} is settled: k3s would not start again", why.rule).into();
-    changed.map(said).or_else(|| halted(seen))
+    let unreadable = seen.heal.restart.settings.unreadable.as_ref();
+    let unreadable = unreadable.map(|file| format!("waits until {} can be read", file.what).into());
+    unreadable.or_else(|| changed.map(said)).or_else(|| halted(seen))
 }
 
 /// The staged release, if it failed on some server.

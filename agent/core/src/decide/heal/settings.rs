@@ -11,7 +11,7 @@ use crate::decide::plan::Act;
 use crate::decide::rules::{Case, Says};
 use crate::gossip::{Role, Unwell};
 use crate::ledger::Data;
-use crate::types::{Rule, Why, brief};
+use crate::types::{Rule, Unread, Why, brief};
 
 /// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
 const PROVEN_AFTER: Duration = Duration::from_secs(60);
@@ -41,6 +41,8 @@ pub struct SettingsSeen {
     pub failed: Option<String>,
     /// Whether k3s still runs with the settings that failed.
     pub runs_failed: bool,
+    /// A file that must be readable before k3s restarts.
+    pub unreadable: Option<Unread>,
 }
 
 /// The memory of one set of settings.
@@ -202,7 +204,7 @@ mod tests {
         };
         let mut seen = member();
         heal_of(&mut seen).restart.settings =
-            SettingsSeen { tried: None, failed: Some("no DNS".into()), runs_failed: true };
+            SettingsSeen { failed: Some("no DNS".into()), runs_failed: true, ..SettingsSeen::default() };
         assert!(!restarts(&seen), "the earlier settings are not written yet");
         heal_of(&mut seen).restart.changed = vec!["kubelet-arg".into()];
         assert!(restarts(&seen));

@@ -884,6 +884,10 @@ rules! {
             "a file in `config.yaml.d` changes a flag that is fixed for life, or that needs more than a restart"
             | "does not restart k3s"
             | "undo the change before k3s restarts, or follow the steps that `muster why` shows";
+        K3sFileUnreadable "k3s-file-unreadable" Person:
+            "one of your files for k3s is not valid YAML, or cannot be read. `muster why` names the file and the line"
+            | "does not restart k3s into it; k3s keeps its settings"
+            | "correct the file before k3s restarts. `muster config check` tests it";
         K3sTokenRotated "k3s-token-rotated" Either:
             "`k3s token rotate` changed the servers' token, and Muster has the old one. k3s runs until its next start, and then fails"
             | "keeps running"
