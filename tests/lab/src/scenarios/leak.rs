@@ -12,6 +12,7 @@ use crate::writer::Writer;
 use crate::{conf, probe};
 
 const ADDRESS: &str = "10.77.0.100";
+pub(super) const ADDRESS_FILE: &str = "/etc/muster/conf.d/60-address.toml";
 const OFF_TIME: Duration = Duration::from_secs(30);
 
 /// `user:password` of k3s's server and agent, as a server's files have them.
@@ -63,7 +64,7 @@ pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
         .servers(3)
         .default_waits()
         .unwatched()
-        .file("/etc/muster/conf.d/60-address.toml", floating)
+        .file(ADDRESS_FILE, floating)
         .up()?;
     let servers = lab.hosts.clone();
     // Losing the leader or the floating address pauses every client, with or without a new token.

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::Scenario;
 use super::context::{Context, founder, without};
 use super::heal::{FILLED, NOTICED, quick, role, voters};
+use super::leak::ADDRESS_FILE;
 use super::packages::pid;
 use crate::conf;
 use crate::host::Host;
@@ -238,12 +239,18 @@ pub(super) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) 
         let refusal = server.shell("! muster upgrade muster /root/old 2>&1")?;
         ensure!(refusal.contains("Do not install") == parks.is_some(), "{}: {refusal}", release.commit);
         server.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
+        // The first release would park for this key already.
+        let address = server.read(ADDRESS_FILE).context("no floating address")?;
+        if parks.is_some() {
+            server.unlink(ADDRESS_FILE);
+        }
         old.exchange(server)?;
         match parks {
             Some(rule) => drop(ctx.says(server, rule, 30)?),
             None => serves(ctx)?,
         }
         ensure!(files()? == before, "{} has changed k3s's passwords", release.commit);
+        server.write(ADDRESS_FILE, address)?;
         new.exchange(server)?;
     }
     Ok(())
