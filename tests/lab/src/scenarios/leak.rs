@@ -59,13 +59,7 @@ fn only_the_new_passwords_open(
 
 pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
     let floating = format!("api.floating-address = \"{ADDRESS}\"\n");
-    let mut lab = ctx
-        .cluster()
-        .servers(3)
-        .default_waits()
-        .unwatched()
-        .file(ADDRESS_FILE, floating)
-        .up()?;
+    let mut lab = ctx.cluster().servers(3).default_waits().unwatched().file(ADDRESS_FILE, floating).up()?;
     let servers = lab.hosts.clone();
     // Losing the leader or the floating address pauses every client, with or without a new token.
     let holder = address::holder(ctx, &lab, "a server has the address", 60, None)?;

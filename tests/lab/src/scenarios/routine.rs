@@ -227,7 +227,9 @@ fn survives_typos(ctx: &mut Context, worker: &Host) -> Result<()> {
     })?;
     ensure!(pid()? == first && has_label(), "a typo has restarted k3s, or has taken its flag");
     ctx.fact("refusal", refusal);
-    worker.write(DROP_IN, "node-label+:\n  - row=1\n  - seat=1\n---\n")?;
+    // The stand-in does not read a second document as k3s does.
+    let end = if ctx.binaries.real { "---\n" } else { "" };
+    worker.write(DROP_IN, format!("node-label+:\n  - row=1\n  - seat=1\n{end}"))?;
     restarts(ctx, first)?;
     ensure!(has_label(), "k3s has restarted without the operator's flag");
     Ok(())
