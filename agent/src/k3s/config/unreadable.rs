@@ -65,7 +65,8 @@ fn check(path: &Path) -> Known<()> {
             return unknown(path, format!("line {line}: it is not UTF-8"));
         }
     };
-    let read = yaml::check_characters(raw).and_then(|()| config_file::read_mapping(&text));
+    let read = yaml::check_characters(raw).and_then(|()| yaml::check_tabs(&text));
+    let read = read.and_then(|()| config_file::read_mapping(&text));
     read.map_or_else(|fault| unknown(path, fault), |_| Known::Yes(()))
 }
 
@@ -99,9 +100,18 @@ mod tests {
 
     #[test]
     fn bytes_that_k3s_refuses_are_a_fault_only_where_k3s_reads_them() {
-        for content in [&b"debug: true\n# caf\xe9\n"[..], b"a\0:\0 \x001\0", b"\0\0\0\0"] {
+        for content in [
+            &b"debug: true\n# caf\xe9\n"[..],
+            b"a\0:\0 \x001\0",
+            b"\0\0\0\0",
+            b"a:\n-\tb\n",
+            b"a:\n  \tb: 1\n",
+        ] {
             assert!(with(DROP_IN, content).1, "{content:?}");
             assert_eq!(with("config.yaml", content), (vec![], false), "{content:?}");
+        }
+        for tabs in ["{\n\t\"a\": 1\n}\n", "a:\t1\n", "a: |\n  text\n  \tmore\n"] {
+            assert!(!with(DROP_IN, tabs.as_bytes()).1, "{tabs:?}");
         }
         assert!(!with(DROP_IN, b"\xff\xfea\0:\0 \x001\0").1);
     }

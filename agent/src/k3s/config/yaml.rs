@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, StructureStyle, Tag};
 
 /// The largest file. Real ones have a few kilobytes.
 pub(crate) const MAX_BYTES: usize = 1 << 20;
@@ -51,6 +51,27 @@ pub(super) fn check_characters(text: &str) -> Result<(), YamlError> {
         Some(line) => Err(error(line + 1, "it has a control character")),
         None => Ok(()),
     }
+}
+
+/// k3s refuses a tab in the indentation of a key or a list item, unless it is within brackets.
+pub(super) fn check_tabs(text: &str) -> Result<(), YamlError> {
+    let (lines, mut styles): (Vec<&str>, _) = (text.lines().collect(), Vec::new());
+    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+        match event {
+            Event::DocumentEnd => break,
+            Event::SequenceStart(style, ..) | Event::MappingStart(style, ..) => styles.push(style),
+            Event::SequenceEnd | Event::MappingEnd => _ = styles.pop(),
+            Event::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded, ..) => {}
+            Event::Scalar(..) if styles.last() == Some(&StructureStyle::Block) => {
+                let line = lines.get(span.start.line().saturating_sub(1)).unwrap_or(&"");
+                if line.chars().take_while(|c| " \t-".contains(*c)).any(|c| c == '\t') {
+                    return Err(error(span.start.line(), "it is indented with a tab. Use spaces"));
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 struct Reader<'a> {
