@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::flags::K3sFlags;
 use super::service::{gate_drop_in, unit_file};
 use crate::edge::fs;
+use crate::edge::fs::state::StateFile;
 use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
 use crate::k3s::config::{own, render};
 use crate::k3s::facts::{ForeignKind, variables_of};
@@ -56,9 +57,8 @@ impl Original {
     }
 }
 
-fn place(paths: &Paths) -> PathBuf {
-    paths.state_dir.join("k3s-originals.json")
-}
+const FILE: StateFile<Originals> =
+    StateFile::json("k3s-originals.json", "the adoption can then not be undone");
 
 /// The operator's drop-ins or environment files.
 fn extra(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Item = PathBuf> + use<>> {
@@ -68,10 +68,7 @@ fn extra(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Ite
 
 impl Originals {
     pub fn read(paths: &Paths) -> Known<Self> {
-        // The parser's message could quote a file.
-        let parse = |text: String| serde_json::from_str(&text).map_err(|_| "it is damaged");
-        let path = place(paths);
-        fs::known_text(&path).and_then(|text| Known::of_result(path.display().to_string(), parse(text)))
+        FILE.read(&paths.state_dir)
     }
 
     /// Saves the files, unless an interrupted attempt has done so.
@@ -96,7 +93,7 @@ impl Originals {
         let files = names.into_iter().map(|path| Original::of(&path).map(|file| (path, file)));
         let flags = flags.context("k3s's flags cannot be read from its Node")?;
         let saved = Self { flags, files: files.collect::<anyhow::Result<_>>()? };
-        fs::write_json(&place(paths), &saved)?;
+        FILE.write(&paths.state_dir, &saved)?;
         Ok(saved)
     }
 
@@ -125,7 +122,7 @@ impl Originals {
     pub fn put_back(self, paths: &Paths) -> anyhow::Result<()> {
         self.files.last().map_or(Ok(()), |(unit, _)| fs::remove_synced(unit))?;
         self.files.iter().try_for_each(|(path, file)| file.put(path))?;
-        Ok(fs::remove_synced(&place(paths))?)
+        Ok(fs::remove_synced(&FILE.path(&paths.state_dir))?)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::pack::{self, SNAPSHOT};
 use super::{Finder, snapshot};
 use crate::config::Settings;
+use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
 use crate::edge::systemd::{Init, InitKind};
 use crate::edge::{clock, fs};
@@ -60,15 +61,9 @@ pub struct DrillResult {
     pub failed: Option<String>,
 }
 
-/// The path of the last result.
-fn result_path(state_dir: &Path) -> PathBuf {
-    state_dir.join("drill.json")
-}
-
-/// The last drill on this machine.
-pub fn last(state_dir: &Path) -> Option<DrillResult> {
-    fs::read_json(&result_path(state_dir))
-}
+/// The result of the last drill on this machine.
+pub const LAST: StateFile<DrillResult> =
+    StateFile::json("drill.json", "the next test of a backup writes it again");
 
 /// Tests a backup, and saves the result.
 ///
@@ -96,7 +91,7 @@ pub async fn run(
         Err(Attempt::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
-    fs::write_json(&result_path(&settings.state_dir), &drilled)?;
+    LAST.replace(&settings.state_dir, &drilled)?;
     Ok(drilled)
 }
 

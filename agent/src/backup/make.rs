@@ -2,6 +2,7 @@
 //! encrypts all of it, and reads the result once. If an external database has the cluster, the backup has
 //! only the files.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::dir::proven;
@@ -17,10 +18,11 @@ use crate::identity::successor::ages;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
-use crate::types::Secret;
+use crate::types::{Known, Secret, try_yes};
 
-/// Limits for configuration files: size and number.
-const MOST: (u64, usize) = (1 << 20, 500);
+/// Limits for configuration files.
+const MAX_BYTES: u64 = 1 << 20;
+const MAX_FILES: usize = 500;
 
 /// Makes backups on this machine.
 #[derive(Clone)]
@@ -72,7 +74,7 @@ impl BackupMaker {
         why: Reason,
     ) -> anyhow::Result<About> {
         let database = self.paths.data_dir.join("server/db/etcd/member/snap/db");
-        let size = std::fs::metadata(&database).map_or(0, |found| found.len());
+        let size = fs::known_metadata(&database).into_result()?.map_or(0, |found| found.len());
         // Room for the snapshot and for the backup.
         self.backup_dir.has_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
@@ -127,7 +129,11 @@ impl BackupMaker {
         );
         let whole = scratch.path().join("backup");
         let to = fs::create_new(&whole)?;
-        pack::write(to, &about, &self.key, file, &self.files()?, manifest)?;
+        let files = self.files(&mut manifest.omitted)?;
+        if let Some((path, cause)) = manifest.omitted.first_key_value() {
+            tracing::warn!(path, cause, all = manifest.omitted.len(), "files are left out of the backup");
+        }
+        pack::write(to, &about, &self.key, file, &files, manifest)?;
         // A backup that cannot be read again is worthless.
         proven(&whole, &about.id, &about.cluster_id, &self.key)?;
         self.backup_dir.put(&about.id, &whole)?;
@@ -135,8 +141,7 @@ impl BackupMaker {
     }
 
     /// The files that people wrote for k3s and Muster, without secrets of the cluster and of its database.
-    fn files(&self) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
-        let mut found = Vec::new();
+    fn files(&self, omitted: &mut BTreeMap<String, String>) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut secrets = self.secrets.clone();
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
@@ -145,33 +150,82 @@ impl BackupMaker {
         let is_password = |content: &[u8]| {
             place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())
         };
-        let mut places: Vec<PathBuf> = vec![
+        // Manifests come last, because only they can be many.
+        let roots = [
+            self.paths.root.join("etc/muster"),
             self.paths.config_dir(),
             self.paths.data_dir.join("server/manifests"),
-            self.paths.root.join("etc/muster"),
         ];
-        while let Some(place) = places.pop() {
-            let Ok(entries) = std::fs::read_dir(&place) else { continue };
-            for entry in entries.flatten() {
-                let (path, Ok(kind)) = (entry.path(), entry.file_type()) else { continue };
-                if kind.is_dir() {
-                    places.push(path);
-                } else if kind.is_file()
-                    && found.len() < MOST.1
-                    && entry.metadata().is_ok_and(|found| found.len() <= MOST.0)
-                    && let Ok(Some(content)) = fs::read(&path)
-                    && !is_password(&content)
-                    && !secrets.iter().any(|secret| holds(&content, secret))
-                {
-                    found.push((path.to_string_lossy().into_owned(), content));
-                }
-            }
-        }
-        found.sort();
-        Ok(found)
+        let is_secret =
+            |content: &[u8]| is_password(content) || secrets.iter().any(|secret| holds(content, secret));
+        Ok(collect(&roots, is_secret, omitted))
     }
+}
+
+/// The files below these directories. Each one that is left out, unless for a secret, is added to `omitted`.
+fn collect(
+    roots: &[PathBuf],
+    is_secret: impl Fn(&[u8]) -> bool,
+    omitted: &mut BTreeMap<String, String>,
+) -> Vec<(String, Vec<u8>)> {
+    let (mut found, mut open) = (Vec::new(), roots.iter().rev().cloned().collect::<Vec<_>>());
+    while let Some(path) = open.pop() {
+        let name = path.to_string_lossy().into_owned();
+        let mut read = || {
+            // Only the directories themselves may be links.
+            let entry = try_yes!(if roots.contains(&path) {
+                fs::known_metadata(&path)
+            } else {
+                fs::known_entry(&path)
+            });
+            if entry.is_dir() {
+                open.extend(try_yes!(fs::known_names(&path)).iter().rev().map(|name| path.join(name)));
+                return Known::Absent;
+            }
+            match (entry.is_file(), entry.len() <= MAX_BYTES, found.len() < MAX_FILES) {
+                (false, ..) => Known::unknown("", "it is not a regular file"),
+                (_, false, _) => Known::unknown("", "it is larger than 1 MiB"),
+                (.., false) => Known::unknown("", format!("a backup holds at most {MAX_FILES} files")),
+                _ => fs::known_bytes(&path),
+            }
+        };
+        match read() {
+            Known::Yes(content) if !is_secret(&content) => found.push((name, content)),
+            Known::Yes(_) | Known::Absent => {}
+            Known::Unknown(unread) => _ = omitted.insert(name, unread.cause.into_owned()),
+        }
+    }
+    found.sort();
+    found
 }
 
 fn holds(content: &[u8], secret: &Secret) -> bool {
     memchr::memmem::find(content, secret.expose().as_bytes()).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_file_is_in_the_backup_or_listed_as_omitted_unless_it_has_a_secret() {
+        let root = tempfile::tempdir().unwrap();
+        let roots = ["etc", "loop", "absent", "manifests"].map(|name| root.path().join(name));
+        let put = |path: PathBuf, content: &[u8]| {
+            fs::create_directory(fs::directory_of(&path), 0o700).unwrap();
+            fs::write_volatile(&path, content, 0o600).unwrap();
+        };
+        put(roots[0].join("token"), b"secret");
+        put(roots[0].join("conf.d/large"), &vec![b'x'; 1 << 21]);
+        put(roots[0].join("muster.toml"), b"");
+        std::os::unix::fs::symlink("loop", &roots[1]).unwrap();
+        (0..MAX_FILES).for_each(|n| put(roots[3].join(format!("{n:03}")), b""));
+
+        let mut omitted = BTreeMap::new();
+        let files = collect(&roots, |content| content == b"secret", &mut omitted);
+        let below = |name: &str| Path::new(name).strip_prefix(root.path()).unwrap().display().to_string();
+        assert_eq!((files.len(), below(&files[0].0)), (MAX_FILES, "etc/muster.toml".to_owned()));
+        let omitted: Vec<String> = omitted.keys().map(|name| below(name)).collect();
+        assert_eq!(omitted, ["etc/conf.d/large", "loop", "manifests/499"]);
+    }
 }

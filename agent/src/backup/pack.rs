@@ -89,6 +89,9 @@ pub struct Manifest {
     pub tokens: BTreeSet<String>,
     /// SHA-256 of every file, by its name in the archive.
     pub files: BTreeMap<String, String>,
+    /// Why each of these files or directories is not in the backup. Files with a secret are not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub omitted: BTreeMap<String, String>,
 }
 
 impl Manifest {

@@ -20,7 +20,7 @@ use crate::identity::BackupKey;
 use crate::k3s::config::spec::Passwords;
 use crate::ledger;
 use crate::report::{counted, span};
-use crate::types::{Known, Rule, Why, columns};
+use crate::types::{Known, Rule, Why, brief, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {
@@ -202,6 +202,7 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     } else {
         println!("Backup {} was made and checked: revision {}.", about.id, about.revision);
     }
+    print_omitted(&LocalBackup::get(ctx, settings, &about.id)?.open(None)?.1);
     if settings.backups.on && settings.backups.copies > 0 {
         println!("Other machines copy it now. To see who has it: muster backup list");
     }
@@ -277,6 +278,20 @@ pub(super) fn describe(about: &About, manifest: &Manifest) {
     } else {
         let files = manifest.files.len();
         paragraph!("{made}. It holds {files} files of configuration; the cluster is in a database.");
+    }
+    print_omitted(manifest);
+}
+
+fn print_omitted(manifest: &Manifest) {
+    const SHOWN: usize = 10;
+    for (path, cause) in manifest.omitted.iter().take(SHOWN) {
+        println!("It lacks {}: {}.", brief(path), brief(cause));
+    }
+    if manifest.omitted.len() > SHOWN {
+        println!(
+            "It lacks {} files in all. For the list: muster backup show ID --output json",
+            manifest.omitted.len()
+        );
     }
 }
 

@@ -21,8 +21,9 @@ use super::token::token_file::{self, TokenUnread, around};
 use crate::edge::fs;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
-use crate::k3s::config::permanent::Permanent;
-use crate::types::{Rule, Secret, Why};
+use crate::k3s::Paths;
+use crate::k3s::config::permanent::{self, Permanent};
+use crate::types::{Known, Rule, Secret, Why};
 
 /// The source of the cluster token, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,7 +142,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
     }
     let servers = |key: Key| (!works).then_some(key);
     let previous = servers(Key::PreviousTokenFile).and_then(|key| tokens.named(key, token::parse));
-    let (cluster, previous) = followed(&places, &merged, cluster, previous);
+    let (cluster, previous) = followed(&mut tokens, cluster, previous);
     let k3s = servers(Key::K3sTokenFile)
         .and_then(|key| tokens.named(key, |text| token::parse_k3s(text, K3sUser::Server)));
     let k3s_agent = tokens.named(Key::K3sAgentTokenFile, |text| token::parse_k3s(text, K3sUser::Agent));
@@ -208,14 +209,21 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
 
 /// The tokens in force if the cluster has changed the configured one.
 fn followed(
-    places: &Places,
-    merged: &Merged,
+    tokens: &mut Tokens<'_>,
     cluster: Option<(GroupToken, TokenSource)>,
     previous: Option<Secret>,
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
     let Some((GroupToken::Cluster(token), source)) = cluster else { return (cluster, previous) };
-    let state = places.beneath(merged.state_dir());
-    let next = next_token_file::read(&state).filter(|next| next.follows(&token));
+    let (state, file) = (tokens.places.beneath(tokens.merged.state_dir()), next_token_file::FILE);
+    let next = file.read(&state).into_result().unwrap_or_else(|unread| {
+        // A user who cannot look into the state directory changes nothing with the configured token.
+        if let Known::Yes(()) = fs::known_there(&file.path(&state)) {
+            tokens.fingerprint.watch(&file.path(&state));
+            tokens.problems.push(ConfigError::NextToken { unread, if_deleted: file.if_deleted });
+        }
+        None
+    });
+    let next = next.filter(|next| next.follows(&token));
     let (token, other) = next.map_or((token, None), |next| next.tokens());
     (Some((GroupToken::Cluster(token), source)), previous.or(other))
 }
@@ -224,7 +232,12 @@ fn followed(
 fn permanent(places: &Places, settings: &Settings) -> Option<Permanent> {
     let state = places.beneath(&settings.state_dir);
     let certificate = crate::ledger::peek(&state).ok().flatten()?.certificate?;
-    Some(Permanent::read(&state, &certificate.ca_hash))
+    let mut kept = Permanent::read(&state, &certificate.ca_hash);
+    if permanent::FILE.read(&state).is_unknown() {
+        // k3s's files still have the values.
+        kept.keep(&Paths::under(&places.beneath(Path::new("/"))), &[]);
+    }
+    Some(kept)
 }
 
 /// A machine's history. It decides whether settings that the previous version accepted are errors.
@@ -311,6 +324,7 @@ pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Setti
                 | ConfigError::TokenUnreadable { .. }
                 | ConfigError::TokenAround { .. }
                 | ConfigError::Token { .. }
+                | ConfigError::NextToken { .. }
         )
     };
     errors.problems.retain(|problem| !missing(problem));

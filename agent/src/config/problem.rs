@@ -79,6 +79,11 @@ pub enum ConfigError {
     TokenUnreadable { what: String, source: std::io::Error },
     #[error("{what} is refused")]
     Token { what: String, source: TokenError },
+    /// The cluster has changed the token, and the new one is lost. The configured one is retired.
+    #[error(
+        "{unread}. It holds the token that replaced the configured one. Put a good copy back, or delete the file: {if_deleted}"
+    )]
+    NextToken { unread: crate::types::Unread, if_deleted: &'static str },
     /// A token with surrounding characters that are probably not part of it.
     #[error("{what} {}", around.words())]
     TokenAround { what: String, around: Around },

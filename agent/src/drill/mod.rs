@@ -7,7 +7,7 @@
 
 mod client;
 mod plan;
-mod record;
+pub(crate) mod record;
 
 pub use client::{ClientReport, DrillClient};
 pub use plan::{Gathering, shortfall};

@@ -1,13 +1,15 @@
 //! The stored record of a drill.
 
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::ClientReport;
-use crate::edge::fs::{self, FsError};
+use crate::edge::fs::FsError;
+use crate::edge::fs::state::StateFile;
 use crate::report::span;
+use crate::types::Unread;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -43,19 +45,18 @@ pub struct DrillRecord {
     pub well_after_seconds: Option<u64>,
 }
 
-fn path(state_dir: &Path) -> PathBuf {
-    state_dir.join("last-drill.json")
-}
+pub const LAST: StateFile<DrillRecord> =
+    StateFile::json("last-drill.json", "only the report of the last drill is lost");
 
 impl DrillRecord {
     /// Saves the record, replacing the last one.
     pub fn keep(&self, state_dir: &Path) -> Result<(), FsError> {
-        fs::write_json(&path(state_dir), self)
+        LAST.replace(state_dir, self)
     }
 
-    /// The last drill on this machine. `None` if there was none, or if its record cannot be parsed.
-    pub fn last(state_dir: &Path) -> Result<Option<Self>, FsError> {
-        Ok(fs::read_text(&path(state_dir))?.and_then(|text| serde_json::from_str(&text).ok()))
+    /// The last drill on this machine. `None` if there was none.
+    pub fn last(state_dir: &Path) -> Result<Option<Self>, Unread> {
+        LAST.read(state_dir).into_result()
     }
 
     /// The whole record as text for people.

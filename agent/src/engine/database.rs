@@ -11,23 +11,34 @@ use super::tasks::{Output, Probe, Sensor};
 use crate::config::{DatastoreSettings, Settings};
 use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
 use crate::decide::{cluster_of, tasks};
-use crate::edge::{clock, fs};
+use crate::edge::clock;
+use crate::edge::fs::state::StateFile;
 use crate::engine::Outcome;
 use crate::ledger::Record;
 use crate::report::StatusDatastore;
-use crate::types::{ClusterId, Known, Secret, chain, lock};
+use crate::types::{ClusterId, Known, Secret, lock};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the revision is written to the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// One line: the cluster's id, and the revision.
+pub(super) const REVISION: StateFile<(String, i64)> = StateFile {
+    name: "datastore-revision",
+    if_deleted: "this machine cannot tell whether the database was restored meanwhile. If it was, restart k3s on every machine",
+    parse: |bytes| {
+        let (cluster, revision) = std::str::from_utf8(bytes).ok()?.trim().split_once(' ')?;
+        Some((cluster.to_owned(), revision.parse().ok()?))
+    },
+    encode: |(cluster, revision)| Some(format!("{cluster} {revision}\n").into_bytes().into()),
+};
+
 /// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was
 /// restored.
 #[derive(Default)]
 struct Revision {
-    /// Keeps the revision across reboots.
-    file: PathBuf,
+    state_dir: PathBuf,
     cluster: Option<ClusterId>,
     known: i64,
     /// The saved revision, and when it was saved.
@@ -37,13 +48,10 @@ struct Revision {
 }
 
 impl Revision {
-    fn of(file: PathBuf, cluster: Option<ClusterId>) -> Self {
-        let read = fs::known_text(&file);
-        let known = cluster.as_ref().zip(read.yes()).and_then(|(cluster, text)| {
-            let (of, known) = text.trim().split_once(' ')?;
-            known.parse().ok().filter(|_| of == cluster.as_str())
-        });
-        Self { file, cluster, known: known.unwrap_or_default(), saved: None, doubted: false }
+    fn of(state_dir: PathBuf, cluster: Option<ClusterId>) -> Self {
+        let saved = REVISION.read(&state_dir).assume_absent("the file is reported and kept");
+        let saved = saved.filter(|(of, _)| cluster.as_ref().is_some_and(|cluster| cluster.as_str() == of));
+        Self { state_dir, cluster, known: saved.map_or(0, |(_, known)| known), saved: None, doubted: false }
     }
 
     /// Compares a result with the earlier ones.
@@ -69,11 +77,8 @@ impl Revision {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
-        match fs::write_atomic(&self.file, format!("{} {now}\n", cluster.as_str()).as_bytes(), 0o600) {
-            Ok(()) => self.saved = Some((now, at)),
-            Err(error) => {
-                tracing::warn!(error = %chain(&error), "the database's revision could not be saved")
-            }
+        if REVISION.try_write(&self.state_dir, &(cluster.as_str().to_owned(), now)) {
+            self.saved = Some((now, at));
         }
     }
 }
@@ -106,7 +111,7 @@ pub(super) struct Database {
     settings: Option<DatastoreSettings>,
     token: Secret,
     revision: Arc<Mutex<Revision>>,
-    file: PathBuf,
+    state_dir: PathBuf,
     probe: Probe<Inspector>,
     /// The cluster that this machine knew on the last tick.
     known: Option<ClusterId>,
@@ -114,9 +119,8 @@ pub(super) struct Database {
 
 impl Database {
     pub(super) fn new(settings: &Settings, token: Secret, wake: &Arc<Notify>) -> Self {
-        let (file, settings) =
-            (settings.state_dir.join("datastore-revision"), settings.k3s.datastore.clone());
-        Self { settings, token, revision: Arc::default(), file, probe: Probe::new(wake), known: None }
+        let (state_dir, settings) = (settings.state_dir.clone(), settings.k3s.datastore.clone());
+        Self { settings, token, revision: Arc::default(), state_dir, probe: Probe::new(wake), known: None }
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -145,7 +149,7 @@ impl Database {
         let cluster = record.certificate.as_ref().map(|certificate| &certificate.cluster_id);
         if self.known.as_ref() != cluster {
             self.known = cluster.cloned();
-            *lock(&self.revision) = Revision::of(self.file.clone(), self.known.clone());
+            *lock(&self.revision) = Revision::of(self.state_dir.clone(), self.known.clone());
             self.stop();
         }
         if tasks::inspects_database(record, settings) { self.seen(now) } else { uninspected() }
@@ -227,4 +231,23 @@ impl Database {
 
 fn uninspected() -> Known<DatabaseSeen> {
     Known::unknown("the database", "not looked at yet")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::fs;
+
+    #[test]
+    fn the_revision_outlasts_a_restart_and_a_damaged_one_is_not_overwritten() {
+        let state = tempfile::tempdir().unwrap();
+        let (path, cluster) = (REVISION.path(state.path()), cluster_of("uid"));
+        let open = || Revision::of(state.path().to_owned(), Some(cluster.clone()));
+        open().record(900);
+        assert_eq!(fs::read_text(&path).unwrap(), Some(format!("{} 900\n", cluster.as_str())));
+        assert_eq!(open().known, 900);
+        fs::write_atomic(&path, b"half", 0o600).unwrap();
+        open().record(5);
+        assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some("half"));
+    }
 }

@@ -24,7 +24,8 @@ const DEPTH_LIMIT: usize = 64;
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
 /// The files in Muster's state directory, in addition to the ledger.
-const STATE_FILES: [&str; 6] = ["lock", "token", "annul.json", "host.lock", permanent::FILE, inherited::FILE];
+const STATE_FILES: [&str; 6] =
+    ["lock", "token", "annul.json", "host.lock", permanent::FILE.name, inherited::FILE.name];
 
 /// The action that sealing takes on one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -422,7 +422,8 @@ fn on_a_database_nothing_starts_without_the_agents_word() {
 #[test]
 fn k3s_does_not_start_below_the_mount_point_of_its_disk() {
     let recorded_in = Some("/var/lib/muster/data-mounts.json".into());
-    let missing_mount = Some(super::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in });
+    let missing_mount =
+        Some(super::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in, unread: None });
     let refused = may_start(K3sRole::Server, &GateFacts { missing_mount, ..member() }, data_dir());
     assert_eq!(refused.unwrap_err().rule, "mount-missing");
 }

@@ -182,6 +182,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::NetworkPluginMissing, Looks),
     (Rule::K3sVariableIgnored, FILES),
     (Rule::RequestUnreadable, FILES),
+    (Rule::StateFileUnreadable, FILES),
     (Rule::RecoveryRefused, Looks),
     (Rule::ServersRenumbered, Runs),
     (Rule::RecoveryUnproven, Runs),

@@ -73,8 +73,11 @@ impl World {
     }
 
     pub fn missing_mount(&self, machine: &Machine) -> Option<MissingMount> {
-        let mount =
-            || MissingMount { path: "/mnt/data".into(), recorded_in: Some("data-mounts.json".into()) };
+        let mount = || MissingMount {
+            path: "/mnt/data".into(),
+            recorded_in: Some("data-mounts.json".into()),
+            unread: None,
+        };
         (self.now < machine.routine.mounted_at).then(mount)
     }
 

@@ -54,6 +54,8 @@ pub struct MissingMount {
     pub path: PathBuf,
     /// The file that records that the data was there; `None` if the mount is only configured.
     pub recorded_in: Option<PathBuf>,
+    /// Set if it is only unknown whether one is missing. `path` is then the data directory.
+    pub unread: Option<crate::types::Unread>,
 }
 
 impl MissingMount {
@@ -63,6 +65,12 @@ impl MissingMount {
     }
 
     pub fn why(&self) -> Why {
+        if let Some(unread) = &self.unread {
+            let detail = format!("{} may be on a disk that is not mounted: {unread}", self.path.display());
+            let next =
+                "mount the disk, if there is one. Then repair that file, or delete it if it is Muster's";
+            return Why::new(Rule::MountMissing, detail, next);
+        }
         let detail = format!("k3s's data belongs on {}, which is not mounted", self.path.display());
         let record = self.recorded_in.as_ref().map(|file| format!(", and delete {}", file.display()));
         let next = format!(

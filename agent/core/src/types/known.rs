@@ -104,6 +104,11 @@ impl<T> Known<T> {
         self.into_result()?.ok_or_else(|| Missing::Absent(absent.to_owned()))
     }
 
+    /// The value, where a failed read may count as absent. The caller says why that does no harm.
+    pub fn assume_absent(self, _because: &'static str) -> Option<T> {
+        self.into_result().unwrap_or_default()
+    }
+
     /// This answer, or the one from another place if it is absent.
     pub fn or_else(self, other: impl FnOnce() -> Self) -> Self {
         if self.is_absent() { other() } else { self }

@@ -16,6 +16,7 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
+use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};
@@ -40,9 +41,8 @@ struct Before {
     undoing: bool,
 }
 
-fn place(paths: &Paths) -> PathBuf {
-    paths.state_dir.join("before-adoption.json")
-}
+const BEFORE: StateFile<Before> =
+    StateFile::json("before-adoption.json", "the adoption can then not be undone");
 
 /// Muster's files and directories, each directory after its content.
 fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
@@ -64,10 +64,10 @@ fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Notes Muster's files before an adoption adds any, unless an interrupted attempt has done so.
 pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
-    if fs::known_there(&place(paths)).into_result()?.is_none() {
+    if BEFORE.read(&paths.state_dir).into_result()?.is_none() {
         let existing = musters_files(paths)?.into_iter().collect();
         fs::create_directory(&paths.state_dir, 0o700)?;
-        fs::write_json(&place(paths), &Before { existing, undoing: false })?;
+        BEFORE.write(&paths.state_dir, &Before { existing, undoing: false })?;
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
 pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let paths = ctx.local_k3s().0.with_muster_run_from(std::env::current_exe().ok().as_deref());
-    let before: Before = required(fs::known_json(&place(&paths)), "Muster has not adopted this machine")?;
+    let before: Before = required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.yes().is_some_and(|unit| unit.is_up());
         // A stopped or parked agent knows no peers.
@@ -107,7 +107,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
             }
         };
         let before = Before { undoing: true, ..before };
-        fs::write_json(&place(&paths), &before)?;
+        BEFORE.write(&paths.state_dir, &before)?;
         if let Some(handover) = handover {
             handover.write().await.context(UNFINISHED)?;
         }
@@ -248,7 +248,7 @@ async fn remove(init: &dyn Init, paths: &Paths, existing: &BTreeSet<PathBuf>) ->
             .iter()
             .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
     }
-    fs::remove(&place(paths))?;
+    fs::remove(&BEFORE.path(&paths.state_dir))?;
     if !existing.contains(&paths.muster) && paths.muster != Path::new(crate::k3s::PACKAGED) {
         fs::remove(&paths.muster)?;
     }

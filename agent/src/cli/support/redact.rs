@@ -71,7 +71,12 @@ impl Redactor {
         found.extend(mixed.iter().chain(&secret).flat_map(|text| among_settings(text)));
         found.extend(settings.iter().flat_map(in_setting));
         let mut secrets: Vec<Secret> = found.into_iter().map(Secret::new).collect();
-        secrets.extend(next_token_file::read(&state_dir).map(|next| next.token));
+        secrets.extend(
+            next_token_file::FILE
+                .read(&state_dir)
+                .assume_absent("a report must be possible with a damaged file")
+                .map(|next| next.token),
+        );
         if let Ok(loaded) = load(root, env, flags) {
             let (own, passwords) = (&loaded.settings, Passwords::of(&loaded.settings));
             secrets.extend([passwords.server, passwords.agent]);

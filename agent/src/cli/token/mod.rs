@@ -50,7 +50,8 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
-    next_token_file::read(state_dir).filter(|next| next.stage != Stage::Done && next.follows(token))
+    let next = next_token_file::FILE.read(state_dir).assume_absent("the settings do not load then");
+    next.filter(|next| next.stage != Stage::Done && next.follows(token))
 }
 
 /// Begins the change, or finds the one in progress. Returns the new token.
@@ -59,7 +60,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     if let Some(next) = unfinished(state_dir, token) {
         if leaked && !next.leaked {
-            next_token_file::save(state_dir, &NextToken { leaked, ..next.clone() })?;
+            next_token_file::FILE.write(state_dir, &NextToken { leaked, ..next.clone() })?;
         }
         eprintln!("A change of the token has begun already. It continues.");
         return Ok(next.token);
@@ -91,7 +92,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     let token = next(token, random)
         .context("the first token of this cluster is too long to be followed by another one")?;
     let (members, made_unix) = (Default::default(), clock::wall_seconds());
-    next_token_file::save(
+    next_token_file::FILE.write(
         state_dir,
         &NextToken { token: token.clone(), stage: Stage::Known, members, made_unix, leaked },
     )?;
@@ -137,7 +138,8 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }
     if args.leaked {
-        let given = next_token_file::read(state_dir).map(|next| next.members).unwrap_or_default();
+        let given =
+            next_token_file::FILE.read(state_dir).into_result()?.map(|next| next.members).unwrap_or_default();
         let others =
             server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
         eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");

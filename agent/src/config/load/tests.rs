@@ -960,3 +960,17 @@ fn the_keys_that_a_later_table_drops_are_named() {
     root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\nnode-label = []\n");
     assert!(root.loaded().dropped.is_empty());
 }
+
+#[test]
+fn a_damaged_new_token_does_not_bring_the_retired_one_back() {
+    let root = Root::with_token();
+    root.put("/etc/muster/muster.toml", TOKEN_FILE);
+    root.put("/var/lib/muster/next-token.json", "{\"token\":\"muster-next-07");
+    let errors = root.load(&[], &Flags::default()).expect_err("a refusal");
+    let refusal = lines(&errors).concat();
+    assert!(refusal.contains("next-token.json") && !refusal.contains("muster-next"), "{refusal}");
+    assert!(errors.fingerprint.holds());
+    fs::remove(&root.path("/var/lib/muster/next-token.json")).expect("it is deleted");
+    assert!(!errors.fingerprint.holds(), "the agent must notice that");
+    root.loaded();
+}

@@ -16,12 +16,14 @@ use crate::config::keys::group_keys::{networks, texts};
 use crate::config::keys::{Key, Value};
 use crate::config::merge::{Merged, SetBy};
 use crate::config::problem::ConfigError;
+use crate::edge::fs::state::StateFile;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::config::own::{OperatorsFile, operators_files};
 use crate::k3s::{ConfigFile, Paths};
+use crate::types::Known;
 
-/// Name of the file in the state directory.
-pub(crate) const FILE: &str = "k3s-adopted.json";
+pub(crate) const FILE: StateFile<Inherited> =
+    StateFile::json("k3s-adopted.json", "first write the cluster's networks and data-dir into muster.toml");
 
 /// The keys that can be inherited. Each matches k3s's flag of the same name.
 const KEYS: [Key; 7] = [
@@ -54,12 +56,13 @@ impl Inherited {
     ) -> Result<Self, ConfigError> {
         let state = places.beneath(merged.state_dir());
         if is_in_cluster(&state) {
-            let unreadable = |source| ConfigError::Unreadable { path: state.join(FILE), source };
-            return match fs::read(&state.join(FILE)) {
-                Ok(None) => Ok(Self::default()),
-                Ok(Some(text)) => serde_json::from_slice(&text).map_err(|error| unreadable(error.into())),
-                Err(error) => Err(unreadable(error.io().kind().into())),
-            };
+            return FILE.read(&state).into_result().map(Option::unwrap_or_default).map_err(|unread| {
+                watched.watch(&FILE.path(&state));
+                ConfigError::Unreadable {
+                    path: FILE.path(&state),
+                    source: std::io::Error::other(unread.cause),
+                }
+            });
         }
         let paths = Paths::under(&places.beneath(Path::new("/")));
         let files = operators_files(&paths);
@@ -85,11 +88,10 @@ impl Inherited {
 
     /// Saves the values for the time when this machine is in a cluster.
     pub(crate) fn save(&self, state: &Path) -> Result<(), FsError> {
-        let (path, text) = (state.join(FILE), serde_json::to_vec(self).unwrap_or_default());
-        match fs::read(&path)? {
-            None if self.0.is_empty() => Ok(()),
-            Some(saved) if saved == text => Ok(()),
-            _ => fs::create_directory(state, 0o700).and_then(|()| fs::write_atomic(&path, &text, 0o600)),
+        match FILE.read(state) {
+            Known::Absent if self.0.is_empty() => Ok(()),
+            Known::Yes(saved) if saved == *self => Ok(()),
+            _ => fs::create_directory(state, 0o700).and_then(|()| FILE.replace(state, self)),
         }
     }
 }

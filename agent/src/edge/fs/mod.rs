@@ -1,8 +1,9 @@
 //! File access: durable writes, and reads that distinguish absent from unreadable. The submodules handle text
-//! files, files of lines, and mounts.
+//! files, files of lines, state files, and mounts.
 
 pub mod lines;
 pub mod mounts;
+pub mod state;
 pub mod text;
 
 use std::fs::{File, OpenOptions, Permissions};
@@ -74,11 +75,6 @@ pub fn read_text(path: &Path) -> Result<Option<String>, FsError> {
     let text = String::from_utf8(bytes)
         .map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error.utf8_error()));
     text.map(Some).map_err(FsError::reading(path))
-}
-
-/// Reads a JSON file; `None` when it is missing, unreadable or of another form.
-pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_str(&read_text(path).ok()??).ok()
 }
 
 /// Saves a value as JSON that only its owner can read, as [`write_atomic`] does.

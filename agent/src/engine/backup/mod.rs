@@ -152,7 +152,9 @@ impl Backups {
         }
         seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
         // A person may have tested one, too.
-        let passed = drill::last(&worker.settings.state_dir).filter(|drilled| drilled.failed.is_none());
+        let last =
+            drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
+        let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
         (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
         Some(seen.clone())

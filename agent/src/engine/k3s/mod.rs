@@ -301,10 +301,12 @@ impl K3s {
         let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
         short.extend(unreadable::reasons(&self.paths));
+        short.extend(super::state_files::damage(&self.paths.state_dir));
         short.extend(encryption::kept(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return short };
         if let Known::Yes(role) = facts.running() {
             short.extend(self.hold(&mut settings, role));
+            short.extend(Started::lost(&self.paths));
         }
         if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);

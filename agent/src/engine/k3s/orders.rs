@@ -155,8 +155,14 @@ impl K3s {
             Some((_, failed)) => return failed.clone(),
             None => {}
         }
-        if self.is_changing_passwords(http).await {
-            return Outcome::Refused("k3s's passwords are being changed first".to_owned());
+        match self.is_changing_passwords(http).await {
+            Ok(false) => {}
+            Ok(true) => return Outcome::Refused("k3s's passwords are being changed first".to_owned()),
+            Err(cause) => {
+                return Outcome::Refused(format!(
+                    "it is unknown whether k3s's passwords are being changed: {cause:#}"
+                ));
+            }
         }
         let loopback = loopback(&self.settings.service_cidr);
         let api = EncryptionApi {

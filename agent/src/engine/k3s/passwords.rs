@@ -67,9 +67,13 @@ impl K3s {
     }
 
     /// Whether etcd has more than one bootstrap entry now. This server may not have the new token yet.
-    pub(super) async fn is_changing_passwords(&self, http: &Http) -> bool {
-        let Known::Yes(etcd) = EtcdApi::local(http, &self.paths) else { return false };
-        etcd.bootstrap_entries().await.is_ok_and(|entries| entries.len() > 1)
+    pub(super) async fn is_changing_passwords(&self, http: &Http) -> anyhow::Result<bool> {
+        // The passwords of a cluster in an external database never change.
+        if self.settings.datastore.is_some() {
+            return Ok(false);
+        }
+        let etcd = EtcdApi::local(http, &self.paths).required("this server has no certificates for etcd")?;
+        Ok(etcd.bootstrap_entries().await?.len() > 1)
     }
 
     pub(crate) async fn change_passwords(&self, http: &Http, step: &TokenStep) -> anyhow::Result<Outcome> {

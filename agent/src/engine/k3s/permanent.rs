@@ -11,7 +11,7 @@ use crate::k3s::config::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
 use crate::ledger::{Data, Record};
-use crate::types::{CaHash, Known, Rule, Why, chain};
+use crate::types::{CaHash, Known, Rule, Why};
 
 impl K3s {
     /// Learns from the last probe and from the CAs of other servers.
@@ -51,12 +51,8 @@ impl K3s {
 
     /// Saves the permanent settings, for the gate and for the next start.
     pub(crate) fn save_permanent(&mut self) {
-        match self.permanent.as_ref().filter(|_| self.unsaved).map(|kept| kept.write(&self.paths.state_dir)) {
-            Some(Err(error)) => {
-                tracing::warn!(error = %chain(&error), "the cluster's permanent settings could not be saved; tried again");
-            }
-            _ => self.unsaved = false,
-        }
+        self.unsaved =
+            self.unsaved && self.permanent.as_ref().is_some_and(|kept| !kept.save(&self.paths.state_dir));
     }
 
     /// Adopts the flags of the server that this one joins.

@@ -1,6 +1,6 @@
 //! Planned restarts on this machine: what makes one due, and carrying it out.
 
-mod recent_reboots;
+pub(super) mod recent_reboots;
 pub(super) mod trial;
 
 use std::path::Path;

@@ -3,28 +3,26 @@
 use std::path::Path;
 
 use crate::decide::heal::PastReboots;
-use crate::edge::fs;
-use crate::types::Known;
+use crate::edge::fs::state::StateFile;
 
-const FILE: &str = "reboots.json";
+pub(crate) const FILE: StateFile<Vec<i64>> =
+    StateFile::json("reboots.json", "the reboots of the last day then count as none");
 
 pub(super) fn read(state_dir: &Path, now_unix: i64) -> PastReboots {
-    let path = state_dir.join(FILE);
-    let file = path.display().to_string();
-    let times =
-        fs::known_text(&path).and_then(|text| Known::of_result(file.clone(), serde_json::from_str(&text)));
-    PastReboots { file, times, now_unix }
+    PastReboots { file: FILE.path(state_dir).display().to_string(), times: FILE.read(state_dir), now_unix }
 }
 
 pub(super) fn record(state_dir: &Path, now_unix: i64) -> anyhow::Result<()> {
     let mut times = read(state_dir, now_unix).within_a_day()?;
     times.push(now_unix);
-    Ok(fs::write_json(&state_dir.join(FILE), &times)?)
+    Ok(FILE.write(state_dir, &times)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::fs;
+    use crate::types::Known;
 
     #[test]
     fn the_file_keeps_the_reboots_of_the_last_day() {
@@ -39,7 +37,7 @@ mod tests {
     #[test]
     fn a_damaged_file_is_unknown() {
         let state = tempfile::tempdir().unwrap();
-        fs::write_atomic(&state.path().join(FILE), b"[1,", 0o600).unwrap();
+        fs::write_atomic(&FILE.path(state.path()), b"[1,", 0o600).unwrap();
         assert!(read(state.path(), 0).times.is_unknown());
     }
 }

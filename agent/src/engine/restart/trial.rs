@@ -1,8 +1,11 @@
 //! Runs the checks of the local k3s in the background, and remembers across reboots which workloads ran.
 
+use std::collections::BTreeSet;
+
 use crate::decide::heal::Check;
 use crate::decide::{Observed, TrialReading};
-use crate::edge::{clock, fs};
+use crate::edge::clock;
+use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::engine::Real;
 use crate::engine::heal::survey::Surveyor;
 use crate::k3s::K3sRole;
@@ -11,12 +14,12 @@ use crate::types::{Unread, chain};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
-const WORKING_FILE: &str = "k3s-working.json";
+pub(crate) const WORKING: StateFile<BTreeSet<String>> = StateFile::json("k3s-working.json", LEARNED_AGAIN);
 
 impl Real {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
-        let working = || fs::known_json(&self.settings.state_dir.join(WORKING_FILE));
+        let working = || WORKING.read(&self.settings.state_dir);
         let check = self.check.poll().map(|check| (check, working()));
         let (untried, settings_version) = (self.k3s.last_good.untried(), self.k3s.last_good.version);
         TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
@@ -24,7 +27,7 @@ impl Real {
 
     pub(crate) fn steer_trial(&mut self, seen: &Observed) {
         if let Some(working) = self.memory.unsaved_workloads.take()
-            && let Err(error) = fs::write_json(&self.settings.state_dir.join(WORKING_FILE), &working)
+            && let Err(error) = WORKING.replace(&self.settings.state_dir, &working)
         {
             tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
         }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Settings;
-use crate::edge::fs;
+use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::gossip::past::{self, Raw};
 use crate::gossip::{GossipKeys, PeerView, Role};
 use crate::identity::GroupToken;
@@ -19,13 +19,13 @@ use crate::identity::keys::KeyRing;
 use crate::ledger::Record;
 use crate::types::{ClusterId, Secret, chain};
 
-const FILE: &str = "retired-tokens.json";
+pub(crate) const FILE: StateFile<StoredKeys> = StateFile::json("retired-tokens.json", LEARNED_AGAIN);
 /// The most keys to remember. Anyone with the current token can announce any number.
 const MAX_KEYS: usize = 64;
 
 /// The file's content: gossip keys in hexadecimal. No token can be computed from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct StoredKeys {
+pub(crate) struct StoredKeys {
     /// The cluster that the keys belong to.
     cluster: ClusterId,
     /// Keys with which this machine has received gossip.
@@ -49,7 +49,7 @@ pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
 /// The old tokens, on a machine with the cluster token.
 #[derive(Default)]
 pub(crate) struct OldTokens {
-    path: PathBuf,
+    state_dir: PathBuf,
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
@@ -63,7 +63,7 @@ pub(crate) struct OldTokens {
 impl OldTokens {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
-            path: settings.state_dir.join(FILE),
+            state_dir: settings.state_dir.clone(),
             name: settings.cluster.clone(),
             keys: settings.token.cluster().map(|_| gossip_keys(settings)),
 
@@ -104,7 +104,7 @@ impl OldTokens {
         }
         if memory != before || !self.written {
             // The next tick retries. The ledger reports what is wrong with the disk.
-            let written = fs::write_json(&self.path, &memory);
+            let written = FILE.write(&self.state_dir, &memory);
             if let (Err(error), true) = (&written, self.written) {
                 tracing::warn!(error = %chain(error), "the retired tokens could not be written");
             }
@@ -124,7 +124,7 @@ impl OldTokens {
 
     /// Reads this cluster's keys. Unreadable ones are learned again from the other members.
     fn read(&self, cluster: &ClusterId) -> StoredKeys {
-        let memory = fs::read_json::<StoredKeys>(&self.path);
+        let memory = FILE.read(&self.state_dir).assume_absent("the file is reported and kept");
         let none =
             || StoredKeys { cluster: cluster.clone(), used: BTreeSet::new(), retired: BTreeSet::new() };
         memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
@@ -186,7 +186,7 @@ mod tests {
 
     fn begin(state: &std::path::Path, seal: Raw, open: &[Raw]) -> OldTokens {
         OldTokens {
-            path: state.join(FILE),
+            state_dir: state.to_owned(),
             name: "lab".to_owned(),
             keys: Some(GossipKeys { seal, open: open.to_vec(), retired: Vec::new() }),
 
@@ -213,8 +213,9 @@ mod tests {
         assert_eq!(retired(last.update(&record(3), &PeerView::default(), false)), None, "it is alone");
         assert_eq!(retired(last.update(&record(3), &two, true)), Some(vec![OLD]));
         assert_eq!(retired(last.update(&record(3), &two, true)), None, "nothing new");
-        let mode =
-            std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&last.path).unwrap().permissions());
+        let mode = std::os::unix::fs::PermissionsExt::mode(
+            &std::fs::metadata(FILE.path(&last.state_dir)).unwrap().permissions(),
+        );
         assert_eq!(mode & 0o777, 0o600);
         // After a restart the keys come from the disk.
         let mut again = begin(state.path(), NEW, &[]);

@@ -13,13 +13,13 @@ use crate::config::token::next_token_file;
 use crate::config::{NextToken, Settings, Stage};
 use crate::decide::TokenStep;
 use crate::decide::heal::{TokenChange, TokenSeen};
-use crate::edge::clock;
 use crate::edge::http::Http;
+use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::engine::tasks::Job;
 use crate::gossip::{Signer, TokenClaim};
 use crate::identity::{GroupToken, successor};
-use crate::types::{NodeId, Secret, chain};
+use crate::types::{NodeId, Secret};
 
 /// How long machines that were off get the new token.
 pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -73,7 +73,10 @@ impl Rotation {
         let written = self.modified_at();
         if written != self.read {
             self.read = written;
-            self.next = next_token_file::read(&self.state_dir).filter(|next| next.follows(&began));
+            // A damaged file is reported, and the last token stays in use.
+            if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
+                self.next = next.filter(|next| next.follows(&began));
+            }
         }
         self.received = None;
         match self.job.poll() {
@@ -99,7 +102,8 @@ impl Rotation {
     }
 
     fn modified_at(&self) -> Option<SystemTime> {
-        std::fs::metadata(next_token_file::path(&self.state_dir)).and_then(|at| at.modified()).ok()
+        let file = fs::known_metadata(&next_token_file::FILE.path(&self.state_dir));
+        file.assume_absent("it only says when to read the file again")?.modified().ok()
     }
 
     /// Offers the saved token to other machines. Returns the tokens to send and to listen with.
@@ -149,15 +153,12 @@ impl Rotation {
 
     /// A step counts once it is on the disk.
     fn save(&mut self, next: NextToken, wake: &Notify) {
-        match next_token_file::save(&self.state_dir, &next) {
-            Ok(()) => {
-                if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
-                    tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
-                }
-                self.next = Some(next);
-                wake.notify_one();
+        if next_token_file::FILE.try_write(&self.state_dir, &next) {
+            if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
+                tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
             }
-            Err(error) => tracing::warn!(error = %chain(&error), "the new token could not be written"),
+            self.next = Some(next);
+            wake.notify_one();
         }
     }
 

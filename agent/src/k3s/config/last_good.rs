@@ -1,7 +1,6 @@
 //! Keeps the operator's flags with which k3s last worked here, and puts them in place of flags that failed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,27 +8,30 @@ use serde_json::Value;
 use super::config_file::musters_keys;
 use super::spec::K3sSpec;
 use super::started::{NOT_SETTINGS, Started};
-use super::{held, unreadable};
+use super::{held, permanent, unreadable};
 use crate::config::is_for_operators;
 use crate::decide::heal::{SettingsSeen, SettingsVerdict, Untried};
 use crate::edge::fs;
+use crate::edge::fs::state::StateFile;
 use crate::k3s::Paths;
 use crate::k3s::secrets::key_file;
 use crate::types::{Unread, chain};
 
-const GOOD_FILE: &str = "k3s-good-settings.json";
+pub(crate) const GOOD: StateFile<Flags> =
+    StateFile::json("k3s-good-settings.json", "the configured flags then apply, with no way back");
 /// It is read every time, because an operator deletes it to try the same flags again.
-const FAILED_FILE: &str = "k3s-failed-settings.json";
+pub(crate) const FAILED: StateFile<Failed> =
+    StateFile::json("k3s-failed-settings.json", "the configured flags are then tried again");
 
 /// The keys of `config.yaml` that can go back. No `Debug`: the values may be secret.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Flags {
+pub(crate) struct Flags {
     role: String,
     keys: BTreeMap<String, Value>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Failed {
+pub(crate) struct Failed {
     flags: Flags,
     cause: String,
 }
@@ -67,7 +69,6 @@ fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
 
 pub struct LastGood {
     paths: Paths,
-    good: Option<Flags>,
     /// The flags in `config.yaml`, once this agent has written or confirmed them.
     written: Option<Flags>,
     /// Counts the changes of `written`. Each begins a new trial.
@@ -78,18 +79,15 @@ pub struct LastGood {
 
 impl LastGood {
     pub fn load(paths: &Paths) -> Self {
-        Self {
-            paths: paths.clone(),
-            good: fs::read_json(&paths.state_dir.join(GOOD_FILE)),
-            written: None,
-            version: 0,
-            failed: None,
-            runs_failed: false,
-        }
+        Self { paths: paths.clone(), written: None, version: 0, failed: None, runs_failed: false }
     }
 
-    fn failed_file(&self) -> PathBuf {
-        self.paths.state_dir.join(FAILED_FILE)
+    /// The first damaged one of the files by which a change of the settings is judged.
+    fn damaged(&self) -> Option<Unread> {
+        let state = &self.paths.state_dir;
+        let files =
+            [GOOD.read(state).map(drop), FAILED.read(state).map(drop), permanent::FILE.read(state).map(drop)];
+        files.into_iter().find_map(|file| file.into_result().err())
     }
 
     /// The configuration to write. While a file that it depends on cannot be read, k3s keeps its settings.
@@ -99,28 +97,32 @@ impl LastGood {
     pub fn choose(&mut self, wanted: &K3sSpec) -> Result<K3sSpec, Unread> {
         match unreadable::of_users_file(&self.paths) {
             Some(fault) => with_written_settings(wanted, &self.paths).ok_or(fault),
+            None if self.damaged().is_some() => {
+                Ok(with_written_settings(wanted, &self.paths).unwrap_or_else(|| wanted.clone()))
+            }
             None => Ok(self.instead_of(wanted)),
         }
     }
 
     /// The wanted configuration, unless exactly its flags have failed here.
     fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
-        let (text, flags, mut spec) =
-            (fs::known_text(&self.failed_file()), Flags::of(wanted), wanted.clone());
-        let failed = text.yes().and_then(|text| serde_json::from_str::<Failed>(text).ok());
-        let good = self.good.as_ref().filter(|good| good.can_replace(&flags));
+        let (flags, mut spec) = (Flags::of(wanted), wanted.clone());
+        let failed = FAILED.read(&self.paths.state_dir).assume_absent("`choose` has looked for damage");
+        let (has_failed, good) = (failed.is_some(), self.good().filter(|good| good.can_replace(&flags)));
         self.failed = None;
         if let Some((failed, good)) = failed.filter(|failed| failed.flags == flags).zip(good) {
             spec.keys.retain(|key, _| !can_go_back(key));
-            spec.keys.extend(good.keys.clone());
+            spec.keys.extend(good.keys);
             self.failed = Some(failed.cause);
-        } else if text.yes().is_some()
-            && let Err(error) = fs::remove(&self.failed_file())
-        {
+        } else if has_failed && let Err(error) = fs::remove(&FAILED.path(&self.paths.state_dir)) {
             tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
         }
         self.runs_failed &= self.failed.is_some();
         spec
+    }
+
+    fn good(&self) -> Option<Flags> {
+        GOOD.read(&self.paths.state_dir).assume_absent("k3s keeps its settings while the file is damaged")
     }
 
     /// Records that this configuration is in k3s's files.
@@ -137,15 +139,18 @@ impl LastGood {
     }
 
     pub fn untried(&self) -> Option<Untried> {
-        let written = self.written.as_ref().filter(|_| self.written != self.good && self.runs_written())?;
-        let has_way_back = self.good.as_ref().is_some_and(|good| good.can_replace(written));
+        let good = self.good();
+        let written = self.written.as_ref().filter(|_| self.written != good && self.runs_written())?;
+        let has_way_back = good.is_some_and(|good| good.can_replace(written));
         Some(if has_way_back { Untried::Changed } else { Untried::First })
     }
 
     /// The state of the settings, without their trial, which the core times.
     pub fn read(&mut self) -> SettingsSeen {
-        self.runs_failed = self.runs_failed && !(self.written == self.good && self.runs_written());
-        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next();
+        self.runs_failed = self.runs_failed && !(self.written == self.good() && self.runs_written());
+        // A restart that changes no setting needs none of the damaged files.
+        let unjudged = || self.damaged().filter(|_| !self.runs_written());
+        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(unjudged);
         SettingsSeen { tried: None, unreadable, failed: self.failed.clone(), runs_failed: self.runs_failed }
     }
 
@@ -155,14 +160,12 @@ impl LastGood {
         else {
             return;
         };
-        let saved = match verdict {
-            SettingsVerdict::Good => fs::write_json(&self.paths.state_dir.join(GOOD_FILE), &flags)
-                .map(|()| self.good = Some(flags)),
-            SettingsVerdict::Failed(cause) => fs::write_json(&self.failed_file(), &Failed { flags, cause })
-                .map(|()| self.runs_failed = true),
-        };
-        if let Err(error) = saved {
-            tracing::warn!(error = %chain(&error), "the result of k3s's changed settings could not be saved; tried again");
+        let state = &self.paths.state_dir;
+        match verdict {
+            SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),
+            SettingsVerdict::Failed(cause) => {
+                self.runs_failed |= FAILED.try_write(state, &Failed { flags, cause })
+            }
         }
     }
 }

@@ -15,12 +15,11 @@ use super::held::{self, FlagValues};
 use super::own::drop_ins;
 use super::started::Started;
 use crate::config::{Cidr, K3sSettings, is_kept_for_life};
-use crate::edge::fs::{self, FsError};
+use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::k3s::{CaBundle, K3sRole, Paths};
 use crate::types::{CaHash, Rule, Why};
 
-/// Name of the file in the state directory.
-pub(crate) const FILE: &str = "k3s-cluster.json";
+pub(crate) const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARNED_AGAIN);
 
 /// Set where an external database keeps the cluster. Its address may change.
 const OUTSIDE: &str = "datastore-endpoint";
@@ -44,8 +43,8 @@ pub struct Permanent {
 impl Permanent {
     /// Reads the values of the cluster with this CA from the state directory.
     pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
-        let kept = fs::read_json::<Self>(&state_dir.join(FILE)).filter(|kept| kept.is_of(certificate));
-        kept.unwrap_or_else(|| Self {
+        let kept = FILE.read(state_dir).assume_absent("k3s keeps its settings while the file is damaged");
+        kept.filter(|kept| kept.is_of(certificate)).unwrap_or_else(|| Self {
             certificate: certificate.clone(),
             keys: None,
             cas: Vec::new(),
@@ -53,8 +52,9 @@ impl Permanent {
         })
     }
 
-    pub fn write(&self, state_dir: &Path) -> Result<(), FsError> {
-        fs::write_json(&state_dir.join(FILE), self)
+    /// False if it must be tried again.
+    pub fn save(&self, state_dir: &Path) -> bool {
+        FILE.try_write(state_dir, self)
     }
 
     /// Whether it describes the cluster whose certificate has this CA.
@@ -226,6 +226,7 @@ fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::fs;
     use crate::k3s::ca::tests::rotated;
     use crate::k3s::gate::GateLedger;
     use crate::k3s::probe::gate_facts;
@@ -267,7 +268,7 @@ mod tests {
         let mut told = changed();
         assert_eq!(kept.hold(&mut told), None, "nothing is known before the cluster serves");
         assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
-        kept.write(&paths.state_dir).unwrap();
+        assert!(kept.save(&paths.state_dir));
         // Later edits of the file change nothing.
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -14,10 +13,11 @@ use super::config_file::{items, read_mapping};
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::drop_ins;
 use crate::edge::fs;
+use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::secrets::key_file;
-use crate::types::{KeyState, chain};
+use crate::types::{KeyState, Known, Rule, Why, chain};
 
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 pub(super) const NOT_SETTINGS: [&str; 7] =
@@ -26,6 +26,16 @@ pub(super) const NOT_SETTINGS: [&str; 7] =
 const BINARY: &str = "k3s";
 /// The name of the state of the keys for Secrets.
 const KEYS: &str = "encryption-state.json";
+
+const RESTART: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
+/// Padded, so that a later record fits into its place on a full disk.
+pub(crate) const FILE: StateFile<Started> = StateFile {
+    encode: |started| Some(format!("{:4096}", serde_json::to_string(started).ok()?).into_bytes().into()),
+    ..StateFile::json("k3s-started.json", RESTART)
+};
+/// The releases of the running binary and of the installed one, by their files.
+pub(crate) const RELEASES: StateFile<BTreeMap<String, String>> =
+    StateFile::json("k3s-releases.json", LEARNED_AGAIN);
 
 /// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +69,7 @@ impl Started {
                 parts.insert(name, short(text.as_bytes()));
             }
         }
-        let binary = std::fs::metadata(&paths.binary).ok()?;
+        let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
         let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         parts.insert(BINARY.to_owned(), which);
         parts.extend(key_file::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
@@ -70,13 +80,19 @@ impl Started {
         self.0.get(KEYS).cloned().map(KeyState)
     }
 
-    fn path(paths: &Paths) -> PathBuf {
-        paths.state_dir.join("k3s-started.json")
+    /// The settings that k3s was started with. `None` if they are unknown.
+    pub fn read(paths: &Paths) -> Option<Self> {
+        FILE.read(&paths.state_dir).assume_absent("a missing and a damaged record are both reported")
     }
 
-    /// The settings that k3s was started with. `None` if they were not recorded.
-    pub fn read(paths: &Paths) -> Option<Self> {
-        fs::read_json(&Self::path(paths))
+    /// The warning for a k3s that runs without a record of its start.
+    pub fn lost(paths: &Paths) -> Option<Why> {
+        let Known::Absent = FILE.read(&paths.state_dir) else { return None };
+        let detail = format!(
+            "{} is missing, so the settings that k3s runs with are unknown",
+            FILE.path(&paths.state_dir).display()
+        );
+        Some(Why::new(Rule::StateFileUnreadable, detail, RESTART))
     }
 
     /// Whether k3s was started with the files as they are. `None` if either is unknown.
@@ -86,9 +102,11 @@ impl Started {
 
     /// Records that k3s starts now. If the write fails, the outdated record is deleted.
     pub fn note(paths: &Paths) {
-        let path = Self::path(paths);
-        let text = Self::now(paths).and_then(|now| serde_json::to_vec(&now).ok());
-        let written = text.is_some_and(|text| fs::write_volatile(&path, &text, 0o600).is_ok());
+        let path = FILE.path(&paths.state_dir);
+        let written = Self::now(paths).is_some_and(|now| {
+            let in_place = || fs::overwrite_volatile(&path, &serde_json::to_vec(&now).ok()?).ok();
+            FILE.replace(&paths.state_dir, &now).is_ok() || in_place() == Some(true)
+        });
         if !written && let Err(error) = fs::remove(&path) {
             tracing::debug!(error = %chain(&error), "the record of k3s's start settings could not be deleted");
         }
@@ -105,9 +123,7 @@ impl Started {
         let started = Self::read(paths).and_then(|started| started.0.get(BINARY).cloned());
         releases.retain(|binary, _| Some(binary) == started.as_ref());
         releases.insert(binary.clone(), release.to_owned());
-        let written = serde_json::to_vec(&releases).ok();
-        if let Some(Err(error)) = written.map(|text| fs::write_volatile(&releases_path(paths), &text, 0o600))
-        {
+        if let Err(error) = RELEASES.replace(&paths.state_dir, &releases) {
             tracing::debug!(error = %chain(&error), "the release of k3s could not be saved");
         }
     }
@@ -132,13 +148,8 @@ impl Started {
     }
 }
 
-fn releases_path(paths: &Paths) -> PathBuf {
-    paths.state_dir.join("k3s-releases.json")
-}
-
-/// The releases of the running binary and of the installed one, by their files.
 fn releases(paths: &Paths) -> BTreeMap<String, String> {
-    fs::read_json(&releases_path(paths)).unwrap_or_default()
+    RELEASES.read(&paths.state_dir).assume_absent("the Node reports the release, too").unwrap_or_default()
 }
 
 /// A digest that is just long enough to detect a change.
@@ -171,7 +182,9 @@ mod tests {
         fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
         config("https://10.0.0.2:6443", "10.0.0.1", "api");
         assert_eq!(changed(), None, "a k3s that an older gate started");
+        assert!(Started::lost(&paths).is_some());
         Started::note(&paths);
+        assert_eq!(Started::lost(&paths), None);
         assert_eq!(changed(), Some(vec![]));
         config("https://10.0.0.3:6443", "10.0.0.9", "api");
         assert_eq!(changed(), Some(vec![]), "another server or address is no setting");

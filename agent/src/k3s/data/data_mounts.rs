@@ -9,39 +9,60 @@ use std::path::{Path, PathBuf};
 use super::discard;
 use crate::edge::fs;
 use crate::edge::fs::mounts::{Mounts, unescaped};
+use crate::edge::fs::state::StateFile;
 use crate::k3s::Paths;
 use crate::k3s::facts::MissingMount;
-use crate::types::chain;
+use crate::types::Unread;
 
 /// The record's name in the state directory.
 pub const FILE: &str = "data-mounts.json";
+pub(crate) const RECORD: StateFile<BTreeSet<PathBuf>> =
+    StateFile::json(FILE, "first mount every disk that holds k3s's data");
 /// The deepest directories below the data directory that hold a machine's identity.
 const PARTS: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
 
-/// The first file system that the data needs and that is not mounted.
+/// The first file system that the data needs and that is not known to be mounted.
 pub fn missing(paths: &Paths) -> Option<MissingMount> {
-    let (recorded, file) = (recorded(paths), paths.state_dir.join(FILE));
-    let dangling = PARTS.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part)));
-    if let Some(path) = dangling {
-        return Some(MissingMount { path, recorded_in: (!recorded.is_empty()).then_some(file) });
+    let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
+    let file = RECORD.path(&paths.state_dir);
+    let found = |path, is_recorded: bool| MissingMount {
+        path,
+        recorded_in: is_recorded.then(|| file.clone()),
+        unread: None,
+    };
+    if let Some(path) = PARTS.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part))) {
+        return Some(found(path, recorded.as_ref().is_ok_and(|points| !points.is_empty())));
     }
-    let (places, mounted) = (places(paths), mounted(paths)?);
-    let is_missing = |point: &PathBuf| holds(point, &places) && !mounted.contains(point);
-    if let Some(path) = recorded.into_iter().find(is_missing) {
-        return Some(MissingMount { path, recorded_in: Some(file) });
-    }
-    configured(paths).into_iter().find(is_missing).map(|path| MissingMount { path, recorded_in: None })
+    let places = places(paths);
+    let first_missing = |points: BTreeSet<PathBuf>, is_recorded| {
+        let mut needed = points.into_iter().filter(|point| holds(point, &places)).peekable();
+        if needed.peek().is_none() {
+            return Ok(None);
+        }
+        let mounted = mounted(paths)?;
+        Ok(needed.find(|point| !mounted.contains(point)).map(|point| found(point, is_recorded)))
+    };
+    let search = || match first_missing(recorded?, true)? {
+        None => first_missing(configured(paths)?, false),
+        missing => Ok(missing),
+    };
+    search().unwrap_or_else(|unread: Unread| {
+        Some(MissingMount { unread: Some(unread), ..found(paths.data_dir.clone(), false) })
+    })
 }
 
 /// Records the file systems that hold the data now. Call it only while k3s runs on that data.
 pub fn record(paths: &Paths) {
-    let (places, Some(mut holding)) = (places(paths), mounted(paths)) else { return };
-    holding.retain(|point| holds(point, &places));
-    if holding == recorded(paths) || missing(paths).is_some_and(|mount| mount.recorded_in.is_some()) {
+    let (Ok(mut holding), Ok(recorded)) = (mounted(paths), RECORD.read(&paths.state_dir).into_result())
+    else {
         return;
-    }
-    if let Err(error) = fs::write_json(&paths.state_dir.join(FILE), &holding) {
-        tracing::debug!(error = %chain(&error), "the mounts of k3s's data could not be recorded");
+    };
+    let places = places(paths);
+    holding.retain(|point| holds(point, &places));
+    if holding != recorded.unwrap_or_default()
+        && missing(paths).is_none_or(|mount| mount.recorded_in.is_none())
+    {
+        RECORD.try_write(&paths.state_dir, &holding);
     }
 }
 
@@ -59,34 +80,38 @@ fn without_links(path: &Path) -> PathBuf {
     path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
 }
 
-fn recorded(paths: &Paths) -> BTreeSet<PathBuf> {
-    fs::read_json(&paths.state_dir.join(FILE)).unwrap_or_default()
-}
-
 /// The mount points that k3s sees. Muster's own sandbox has more.
-fn mounted(paths: &Paths) -> Option<BTreeSet<PathBuf>> {
-    let text = fs::read(&paths.root.join("proc/1/mountinfo")).ok()??;
-    Some(Mounts::parse(&text).points().map(Path::to_owned).collect())
+fn mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+    let path = paths.root.join("proc/1/mountinfo");
+    let absent = || Unread { what: path.display().to_string().into(), cause: "it is not there".into() };
+    let text = fs::known_bytes(&path).into_result()?.ok_or_else(absent)?;
+    Ok(Mounts::parse(&text).points().map(Path::to_owned).collect())
 }
 
 /// The mount points of fstab, unless they are `noauto`, and of the operator's mount units.
-fn configured(paths: &Paths) -> Vec<PathBuf> {
-    let text = |path: PathBuf| fs::known_text(&path).yes().cloned().unwrap_or_default();
+fn configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+    let text = |path: PathBuf| {
+        fs::known_bytes(&path)
+            .into_result()
+            .map(|bytes| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+    };
     let in_fstab = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let automatic = fields.get(3).is_none_or(|options| options.split(',').all(|one| one != "noauto"));
         let point = fields.get(1).filter(|_| automatic && !fields[0].starts_with('#'))?;
         Some(PathBuf::from(OsString::from_vec(unescaped(point.as_bytes()))))
     };
-    let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab")).lines().filter_map(in_fstab).collect();
+    let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab"))?.lines().filter_map(in_fstab).collect();
     let units = paths.root.join("etc/systemd/system");
-    for name in fs::known_names(&units).yes().into_iter().flatten().filter(|name| name.ends_with(".mount")) {
-        let unit = text(units.join(name));
+    for name in
+        fs::known_names(&units).into_result()?.into_iter().flatten().filter(|name| name.ends_with(".mount"))
+    {
+        let unit = text(units.join(name))?;
         let settings = unit.lines().filter_map(|line| line.split_once('='));
         points
             .extend(settings.filter(|(key, _)| key.trim() == "Where").map(|(_, point)| point.trim().into()));
     }
-    points.iter().filter(|point| point.is_absolute()).map(|point| without_links(point)).collect()
+    Ok(points.iter().filter(|point| point.is_absolute()).map(|point| without_links(point)).collect())
 }
 
 #[cfg(test)]
@@ -174,6 +199,20 @@ mod tests {
             let host = Host::new();
             host.write(file, &text.replace("DISK", host.disk.to_str().unwrap()));
             assert_eq!(host.missing(), expected.then(|| (host.disk.clone(), false)), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_member_without_data_waits_while_its_mounts_are_unknown() {
+        for file in ["var/lib/muster/data-mounts.json", "proc/1/mountinfo", "etc/fstab"] {
+            let host = Host::new();
+            host.mount(&[&host.disk]);
+            record(&host.paths);
+            fs::remove(&host.paths.root.join(file)).unwrap();
+            host.write(&format!("{file}/in-the-way"), "");
+            let mount = missing(&host.paths).expect(file);
+            assert!(mount.hides_data(true, false) && !mount.hides_data(true, true), "{file}");
+            assert!(mount.why().detail.contains(file), "{:?}", mount.why());
         }
     }
 }

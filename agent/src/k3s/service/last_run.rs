@@ -67,7 +67,8 @@ pub struct LastRun {
 impl LastRun {
     pub fn load(run_dir: &Path) -> Self {
         let path = run_dir.join("k3s-run.json");
-        let note: Option<Note> = fs::read_json(&path);
+        let note: Option<Note> =
+            fs::known_json(&path).assume_absent("it is of this boot, and is replaced whole");
         Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
     }
 

@@ -197,7 +197,44 @@ fn bad_setting(ctx: &mut Context) -> Result<()> {
             Ok(lab.hosts.iter().all(is_well).then_some(()))
         })?;
     }
-    survives_typos(ctx, workers[0])
+    survives_typos(ctx, workers[0])?;
+    survives_damage(ctx, servers[0])
+}
+
+/// Damages all state files that a server reads at its start, and changes a setting for life meanwhile.
+fn survives_damage(ctx: &mut Context, server: &Host) -> Result<()> {
+    const FILES: [&str; 6] = [
+        "k3s-cluster",
+        "k3s-good-settings",
+        "k3s-failed-settings",
+        "k3s-started",
+        "data-mounts",
+        "retired-tokens",
+    ];
+    let path = |name: &str| format!("/var/lib/muster/{name}.json");
+    let k3s = || anyhow::Ok((super::packages::pid(server, "k3s.service")?, server.k3s_config()));
+    let before = k3s()?;
+    server.shell("systemctl stop muster")?;
+    for name in FILES.iter().chain(&["next-token"]) {
+        server.write_mode(&path(name), "{", 0o600)?;
+    }
+    server.write("/etc/muster/conf.d/90-later.toml", "[k3s]\ncluster-domain = \"other.example\"\n")?;
+    server.shell("systemctl start muster")?;
+    let why = ctx.says(server, "configuration-refused", 30)?;
+    ensure!(why.detail.contains("next-token.json"), "{}", why.detail);
+    server.unlink(&path("next-token"));
+    serves(ctx, server)?;
+    ctx.until("each damaged file is reported", 30, || {
+        let text = server.status_text().unwrap_or_default();
+        Ok(FILES.iter().all(|name| text.contains(&format!("{name}.json: it is damaged"))).then_some(()))
+    })?;
+    for name in FILES {
+        ensure!(server.read(&path(name)).as_deref() == Some(b"{"), "{name}.json was overwritten");
+        server.unlink(&path(name));
+    }
+    ctx.until("the cluster's values are saved again", 60, || Ok(server.read(&path("k3s-cluster"))))?;
+    ensure!(k3s()? == before, "k3s was restarted, or has other settings");
+    Ok(())
 }
 
 /// Muster restarts an only worker as soon as its settings change, so a missing bar would show at once.

@@ -84,9 +84,12 @@ pub(super) fn password_changed(seen: &Observed, role: Role) -> Option<Due> {
 
 /// Delays a step towards a new key for Secrets, because k3s cannot save the key while there are two entries.
 pub(super) fn holds_key_step(seen: &Observed, due: Due) -> Due {
-    let stored = seen.heal.passwords.as_ref().and_then(|own| own.stored.as_ref());
-    let waits = matches!(due.act, Some(Act::ChangeKeys { .. })) && stored.is_some_and(|all| all.len() > 1);
-    Due { hold: due.hold.or(waits.then(|| "waits until k3s's passwords are changed".into())), ..due }
+    let own = seen.heal.passwords.as_ref().filter(|_| matches!(due.act, Some(Act::ChangeKeys { .. })));
+    let waits = own.and_then(|own| match &own.stored {
+        None => Some("waits until etcd shows whether k3s's passwords are being changed"),
+        Some(all) => (all.len() > 1).then_some("waits until k3s's passwords are changed"),
+    });
+    Due { hold: due.hold.or(waits.map(Into::into)), ..due }
 }
 
 /// Adds the next step for etcd to the plan of a server that serves, or the reason for a wait.
@@ -238,5 +241,23 @@ mod tests {
             (own.configured, own.running, own.stored) = (None, None, None);
             assert_eq!(to_configure(&seen), Some(wanted));
         }
+    }
+
+    #[test]
+    fn a_step_towards_a_new_key_waits_unless_etcd_shows_one_entry() {
+        let waits = |stored: Option<&[&str]>| {
+            let mut seen = cluster(&settings(&[]), ["new"; 3], stored.unwrap_or_default());
+            heal_of(&mut seen).passwords.as_mut().unwrap().stored.take_if(|_| stored.is_none());
+            let due = Due {
+                rule: Rule::SecretsKeyChanging,
+                detail: String::new(),
+                cure: "",
+                hold: None,
+                patience: Patience::All,
+                act: Some(Act::ChangeKeys { step: crate::types::KeyStep::Prepare }),
+            };
+            holds_key_step(&seen, due).hold.is_some()
+        };
+        assert_eq!([Some(&["new"][..]), Some(&["old", "new"]), None].map(waits), [false, true, true]);
     }
 }

@@ -134,7 +134,7 @@ fn a_server_that_writes_to_deleted_files_is_not_called_well() {
 
 fn unmounted(held_data: bool) -> Option<crate::k3s::facts::MissingMount> {
     let recorded_in = held_data.then(|| "/var/lib/muster/data-mounts.json".into());
-    Some(crate::k3s::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in })
+    Some(crate::k3s::facts::MissingMount { path: "/mnt/ssd".into(), recorded_in, unread: None })
 }
 
 #[test]

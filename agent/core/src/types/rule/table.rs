@@ -788,6 +788,10 @@ rules! {
             "somebody deleted this machine's Node while k3s runs"
             | "restarts k3s after a minute, which creates the Node again; pods keep running"
             | "nothing. To remove the machine: `muster leave`";
+        StateFileUnreadable "state-file-unreadable" Person:
+            "a file in the state directory is damaged, or the record of k3s's start is missing"
+            | "keeps the file, and changes nothing that depends on it"
+            | "put a good copy back, or follow the steps that `muster why` shows";
         RequestUnreadable "request-unreadable" Either:
             "a request of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
             | "a member keeps running; a machine that has left stays out"

@@ -1,0 +1,110 @@
+//! The state files whose damage the agent reports. The ledger, the requests and `k3s-adopted.json` have
+//! rules of their own.
+
+use std::path::Path;
+
+use crate::config::token::next_token_file;
+use crate::edge::fs::state::AnyStateFile;
+use crate::k3s::config::{last_good, permanent, started};
+use crate::k3s::data::data_mounts;
+use crate::types::Why;
+
+const ALL: [&dyn AnyStateFile; 13] = [
+    &next_token_file::FILE,
+    &super::token::old_tokens::FILE,
+    &permanent::FILE,
+    &last_good::GOOD,
+    &last_good::FAILED,
+    &started::FILE,
+    &started::RELEASES,
+    &data_mounts::RECORD,
+    &super::database::REVISION,
+    &super::restart::trial::WORKING,
+    &super::restart::recent_reboots::FILE,
+    &crate::backup::drill::LAST,
+    &crate::drill::record::LAST,
+];
+
+pub(super) fn damage(state_dir: &Path) -> impl Iterator<Item = Why> {
+    ALL.iter().filter_map(move |file| file.damage(state_dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::decide::heal::SettingsVerdict;
+    use crate::edge::fs;
+    use crate::k3s::config::render::config_text;
+    use crate::k3s::config::spec::K3sSpec;
+    use crate::k3s::config::started::Started;
+    use crate::k3s::{K3sRole, Paths};
+
+    fn spec(pods: u8) -> K3sSpec {
+        let keys = [("kubelet-arg".to_owned(), json!([format!("max-pods={pods}")]))].into();
+        K3sSpec { role: K3sRole::Server, keys, secrets: Vec::new() }
+    }
+
+    /// A server on which k3s was started with 100 pods, after 200 had failed.
+    fn server(root: &Path) -> Paths {
+        let paths = Paths::under(root);
+        let put = |path: &Path, text: &str| {
+            fs::create_directory(fs::directory_of(path), 0o700).unwrap();
+            fs::write_atomic(path, text.as_bytes(), 0o600).unwrap();
+        };
+        put(&paths.binary, "k3s");
+        put(&paths.config(), &config_text(&spec(100)));
+        put(&root.join("proc/1/mountinfo"), &format!("1 1 8:1 / {} rw - ext4 /dev/sda rw\n", root.display()));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        Started::note(&paths);
+        let mut kept = last_good::LastGood::load(&paths);
+        for (pods, verdict) in [(100, SettingsVerdict::Good), (200, SettingsVerdict::Failed("no DNS".into()))]
+        {
+            kept.note_written(&spec(pods));
+            kept.save(Some(verdict));
+        }
+        paths
+    }
+
+    #[test]
+    fn each_damaged_file_is_reported_and_kept_and_changes_no_setting() {
+        let ca = crate::founding::testing::certificate(1).ca_hash.clone();
+        for (file, content) in
+            ALL.iter().flat_map(|file| ["", "{\"half", "\0\0"].map(|content| (file, content)))
+        {
+            let (root, name) = (tempfile::tempdir().unwrap(), file.name());
+            let paths = server(root.path());
+            let state = &paths.state_dir;
+            assert_eq!(damage(state).count(), 0);
+            fs::write_atomic(&state.join(name), content.as_bytes(), 0o600).unwrap();
+            let before = fs::known_names(state).required("").unwrap();
+
+            let reported: Vec<Why> = damage(state).collect();
+            assert!(reported.len() == 1 && reported[0].detail.contains(name), "{name}: {reported:?}");
+            let mut kept = last_good::LastGood::load(&paths);
+            assert_eq!(kept.choose(&spec(200)).unwrap().keys, spec(100).keys, "{name}");
+            kept.note_written(&spec(100));
+            kept.save(Some(SettingsVerdict::Good));
+            permanent::Permanent::read(state, &ca).save(state);
+            data_mounts::record(&paths);
+
+            assert_eq!(fs::read_text(&state.join(name)).unwrap().as_deref(), Some(content), "{name}");
+            let after = fs::known_names(state).required("").unwrap();
+            assert!(before.iter().all(|one| after.contains(one)), "{name}: {after:?}");
+        }
+    }
+
+    #[test]
+    fn a_changed_drop_in_waits_while_it_cannot_be_judged() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = server(root.path());
+        let bar = || last_good::LastGood::load(&paths).read().unreadable;
+        fs::write_atomic(&permanent::FILE.path(&paths.state_dir), b"{", 0o600).unwrap();
+        assert_eq!(bar(), None, "certificates are still renewed");
+        let drop_ins = paths.config_dir().join("config.yaml.d");
+        fs::create_directory(&drop_ins, 0o755).unwrap();
+        fs::write_atomic(&drop_ins.join("10.yaml"), b"cluster-cidr: 10.52.0.0/16\n", 0o600).unwrap();
+        assert!(bar().is_some());
+    }
+}
