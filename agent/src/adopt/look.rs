@@ -18,7 +18,8 @@ use crate::types::{Known, NodeReady, brief};
 fn running_data_dir(processes: &Path) -> Option<PathBuf> {
     fs::known_names(processes).yes()?.iter().find_map(|pid| {
         let name = fs::read_text(&processes.join(pid).join("comm")).ok()??;
-        let working = std::fs::read_link(processes.join(pid).join("cwd")).ok()?;
+        let working =
+            fs::known_link(&processes.join(pid).join("cwd")).assume_absent("k3s's files name it, too")?;
         let is_server = name.starts_with("k3s") && working.ends_with("server");
         working.parent().filter(|_| is_server).map(Path::to_owned)
     })

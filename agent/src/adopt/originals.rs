@@ -35,7 +35,7 @@ enum Original {
 
 impl Original {
     fn of(path: &Path) -> anyhow::Result<Self> {
-        if let Ok(target) = std::fs::read_link(path) {
+        if let Some(target) = fs::known_link(path).into_result()? {
             return Ok(Self::Link(target));
         }
         let Some(at) = fs::known_metadata(path).into_result()? else { return Ok(Self::Absent) };

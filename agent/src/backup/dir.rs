@@ -42,8 +42,8 @@ impl BackupDir {
             fs::known_names(&self.0).yes().into_iter().flatten().filter(|name| name.starts_with(UNFINISHED))
         {
             let path = self.0.join(name);
-            let changed = std::fs::metadata(&path).and_then(|found| found.modified());
-            let age = changed.ok().and_then(|at| at.elapsed().ok());
+            let found = fs::known_metadata(&path).assume_absent("it then stays");
+            let age = found.and_then(|found| found.modified().ok()?.elapsed().ok());
             if age.is_some_and(|age| age > Duration::from_secs(86_400)) {
                 fs::remove_tree(&path)?;
             }
@@ -91,7 +91,8 @@ impl BackupDir {
             .iter()
             .filter_map(|name| {
                 let path = self.path(name.strip_suffix(END)?)?;
-                let size = std::fs::metadata(&path).ok()?.len();
+                let size =
+                    fs::known_metadata(&path).assume_absent("it is then neither offered nor pruned")?.len();
                 Some((pack::about(&path).ok()?, size)).filter(|(about, _)| name.starts_with(&about.id))
             })
             .collect();
@@ -116,7 +117,8 @@ impl BackupDir {
 
     /// Checks that the disk has room for `bytes` more bytes.
     pub fn has_room(&self, bytes: u64) -> anyhow::Result<()> {
-        let place = self.0.ancestors().find(|place| place.exists()).unwrap_or(Path::new("/"));
+        let place =
+            self.0.ancestors().find(|place| !fs::known_metadata(place).is_absent()).unwrap_or(Path::new("/"));
         let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
         let size = disk.fragment_size();
         let (free, all) = (disk.blocks_available() * size, disk.blocks() * size);

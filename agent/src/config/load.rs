@@ -231,7 +231,8 @@ fn followed(
 /// The permanent values of this machine's cluster, as far as they are known.
 fn permanent(places: &Places, settings: &Settings) -> Option<Permanent> {
     let state = places.beneath(&settings.state_dir);
-    let certificate = crate::ledger::peek(&state).ok().flatten()?.certificate?;
+    let record = crate::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
+    let certificate = record?.certificate?;
     let mut kept = Permanent::read(&state, &certificate.ca_hash);
     if permanent::FILE.read(&state).is_unknown() {
         // k3s's files still have the values.
@@ -255,7 +256,8 @@ impl Past {
     fn of(places: &Places, merged: &Merged) -> Self {
         let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
         // Another user's file could name any state directory, so only a ledger that root owns counts.
-        let foreign = std::fs::metadata(&ledger).is_ok_and(|at| places.trusted().fault(&at, true).is_some());
+        let found = fs::known_metadata(&ledger).assume_absent("only a known owner is foreign");
+        let foreign = found.is_some_and(|at| places.trusted().fault(&at, true).is_some());
         if !fs::known_there(&ledger).is_absent() && !foreign {
             Self::Ran
         } else if merged.text(Key::Founding) == Some("never") || merged.never_serves() {
@@ -465,7 +467,7 @@ impl Tokens<'_> {
 
 /// The error for a secret file that others can read or change.
 fn open_to_others(what: String, path: &Path, beneath: &Path, loose: Loose) -> ConfigError {
-    let mode = std::fs::metadata(beneath).map_or(0, |at| at.mode());
+    let mode = fs::known_metadata(beneath).assume_absent("the mode is only shown").map_or(0, |at| at.mode());
     ConfigError::Loose { what, path: path.to_owned(), mode, wanted: 0o600, loose }
 }
 

@@ -197,13 +197,17 @@ pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
     if settings.node_name.is_some() {
         return None;
     }
-    let of_last_membership = || crate::ledger::peek(&settings.state_dir).ok()??.node_name;
+    let of_last_membership = || saved_record(settings)?.node_name;
     kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
+}
+
+fn saved_record(settings: &Settings) -> Option<crate::ledger::Record> {
+    crate::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
 }
 
 /// k3s's configuration as Muster wrote it, where the ledger has such data.
 fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<ConfigFile> {
-    let data = crate::ledger::peek(&settings.state_dir).ok().flatten()?.data;
+    let data = saved_record(settings)?.data;
     if !holds(&data) {
         return None;
     }

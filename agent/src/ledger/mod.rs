@@ -9,4 +9,4 @@ mod unknown;
 pub use muster_core::ledger::{Data, Fold, Record, RecoveryStep, Remembered};
 #[cfg(any(test, fuzzing))]
 pub(crate) use store::fuzz::ledger as fuzz;
-pub use store::{Ledger, LedgerError, peek};
+pub use store::{Ledger, LedgerError, known, peek};

@@ -21,6 +21,7 @@ use super::unknown::Unknown;
 use crate::edge::fs::{self, FsError};
 use crate::gossip::recovery_signature;
 use crate::identity::{Fingerprint, NodeKey};
+use crate::types::Known;
 
 /// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an
 /// empty one.
@@ -219,6 +220,11 @@ pub fn peek(state: &Path) -> Result<Option<Record>, LedgerError> {
     let path = state.join("ledger.json");
     let Some(text) = fs::read_text(&path)? else { return Ok(None) };
     parse(&path, &content(&path, &text)?).map(|inner| Some(inner.record))
+}
+
+/// [`peek`] as a fact.
+pub fn known(state: &Path) -> Known<Record> {
+    Known::of_result("the ledger", peek(state)).and_then(|record| record.map_or(Known::Absent, Known::Yes))
 }
 
 fn take_lock(state: &Path) -> Result<File, LedgerError> {

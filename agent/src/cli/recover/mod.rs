@@ -297,7 +297,9 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
     }
     let db = paths.data_dir.join("server/db");
     let wal = newest_file(&db.join("etcd/member/wal"));
-    let size = std::fs::metadata(db.join("etcd/member/snap/db")).map(|data| data.len()).ok();
+    let size = fs::known_metadata(&db.join("etcd/member/snap/db"))
+        .map(|data| data.len())
+        .assume_absent("it is only shown");
     match (&wal, size) {
         (Some((_, age)), Some(size)) => {
             let end = match wal::end(&db.join("etcd/member/wal")) {
@@ -328,7 +330,12 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
 /// The newest file of a directory with its age in seconds.
 fn newest_file(directory: &Path) -> Option<(String, i64)> {
     let names = fs::known_names(directory);
-    let written = |name: &String| Some((std::fs::metadata(directory.join(name)).ok()?.mtime(), name.clone()));
+    let written = |name: &String| {
+        Some((
+            fs::known_metadata(&directory.join(name)).assume_absent("it is only shown")?.mtime(),
+            name.clone(),
+        ))
+    };
     let (at, name) = names.yes()?.iter().filter_map(written).max()?;
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }

@@ -327,7 +327,9 @@ impl Places {
             }
             match read {
                 Ok(None) => {
-                    if let Ok(target) = std::fs::read_link(&beneath) {
+                    if let Some(target) =
+                        crate::edge::fs::known_link(&beneath).assume_absent("the read has just found nothing")
+                    {
                         doubts.push(ConfigError::DeadLink { path, target });
                     }
                 }

@@ -11,7 +11,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::types::{Known, try_yes};
+use crate::types::{Known, Unread, try_yes};
 
 /// A file operation that failed. Each variant documents the state that the file is left in.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +40,12 @@ impl FsError {
     pub fn io(&self) -> &std::io::Error {
         let (Self::Read { source, .. } | Self::Write { source, .. } | Self::Change { source, .. }) = self;
         source
+    }
+}
+
+impl From<Unread> for FsError {
+    fn from(unread: Unread) -> Self {
+        Self::Read { path: unread.what.into_owned().into(), source: std::io::Error::other(unread.cause) }
     }
 }
 
@@ -124,6 +130,21 @@ pub fn known_entry(path: &Path) -> Known<std::fs::Metadata> {
         Ok(found) => Known::Yes(found),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Known::Absent,
         Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
+    }
+}
+
+/// The target of a symbolic link; absent if the path is no link.
+pub fn known_link(path: &Path) -> Known<PathBuf> {
+    match std::fs::read_link(path) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput
+            ) =>
+        {
+            Known::Absent
+        }
+        result => Known::of_result(path.display().to_string(), result),
     }
 }
 

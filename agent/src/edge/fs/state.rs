@@ -53,9 +53,7 @@ impl<T> StateFile<T> {
     /// [`FsError::Read`] if the file is there and cannot be read. It stays as it is.
     pub fn write(&self, directory: &Path, value: &T) -> Result<(), FsError> {
         let path = self.path(directory);
-        if let Known::Unknown(unread) = self.read(directory) {
-            return Err(FsError::reading(&path)(std::io::Error::other(unread.cause)));
-        }
+        self.read(directory).into_result()?;
         let unfit = || FsError::changing(&path, "encode")(std::io::ErrorKind::InvalidData.into());
         super::write_atomic(&path, &(self.encode)(value).ok_or_else(unfit)?, 0o600)
     }

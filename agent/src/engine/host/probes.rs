@@ -89,7 +89,8 @@ impl Sensor for PortSensor {
     type Reading = Vec<Why>;
 
     async fn read(&mut self, output: &Output<Vec<Why>>) -> Duration {
-        let data = ledger::peek(&self.state_dir).ok().flatten().map_or(Data::None, |record| record.data);
+        let record = ledger::known(&self.state_dir).assume_absent("it only chooses the ports to probe");
+        let data = record.map_or(Data::None, |record| record.data);
         let is_member = matches!(data, Data::Member { .. });
         let with_etcd = self.has_etcd && matches!(data, Data::Joining { role: Role::Server, .. });
         let wanted = if is_member { Vec::new() } else { server_ports(&self.view.borrow(), with_etcd) };

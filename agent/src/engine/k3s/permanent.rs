@@ -115,7 +115,12 @@ impl K3s {
         }
         let (theirs, ours) =
             (self.paths.data_dir.join("server/token"), self.paths.token_file(K3sRole::Server));
-        let written = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
+        let written = |path: &Path| {
+            fs::known_metadata(path)
+                .assume_absent("an unreadable file of Muster's then counts as older")?
+                .modified()
+                .ok()
+        };
         let token = fs::known_text(&theirs);
         if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
             && self.history.by_id(&token.password_hash12).is_none()

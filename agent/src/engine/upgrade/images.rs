@@ -74,7 +74,7 @@ impl Images {
             (paths.state_dir.join(INSTALL_LOCK), paths.data_dir.clone(), runs.to_owned());
         self.job.begin(&self.wake, async move {
             let arch = Arch::here().context("k3s is not released for this machine's processor")?;
-            if !binary.exists() {
+            if crate::edge::fs::known_metadata(&binary).into_result()?.is_none() {
                 let wanted =
                     WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
                 let progress = watch::Sender::new(Progress::default());

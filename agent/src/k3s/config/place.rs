@@ -11,8 +11,8 @@ use crate::types::{Known, Secret};
 /// Whether a file is known to have the wanted content and mode.
 fn stands(file: &WantedFile) -> bool {
     let content = fs::known_text(&file.path).map(Secret::new);
-    let mode = std::fs::symlink_metadata(&file.path).map(|metadata| metadata.mode() & 0o7777);
-    content == Known::Yes(file.content.clone()) && mode.is_ok_and(|mode| mode == file.mode)
+    let mode = fs::known_entry(&file.path).map(|metadata| metadata.mode() & 0o7777);
+    content == Known::Yes(file.content.clone()) && mode == Known::Yes(file.mode)
 }
 
 /// Writes the files that differ, in order, and returns their paths. An operator's `config.yaml` is kept under

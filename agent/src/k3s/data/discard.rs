@@ -168,7 +168,7 @@ impl View<'_> {
     fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
         for name in names(directory)? {
             let (part, path) = (part.join(&name), directory.join(&name));
-            let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
+            let Some(metadata) = fs::known_entry(&path).into_result()? else { continue };
             let out = if metadata.is_symlink() {
                 match std::fs::canonicalize(&path) {
                     Ok(to) => to.is_dir() && !to.starts_with(self.data),

@@ -165,15 +165,14 @@ pub fn kept_snapshots(data: &Path, number: u64, data_is_mount: bool) -> PathBuf 
 /// At the first that cannot be copied; nothing of k3s's was changed.
 pub fn keep_snapshots(paths: &Paths, number: u64) -> Result<usize, FsError> {
     let from = paths.data_dir.join("server/db/snapshots");
-    let names = fs::known_names(&from).into_result().map_err(|unread| std::io::Error::other(unread.cause));
-    let Some(names) = names.map_err(FsError::reading(&from))? else { return Ok(0) };
+    let Some(names) = fs::known_names(&from).into_result()? else { return Ok(0) };
     // A link leads to another disk, which has the room.
     let data = std::fs::canonicalize(&paths.data_dir).unwrap_or_else(|_| paths.data_dir.clone());
     let to = kept_snapshots(&data, number, discard::is_mount(&data));
     let mut copied = 0;
     for name in names {
         let target = to.join(&name);
-        if fs::known_there(&target).yes().is_some() {
+        if fs::known_there(&target).into_result()?.is_some() {
             continue;
         }
         fs::create_directory(&to, 0o700)?;

@@ -68,7 +68,8 @@ fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<
 /// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
 async fn end_pods(programs: &Path) -> anyhow::Result<()> {
     let is_shim = |pid: &i32| {
-        let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+        let program = fs::known_link(Path::new(&format!("/proc/{pid}/exe")));
+        let program = program.assume_absent("only a known shim is ended").unwrap_or_default();
         program.starts_with(programs)
             && program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("containerd"))
     };

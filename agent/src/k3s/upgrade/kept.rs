@@ -8,7 +8,6 @@
 use std::path::{Path, PathBuf};
 
 use crate::edge::fs::{self, FsError};
-use crate::types::Known;
 
 /// The prefix of kept binaries.
 const KEPT: &str = ".muster-k3s-v";
@@ -35,7 +34,7 @@ fn unpacked(kept: &Path) -> PathBuf {
 /// When a step fails. The call may be repeated.
 pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) -> Result<bool, FsError> {
     let waits = path(target, next);
-    if let (Some(runs), Known::Yes(())) = (runs, fs::known_there(&waits)) {
+    if let (Some(runs), Some(())) = (runs, fs::known_there(&waits).into_result()?) {
         keep_with(target, data_dir, runs, &waits)?;
     }
     put_back(target, data_dir, next)
@@ -56,14 +55,14 @@ fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Resu
             fs::remove(&other)?;
         }
     }
-    let length = |path: &Path| std::fs::metadata(path).ok().map(|file| file.len());
-    if length(&kept).is_none() || length(&kept) != length(target) {
+    let length = |path: &Path| fs::known_metadata(path).map(|file| file.len()).into_result();
+    if length(&kept)?.is_none() || length(&kept)? != length(target)? {
         fs::copy_atomic(target, &kept, 0o755)?;
     }
-    match std::fs::read_link(data_dir.join("data/current")) {
-        Ok(current) => fs::link_atomic(&current, &unpacked(&kept)),
+    match fs::known_link(&data_dir.join("data/current")).into_result()? {
+        Some(current) => fs::link_atomic(&current, &unpacked(&kept)),
         // It has not run here, or unpacked elsewhere.
-        Err(_) => Ok(()),
+        None => Ok(()),
     }
 }
 
@@ -73,18 +72,20 @@ fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Resu
 /// When a step fails. The call may be repeated.
 pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, FsError> {
     let kept = path(target, release);
-    if fs::known_there(&kept).yes().is_none() {
+    if fs::known_there(&kept).into_result()?.is_none() {
         return Ok(false);
     }
-    if let Ok(old) = std::fs::read_link(unpacked(&kept)) {
+    if let Some(old) = fs::known_link(&unpacked(&kept)).into_result()? {
         let data = data_dir.join("data");
         fs::link_atomic(&old, &data.join("current"))?;
         let plugin = old.join("bin/cni");
-        for name in fs::known_names(&data.join("cni")).yes().into_iter().flatten() {
+        for name in fs::known_names(&data.join("cni")).into_result()?.into_iter().flatten() {
             let link = data.join("cni").join(name);
             // Others are a person's own plugins.
-            if std::fs::read_link(&link).is_ok_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"))
-                && plugin.exists()
+            if fs::known_link(&link)
+                .into_result()?
+                .is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"))
+                && fs::known_metadata(&plugin).into_result()?.is_some()
             {
                 fs::link_atomic(&plugin, &link)?;
             }
@@ -97,6 +98,16 @@ pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, F
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_release_is_not_kept_without_its_link_if_that_cannot_be_read() {
+        let root = tempfile::tempdir().unwrap();
+        let target = root.path().join("k3s");
+        fs::write_atomic(&target, b"k3s", 0o755).unwrap();
+        keep(&target, root.path(), "v1").unwrap();
+        std::os::unix::fs::symlink("data", root.path().join("data")).unwrap();
+        assert!(keep(&target, root.path(), "v1").is_err());
+    }
 
     #[test]
     fn the_old_binary_comes_back_with_its_links_and_a_persons_plugin_stays() {
