@@ -57,7 +57,8 @@ pub fn rules(faults: &[Fault]) -> String {
     if faults.is_empty() {
         return text;
     }
-    text.push_str("table bridge faults {\n chain between {\n  type filter hook forward priority 0;\n");
+    // Not priority 0: with br_netfilter loaded, many kernels skip such a chain for IP packets.
+    text.push_str("table bridge faults {\n chain between {\n  type filter hook forward priority filter;\n");
     for Fault { from, to, kind } in faults {
         let what = match kind {
             Kind::Cut => "drop".to_owned(),
@@ -130,7 +131,7 @@ mod tests {
                       delete table bridge faults\n\
                       table bridge faults {\n \
                       chain between {\n  \
-                      type filter hook forward priority 0;\n  \
+                      type filter hook forward priority filter;\n  \
                       iifname \"p1\" oifname \"p2\" drop\n  \
                       iifname \"p2\" oifname \"p1\" numgen random mod 100 < 30 drop\n  \
                       iifname \"p3\" oifname \"p1\" meta l4proto udp drop\n \

@@ -255,12 +255,12 @@ fn network(net: &Net, nodes: u8) -> Result<()> {
 /// Rules that count all traffic from a node, and then drop `loss` percent of the frames.
 fn rules(nodes: u8, loss: u8) -> String {
     let mut text = String::from("table bridge toll {\n counter tally {\n }\n chain passing {\n");
-    text.push_str("  type filter hook prerouting priority 0;\n");
+    text.push_str("  type filter hook prerouting priority filter;\n");
     for index in 1..=nodes {
         let port = Net::port(index);
         writeln!(text, "  iifname \"{port}\" meta protocol ip counter name \"tally\"").unwrap_or_default();
     }
-    text.push_str(" }\n chain between {\n  type filter hook forward priority 0;\n");
+    text.push_str(" }\n chain between {\n  type filter hook forward priority filter;\n");
     if loss > 0 {
         writeln!(text, "  meta protocol ip numgen random mod 100 < {loss} drop").unwrap_or_default();
     }

@@ -73,7 +73,7 @@ pub(super) fn rss(pid: i32) -> Option<u64> {
 /// One counter for all gossip that comes out of any host.
 fn meters(hosts: &[u8]) -> String {
     let mut text = String::from("table bridge toll {\n counter gossip {\n }\n chain passing {\n");
-    text.push_str("  type filter hook prerouting priority 0;\n");
+    text.push_str("  type filter hook prerouting priority filter;\n");
     for host in hosts {
         let port = Net::port(*host);
         writeln!(text, "  iifname \"{port}\" udp dport 7846 counter name \"gossip\"").unwrap_or_default();

@@ -136,7 +136,7 @@ impl Bench<'_> {
         }
         let port = Net::port(1);
         net.load_rules(&format!(
-            "table bridge toll {{\n counter tally {{\n }}\n chain passing {{\n  type filter hook prerouting priority 0;\n  \
+            "table bridge toll {{\n counter tally {{\n }}\n chain passing {{\n  type filter hook prerouting priority filter;\n  \
              iifname \"{port}\" counter name \"tally\"\n }}\n}}\n"
         ))?;
         let directory = tempfile::tempdir().context("a directory for the nodes")?;
