@@ -29,7 +29,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 340
     container:
-      # The lab's hosts run Debian 12, and a program that was linked with the runner's newer glibc would not start there.
+      # The guests of the nightly stages run Debian 12, and a program that was linked with the runner's newer glibc would not start there.
       image: rust:1.95-bookworm
       # The lab makes namespaces, mounts and cgroups, and leaves ended hosts to the init process.
       options: --privileged --cgroupns=host --init
@@ -37,7 +37,10 @@ jobs:
         # The hosts' overlays cannot be on the container's own overlay.
         - /var/lib/muster-lab
         - /var/cache/muster-lab
+        # The lab loads the modules that its hosts need.
         - /lib/modules:/lib/modules:ro
+        # The container's own /dev gets no new loop devices, and its /dev/shm is too small for the databases.
+        - /dev:/dev
     defaults:
       run:
         shell: bash
@@ -51,9 +54,7 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get -qq update
-          apt-get -qq -y --no-install-recommends install kmod python3-venv
-          # The lab's hosts cannot load modules themselves.
-          modprobe --all overlay br_netfilter nf_conntrack vxlan
+          apt-get -qq -y --no-install-recommends install python3-venv
       - uses: actions/cache@v5
         if: inputs.released
         with:
