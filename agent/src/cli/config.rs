@@ -172,7 +172,7 @@ fn without_effect(settings: &Settings) -> Vec<String> {
         && let Some(role) = K3sRole::of(*role)
     {
         let kept = Permanent::read(&settings.state_dir, &certificate.ca_hash);
-        ignored.extend(kept.contradicted(&paths));
+        ignored.extend(kept.contradicted(&paths).map(|hazard| hazard.why()));
         ignored.extend(held::hold(kept.flags(), &mut k3s, role, &paths));
     }
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).collect()

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Real;
+use super::host::duplicates::same_address;
 use crate::config::other_networks;
 use crate::decide::heal::{LeaveRequest, Requests};
 use crate::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
@@ -44,11 +45,13 @@ impl Real {
         self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers);
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
-        let mut host = self.host_seen(now, &peers, &record);
+        let host = self.host_seen(now, &peers, &record);
+        let mut warnings = self.warnings(&peers, &record);
         let discovery = self.discovery.seen();
-        let (annul, permission) = self.read_founding(&record, &mut host.short);
-        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut host.short);
-        let request = or_report(current(&self.settings.state_dir, &record), &mut host.short);
+        let (annul, permission) = self.read_founding(&record, &mut warnings);
+        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut warnings);
+        let request = or_report(current(&self.settings.state_dir, &record), &mut warnings);
+        self.reporter.warnings = warnings;
         let adoption = self.read_adoption(&record, request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         Readings {
@@ -96,18 +99,21 @@ impl Real {
         }
     }
 
-    /// The host's state, and other local faults that block nothing.
+    /// Local faults that block nothing. They go to the status, past the decision.
+    fn warnings(&mut self, peers: &PeerView, record: &Record) -> Vec<Why> {
+        // These are about files that Muster writes.
+        let of_k3s = self.k3s.warnings(self.node.address).into_iter().filter(|_| record.adopting().is_none());
+        let duplicates = self.duplicates.detect(self.node.address, peers);
+        self.host.warnings().into_iter().chain(duplicates).chain(of_k3s).collect()
+    }
+
     fn host_seen(&mut self, now: Duration, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);
         // A member's k3s runs already, or must start whatever the state of its host.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
-        seen.short.extend(self.duplicates.detect(self.node.address, peers));
-
-        // These are about files that Muster writes.
-        let warnings = self.k3s.warnings(self.node.address);
-        seen.short.extend(warnings.into_iter().filter(|_| record.adopting().is_none()));
+        seen.address_shared_with = same_address(&self.duplicates.hashes, self.node.address, peers);
         self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {

@@ -40,7 +40,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 pub use ca::{CaBundle, CaError};
 pub use config::config_file::parse_config;
 use muster_core::k3s::token;
-pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step};
+pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step, trouble};
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};
 
 /// The loopback address on which k3s's own ports answer: IPv6 if the first service network is IPv6

@@ -136,6 +136,8 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::ClusterKeeps,
         Rule::K3sChangeHeld,
         Rule::K3sFileContradicts,
+        Rule::K3sFileUnreadable,
+        Rule::StateFileUnreadable,
         Rule::K3sUpgradeHalted,
         Rule::K3sImagesMissing,
     ];

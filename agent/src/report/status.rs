@@ -419,7 +419,7 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
-        host: seen.host.short.iter().cloned().chain(crate::decide::token::progress(seen)).collect(),
+        host: crate::decide::warnings::of_machine(seen).collect(),
         certificate: record.certificate.clone(),
         peers: seen
             .peers

@@ -9,7 +9,7 @@ use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};
-use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
+use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm, Trouble};
 use muster_core::types::{CaHash, Datastore, Known, MemberSeen, Rule, Why};
 
 use crate::control::Control;
@@ -517,34 +517,49 @@ impl World {
     }
 
     /// The problems that k3s or its gate reports.
-    fn k3s_says(&self, machine: &Machine) -> Vec<Why> {
+    fn k3s_says(&self, machine: &Machine) -> Vec<Trouble> {
         if machine.disk.tombstone && machine.k3s.is_none() && machine.k3s_again.is_none() {
-            return vec![Why::new(Rule::GateTombstone, "the cluster has removed this member", "")];
+            return vec![Trouble::Gated(Why::new(
+                Rule::GateTombstone,
+                "the cluster has removed this member",
+                "",
+            ))];
         }
         if self.is_refused_for(machine, |m| self.machines[usize::from(m.number) - 1].name == machine.name) {
-            return vec![Why::new(
-                Rule::NameHeld,
-                "duplicate node name found, please use a unique name for this node",
-                "",
+            return vec![Trouble::Logged(
+                Rule::K3sDuplicateName,
+                "duplicate node name found, please use a unique name for this node".into(),
             )];
         }
         if self.is_refused_for(machine, |m| m.learner) {
-            return vec![Why::new(Rule::K3sAnotherLearner, "too many learner members in cluster", "")];
+            return vec![Trouble::Logged(
+                Rule::K3sAnotherLearner,
+                "too many learner members in cluster".into(),
+            )];
         }
         if self.heals.is_none() {
             return Vec::new();
         }
         match machine.disk.data {
             Data::Server { cluster, member } if self.has_moved(machine.number, cluster, member) => {
-                vec![Why::new(Rule::K3sNotAMember, "this server is not a member of the etcd cluster", "")]
+                vec![Trouble::Logged(
+                    Rule::K3sNotAMember,
+                    "this server is not a member of the etcd cluster".into(),
+                )]
             }
             // A member that was just added does not find its name in the list yet, and logs the same message
             // as a removed one.
             Data::Server { cluster, member } if self.is_young(machine, cluster, member) => {
-                vec![Why::new(Rule::K3sNotAMember, "this server is not a member of the etcd cluster", "")]
+                vec![Trouble::Logged(
+                    Rule::K3sNotAMember,
+                    "this server is not a member of the etcd cluster".into(),
+                )]
             }
             Data::Agent { cluster } if self.password_differs(machine, cluster) => {
-                vec![Why::new(Rule::NameHeld, "Node password rejected, duplicate hostname", "")]
+                vec![Trouble::Logged(
+                    Rule::K3sNodePassword,
+                    "Node password rejected, duplicate hostname".into(),
+                )]
             }
             _ => Vec::new(),
         }

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use muster_core::decide::{Act, K3sSeen};
+use muster_core::k3s::Trouble;
 use muster_core::k3s::facts::MissingMount;
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{Known, Rule, Why};
+use muster_core::types::{Known, Rule};
 
 use crate::machine::{Crash, Machine};
 use crate::world::World;
@@ -89,7 +90,10 @@ impl World {
             (seen.server_data, seen.agent_data, seen.disk_ca) = (Known::Absent, Known::Absent, Known::Absent);
         }
         if machine.routine.stale_removal {
-            seen.trouble.push(Why::new(Rule::K3sRemoved, "This node has been removed from the cluster", ""));
+            seen.trouble.push(Trouble::Logged(
+                Rule::K3sRemoved,
+                "This node has been removed from the cluster".into(),
+            ));
         }
     }
 

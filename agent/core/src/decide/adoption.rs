@@ -20,6 +20,7 @@ use super::{by_hand, heal, member, parked};
 use crate::config::Settings;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
+use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
 use crate::types::{Adoption, AdoptionClaim, CaHash, Known, Phase, Rule, Switch, Why, brief};
@@ -265,14 +266,16 @@ fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
         }
         _ => {}
     }
-    let is_refused = |why: &Why| why.is_any(&[Rule::K3sComponentArgument, Rule::K3sAgentFlag]);
-    let limit =
-        if is_stopped || seen.k3s.trouble.iter().any(is_refused) { START_TIMEOUT } else { TRIAL_TIMEOUT };
+    let is_refused = seen.k3s.trouble.iter().any(Trouble::is_refused_flag);
+    let limit = if is_stopped || is_refused { START_TIMEOUT } else { TRIAL_TIMEOUT };
     if seen.age(*since) < limit {
         return works(case, adoption, is_stopped.then_some(Act::Start { role }));
     }
-    let said = seen.k3s.trouble.first().map(|why| &*why.detail);
-    let cause = said.or(unwell.as_ref().map(|unwell| &*unwell.cause)).unwrap_or("its Node has not changed");
+    let said = seen.k3s.trouble.first().map(|trouble| trouble.why().detail);
+    let cause = said
+        .as_deref()
+        .or(unwell.as_ref().map(|unwell| &*unwell.cause))
+        .unwrap_or("its Node has not changed");
     gives_up(&format!("k3s did not work within {} s: {cause}", limit.as_secs()))
 }
 

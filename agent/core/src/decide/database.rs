@@ -241,7 +241,7 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
 /// An old Node keeps out a new server of the same name. All servers may be new, so the server deletes that
 /// Node itself once its kubelet is silent.
 pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
-    let held = seen.k3s.trouble.iter().any(|why| why.rule == Rule::NameHeld);
+    let held = seen.k3s.has_trouble(Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
     (held && serves).then(|| Act::RemoveNode {
         name: seen.node.name.clone(),
@@ -314,7 +314,7 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     let detail = "no server serves now, and the whole cluster is in the database";
     let mut plan =
         acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);
-    plan.why.splice(0..0, seen.k3s.trouble.iter().cloned());
+    plan.why.splice(0..0, seen.k3s.reasons());
     Some(plan)
 }
 

@@ -2,7 +2,7 @@
 
 use super::observed::Observed;
 use super::plan::Plan;
-use crate::types::{Rule, Why};
+use crate::types::{Rule, SUPERVISOR_PORT, Why};
 
 /// Rules that indicate a connection problem between machines.
 const APART: [Rule; 6] = [
@@ -14,18 +14,15 @@ const APART: [Rule; 6] = [
     Rule::MembersUnknown,
 ];
 
-/// The warning of a machine that sees a server in gossip but cannot connect to it.
-const CLOSED_API_PORT: &str = "host.peer.6443";
-
 /// Adds known firewall details to the reasons of a plan.
 pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
     let own = named(seen, plan);
     // `muster up` shows only the first reason, so that one must not just say that Muster retries.
-    let closed = seen.host.short.iter().find(|why| why.rule == CLOSED_API_PORT);
+    let closed = seen.host.closed_ports.iter().find(|closed| closed.port == SUPERVISOR_PORT);
     if let (Some(closed), Some(first)) = (closed, plan.why.first_mut())
         && first.is_any(&APART)
     {
-        first.next = format!("check the firewalls: {}", closed.detail).into();
+        first.next = format!("check the firewalls: {}", closed.why().detail).into();
     }
     plan.why.extend(own);
 }
@@ -33,7 +30,7 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
 /// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall
 /// closes the founder's ports, the others have it, too.
 fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
-    let found = seen.host.firewall.as_ref().filter(|found| !seen.host.short.contains(found))?;
+    let found = seen.host.firewall.as_ref()?;
     let says = |rule: &str| APART.iter().any(|apart| rule == apart.name());
     // A founder waits for votes, and the others report why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
@@ -84,14 +81,20 @@ mod tests {
     #[test]
     fn a_closed_port_becomes_the_advice_of_a_machine_that_waits_for_a_server() {
         let mut seen = alone(&settings(&[]));
-        seen.host.short.push(Why::named(CLOSED_API_PORT, "TCP port 6443 is unreachable", ""));
+        seen.host.closed_ports.push(crate::decide::ClosedPort {
+            server: "node2".to_owned(),
+            address: address(2),
+            port: 6443,
+            error: "timed out".to_owned(),
+            to_open: String::new(),
+        });
         for (rule, next) in [
-            (Rule::FounderUnproven, "check the firewalls: TCP port 6443 is unreachable"),
+            (Rule::FounderUnproven, "check the firewalls: node2 answers in gossip, but TCP port 6443 of"),
             (Rule::FetchingK3s, "retries"),
         ] {
             let mut plan = Plan { why: vec![Why::new(rule, "", "retries")], ..decide(&seen, &settings(&[])) };
             explain(&seen, &mut plan);
-            assert_eq!(plan.why[0].next, next);
+            assert!(plan.why[0].next.starts_with(next), "{plan:?}");
         }
     }
 }

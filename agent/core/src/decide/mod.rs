@@ -39,6 +39,7 @@ pub mod tasks;
 pub(crate) mod tests;
 pub mod token;
 mod view;
+pub mod warnings;
 
 use std::collections::BTreeMap;
 
@@ -46,8 +47,8 @@ pub use database::{bar, cluster_of, complete as complete_by_database};
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub use observed::{
-    AddressSeen, AnnulRequest, Binary, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, Observed,
-    SourceSeen, UnitSeen, Watch,
+    AddressSeen, AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts,
+    Observed, SourceSeen, UnitSeen, Watch,
 };
 pub use plan::{Act, BackupStep, K3sWanted, Plan, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};

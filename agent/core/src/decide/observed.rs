@@ -1,4 +1,5 @@
 //! Everything observed at one moment. A decision has no other input except the settings.
+//! Warnings are no part of it, so no decision can read one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,6 +11,7 @@ use crate::backup::BackupsSeen;
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
+use crate::k3s::Trouble;
 use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
 use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
@@ -164,10 +166,23 @@ pub struct HostSeen {
     pub blocks_all: Vec<Why>,
     /// Reasons why no server may run here.
     pub blocks_server: Vec<Why>,
-    /// The active firewall, if it is not known to let k3s through.
+    /// The active firewall, if it is not known to let k3s through and no warning names it.
     pub firewall: Option<Why>,
-    /// Warnings that block nothing: missed limits and duplicate identities.
-    pub short: Vec<Why>,
+    /// The other live machines that claim this machine's address.
+    pub address_shared_with: Vec<String>,
+    /// The servers' ports that this machine cannot reach, one for each port number.
+    pub closed_ports: Vec<ClosedPort>,
+}
+
+/// A TCP port that has stayed unreachable on a server that answers in gossip.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClosedPort {
+    pub server: String,
+    pub address: IpAddr,
+    pub port: u16,
+    pub error: String,
+    /// All ports that a machine must open, for the advice.
+    pub to_open: String,
 }
 
 /// Timers in the agent's memory. Safety never depends on them.
@@ -263,7 +278,7 @@ pub struct K3sSeen {
     /// The server address in the configuration on disk.
     pub configured_server: Known<IpAddr>,
     /// The problems that block k3s, read from its log, its configuration directory and its ports.
-    pub trouble: Vec<Why>,
+    pub trouble: Vec<Trouble>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
     /// A file system for k3s's data that is not mounted, while k3s does not run.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
-use super::retired;
 use super::rules::{Check, Says};
+use super::{retired, warnings};
 use crate::config::Settings;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
@@ -85,8 +85,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
 
 /// If two machines have one address, it cannot be proven which of them serves a founder's CA.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
-    let shared = seen.host.short.iter().find(|why| why.rule == Rule::AddressShared);
-    parks(shared.filter(|_| seen.record.data == Data::None)?.clone(), WAITING_TICK)
+    parks(warnings::address_shared(seen).filter(|_| seen.record.data == Data::None)?, WAITING_TICK)
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<Says> {
@@ -120,7 +119,8 @@ mod tests {
                 record(&mut seen).data =
                     Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
             }
-            seen.host.short.push(Why::new(Rule::AddressShared, "node2 and node1 both claim 10.0.2.15", ""));
+            seen.host.address_shared_with.push("node2".to_owned());
+            assert!(warnings::of_machine(&seen).any(|why| why.rule == Rule::AddressShared));
             let plan = decide(&seen, &ours);
             assert_eq!(rule(&plan) == "address-shared", newcomer, "{plan:?}");
             assert!(

@@ -339,7 +339,7 @@ fn what_ends_k3s_stands_first_while_a_founding_waits_for_it() {
         plan = decide(&seen, &told);
     }
     seen.k3s.disk_ca = Known::unknown("the CA", "its datastore is not healthy yet");
-    let why = Why::new(Rule::K3sFatal, "k3s ended with an error", "");
+    let why = crate::k3s::Trouble::Logged(Rule::K3sFatal, "k3s ended with an error".into());
     seen.k3s.trouble = vec![why];
     let plan = decide(&seen, &told);
     assert_eq!((plan.phase, rule(&plan)), (Phase::Founding, "k3s-fatal"), "{:?}", plan.why);

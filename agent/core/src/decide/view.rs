@@ -10,6 +10,7 @@ use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest};
 use crate::gossip::{Claim, NoVote, Role};
+use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
 use crate::types::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
@@ -272,10 +273,20 @@ impl K3sSeen {
 
     /// k3s's message that the cluster has removed this member, or never admitted it. If k3s does not run and
     /// there is no data, the message is about data that was moved aside.
-    pub(super) fn removal_notice(&self) -> Option<&Why> {
+    pub(super) fn removal_notice(&self) -> Option<Why> {
         let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let outdated = stopped && self.server_data.is_absent();
-        self.trouble.iter().find(|why| why.is_any(&REMOVED)).filter(|_| !outdated)
+        let notice = self.trouble.iter().find(|trouble| REMOVED.contains(&trouble.rule()));
+        notice.filter(|_| !outdated).map(Trouble::why)
+    }
+
+    pub(super) fn has_trouble(&self, rule: Rule) -> bool {
+        self.trouble.iter().any(|trouble| trouble.rule() == rule)
+    }
+
+    /// Its trouble, as reasons for a plan.
+    pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
+        self.trouble.iter().map(Trouble::why)
     }
 
     /// Whether it votes, and the API is ready.

@@ -7,7 +7,9 @@ pub mod lease;
 mod role;
 pub mod step;
 pub mod token;
+pub mod trouble;
 
 pub use facts::ConfigFile;
 pub use role::K3sRole;
 pub use token::{TokenFile, TokenForm};
+pub use trouble::{StartHazard, Trouble};

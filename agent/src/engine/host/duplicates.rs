@@ -79,12 +79,12 @@ fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why
             ),
         }
     };
-    shared.into_iter().map(reason).chain(same_address(own, address, view)).collect()
+    shared.into_iter().map(reason).collect()
 }
 
-/// Another live machine that claims this node's address: behind a NAT every virtual machine may have the same
+/// The other live machines that claim this node's address: behind a NAT every virtual machine may have the same
 /// one. A peer with this machine's UUID or hardware address is this machine before it was reimaged.
-fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Option<Why> {
+pub(crate) fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<String> {
     let before = |hashes: &IdentityHashes| {
         let equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;
         match (own.uuid, hashes.uuid) {
@@ -94,17 +94,7 @@ fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Optio
     };
     let claims =
         |peer: &&Peer| peer.live && peer.claim.address == address && !before(&peer.claim.identity_hashes);
-    let names: Vec<&str> = view.peers.values().filter(claims).map(|peer| peer.claim.name.as_str()).collect();
-    let (first, others) = names.split_first()?;
-    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    Some(Why::new(
-        Rule::AddressShared,
-        format!(
-            "{first}{more} and this machine have the same address, {address}: only one of them can be \
-             reached there"
-        ),
-        "on every machine, set interface to the card by which they reach each other: interface = \"eth1\"",
-    ))
+    view.peers.values().filter(claims).map(|peer| peer.claim.name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -145,20 +135,21 @@ mod tests {
     fn two_machines_that_claim_one_address_are_named_on_both_and_a_former_self_is_not() {
         let nat: IpAddr = [10, 0, 2, 15].into();
         let hashes = |uuid, mac| IdentityHashes { id: None, uuid, mac: Some(mac) };
-        let rules = |own: IdentityHashes, other: IdentityHashes, live: bool| -> Vec<String> {
+        let others = |own: IdentityHashes, other: IdentityHashes, live: bool| -> Vec<String> {
             let mut view = PeerView::default();
             let mut peer = testing::peer(7, nat, live);
             peer.claim_mut().identity_hashes = other;
+            peer.claim_mut().name = "node2".into();
             view.peers.insert(peer.claim.owner.clone(), peer);
-            duplicates(&own, nat, &view).into_iter().map(|why| why.rule.into_owned()).collect()
+            same_address(&own, nat, &view)
         };
         // Vagrant gives the first card of every machine the hardware address of the box.
         let (one, other) = (hashes(Some(1), 5), hashes(Some(2), 5));
-        assert_eq!(rules(one, other, true), ["address-shared"]);
-        assert_eq!(rules(other, one, true), ["address-shared"]);
-        assert_eq!(rules(hashes(None, 5), hashes(None, 6), true), ["address-shared"]);
-        assert!(rules(one, other, false).is_empty(), "it is silent: the address was given to this machine");
-        assert!(rules(one, hashes(Some(1), 9), true).is_empty(), "this machine, with a new card");
-        assert!(rules(hashes(None, 5), hashes(None, 5), true).is_empty(), "this machine, imaged again");
+        assert_eq!(others(one, other, true), ["node2"]);
+        assert_eq!(others(other, one, true), ["node2"]);
+        assert_eq!(others(hashes(None, 5), hashes(None, 6), true), ["node2"]);
+        assert!(others(one, other, false).is_empty(), "it is silent: the address was given to this machine");
+        assert!(others(one, hashes(Some(1), 9), true).is_empty(), "this machine, with a new card");
+        assert!(others(hashes(None, 5), hashes(None, 5), true).is_empty(), "this machine, imaged again");
     }
 }

@@ -46,6 +46,10 @@ pub(super) struct Host {
 #[derive(Default)]
 struct Pass {
     seen: HostSeen,
+    /// The faults that block nothing here.
+    warnings: Vec<Why>,
+    /// Whether the kubelet of that release would refuse this host's cgroups.
+    has_old_cgroups: bool,
     wanted: HostWanted,
     /// The k3s release for which the host was checked, if it was known.
     release: Option<String>,
@@ -113,8 +117,19 @@ impl Host {
     pub(super) fn seen(&self, release: Option<&str>) -> HostSeen {
         let mut seen = self.last.seen.clone();
         seen.prepared &= self.last.is_for(release);
-        seen.short.extend(self.warnings());
+        seen.closed_ports = self.ports.output.peek(Clone::clone);
         seen
+    }
+
+    /// Why a running k3s must not be restarted into this release yet.
+    pub(super) fn unfit_for(&self, release: &str) -> Option<String> {
+        if !self.seen(Some(release)).prepared {
+            return Some(format!("waits until this host has been checked for {release}"));
+        }
+        let rule = Rule::HostCgroupVersion;
+        self.last
+            .has_old_cgroups
+            .then(|| format!("waits, because {release} would not start on this host: see {rule}"))
     }
 
     /// The machine's class; the middle one until it is measured.
@@ -127,10 +142,9 @@ impl Host {
     }
 
     /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
-    fn warnings(&self) -> Vec<Why> {
+    pub(super) fn warnings(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| host::shortcomings(seen, &self.limits));
-        let mut warnings = own.unwrap_or_default();
-        self.ports.output.peek(|closed| warnings.extend_from_slice(closed));
+        let mut warnings = [self.last.warnings.clone(), own.unwrap_or_default()].concat();
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
         self.repairs.output.peek(|repairs| warnings.extend_from_slice(repairs));
         warnings
@@ -138,10 +152,10 @@ impl Host {
 
     /// Whether a pass is due: something is wrong, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
-        let Pass { seen, ended, .. } = &self.last;
+        let Pass { seen, warnings, ended, .. } = &self.last;
         let blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
         let pause = if blocked { HOST_INTERVAL } else { HOST_SLOW_INTERVAL };
-        let faulty = blocked || !seen.short.is_empty();
+        let faulty = blocked || !warnings.is_empty();
         let due = faulty && now.saturating_sub(*ended) >= pause || !self.last.is_for(release);
         seen.prepared && due && !self.job.runs()
     }
@@ -155,27 +169,30 @@ impl Host {
         let (limits, unmeasured) = (self.limits, self.measured_class().is_none());
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         self.job.begin(&self.wake, async move {
-            let seen = prepare(&state_dir, &wanted).await;
+            let pass = prepare(&state_dir, &wanted).await;
             let examined = if unmeasured { measure(data_dir, limits).await } else { None };
-            (Pass { seen, wanted, release, ended: clock::since_boot() }, examined)
+            (Pass { wanted, release, ended: clock::since_boot(), ..pass }, examined)
         })
     }
 }
 
-/// The plan's findings by what they block. `short` are faults that block nothing.
-fn judged(plan: &HostPlan, short: Vec<Why>) -> HostSeen {
+/// The plan's findings by what they block.
+fn judged(plan: &HostPlan, warnings: Vec<Why>) -> Pass {
     let of = |blocks| {
         let findings = plan.findings.iter().filter(move |finding| finding.blocks == blocks);
         findings.map(|finding| finding.why.clone()).collect()
     };
-    HostSeen {
+    let finding = |row: &str| plan.findings.iter().find(|one| one.row == row);
+    let seen = HostSeen {
         prepared: true,
-        due: false,
         blocks_all: of(Blocks::Everything),
         blocks_server: of(Blocks::Server),
-        firewall: plan.findings.iter().find(|one| one.row == "firewall").map(|one| one.why.clone()),
-        short,
-    }
+        firewall: finding("firewall").map(|one| one.why.clone()).filter(|why| !warnings.contains(why)),
+        ..HostSeen::default()
+    };
+    let has_old_cgroups =
+        finding("cgroup.version").is_some_and(|one| one.verdict == host::HostVerdict::Missing);
+    Pass { seen, warnings, has_old_cgroups, ..Pass::default() }
 }
 
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
@@ -190,7 +207,7 @@ fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     plan.findings.iter().filter(told).map(|finding| finding.why.clone()).collect()
 }
 
-async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
+async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
     let mut machine = LocalMachine::live(state_dir);
     match host::prepare(&mut machine, wanted).await {
         Ok(prepared) => {
@@ -207,11 +224,8 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> HostSeen {
         }
         Err(error) => {
             let next = "nothing runs here until the host has been checked; tried again";
-            HostSeen {
-                prepared: true,
-                blocks_all: vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)],
-                ..HostSeen::default()
-            }
+            let blocks_all = vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)];
+            Pass { seen: HostSeen { prepared: true, blocks_all, ..HostSeen::default() }, ..Pass::default() }
         }
     }
 }
@@ -239,8 +253,8 @@ async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
     Some(seen)
 }
 
-fn warn<'a>(short: impl IntoIterator<Item = &'a Why>) {
-    for why in short {
+fn warn<'a>(warnings: impl IntoIterator<Item = &'a Why>) {
+    for why in warnings {
         tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
     }
 }
@@ -308,9 +322,9 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = host::plan(&facts, &wanted);
-            let seen = judged(&plan, warnings(&plan, &wanted));
+            let Pass { seen, warnings, .. } = judged(&plan, warnings(&plan, &wanted));
             let is = |why: &Why| why.rule == "host.cgroup.controllers";
-            assert_eq!((seen.blocks_all.iter().any(is), seen.short.iter().any(is)), (blocked, told));
+            assert_eq!((seen.blocks_all.iter().any(is), warnings.iter().any(is)), (blocked, told));
         }
     }
 

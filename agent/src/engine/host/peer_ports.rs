@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::decide::ClosedPort;
 use crate::gossip::{PeerView, Role};
 use crate::host::PortAnswer;
-use crate::types::{Phase, Why};
+use crate::types::Phase;
 
 /// The pause between two tests of a port that has not been reached.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,23 +82,19 @@ impl PeerPorts {
         self.0.insert(port, PortState::Failing { since, error });
     }
 
-    /// One warning for each port number that has stayed unreachable. `to_open` lists all ports of a machine.
-    pub(crate) fn warnings(&self, now: Duration, to_open: &str) -> Vec<Why> {
-        let mut warnings: BTreeMap<u16, Why> = BTreeMap::new();
+    /// One server for each port number that has stayed unreachable. `to_open` lists all ports of a machine.
+    pub(crate) fn closed(&self, now: Duration, to_open: &str) -> Vec<ClosedPort> {
+        let mut closed = Vec::new();
         for (ServerPort { port, name, address }, state) in &self.0 {
-            let PortState::Failing { since, error } = state else { continue };
-            if now.saturating_sub(*since) >= REPORT_DELAY {
-                let detail = format!(
-                    "{name} answers in gossip, but TCP port {port} of {address} is unreachable: {error}"
-                );
-                let next = format!(
-                    "check the firewall of every machine and of the network between them. Allow: {to_open}. To test \
-                     it: muster doctor --peer {address}"
-                );
-                warnings.entry(*port).or_insert(Why::named(format!("host.peer.{port}"), detail, next));
+            if let PortState::Failing { since, error } = state
+                && now.saturating_sub(*since) >= REPORT_DELAY
+            {
+                let (server, error, to_open) = (name.clone(), error.clone(), to_open.to_owned());
+                closed.push(ClosedPort { server, address: *address, port: *port, error, to_open });
             }
         }
-        warnings.into_values().collect()
+        closed.dedup_by_key(|closed| closed.port);
+        closed
     }
 }
 
@@ -120,8 +117,8 @@ mod tests {
 
     #[test]
     fn a_port_is_reported_only_once_it_has_stayed_unreachable() {
-        assert!(failing().warnings(PROBE_INTERVAL, "").is_empty());
-        let why = failing().warnings(REPORT_DELAY, "TCP 6443, UDP 8472").remove(0);
+        assert!(failing().closed(PROBE_INTERVAL, "").is_empty());
+        let why = failing().closed(REPORT_DELAY, "TCP 6443, UDP 8472").remove(0).why();
         assert_eq!(why.rule, "host.peer.6443");
         assert!(
             why.detail.ends_with("TCP port 6443 of 10.0.0.2 is unreachable: No route to host"),
@@ -135,14 +132,14 @@ mod tests {
         let mut ports = failing();
         assert_eq!(ports.pending(vec![api()]), [api()]);
         ports.record(api(), &PortAnswer::Open, REPORT_DELAY);
-        assert!(ports.warnings(REPORT_DELAY, "").is_empty() && ports.pending(vec![api()]).is_empty());
+        assert!(ports.closed(REPORT_DELAY, "").is_empty() && ports.pending(vec![api()]).is_empty());
     }
 
     #[test]
     fn a_server_that_fell_silent_is_forgotten() {
         let mut ports = failing();
         ports.pending(Vec::new());
-        assert!(ports.warnings(REPORT_DELAY, "").is_empty());
+        assert!(ports.closed(REPORT_DELAY, "").is_empty());
     }
 
     #[test]

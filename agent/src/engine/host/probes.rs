@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
 use super::{HOST_SLOW_INTERVAL, warn};
 use crate::config::{Limits, Settings};
+use crate::decide::ClosedPort;
 use crate::edge::clock::{self, Discipline};
 use crate::engine::tasks::{Output, Sensor};
 use crate::gossip::{PeerView, Role};
@@ -86,9 +87,9 @@ impl PortSensor {
 }
 
 impl Sensor for PortSensor {
-    type Reading = Vec<Why>;
+    type Reading = Vec<ClosedPort>;
 
-    async fn read(&mut self, output: &Output<Vec<Why>>) -> Duration {
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let record = ledger::known(&self.state_dir).assume_absent("it only chooses the ports to probe");
         let data = record.map_or(Data::None, |record| record.data);
         let is_member = matches!(data, Data::Member { .. });
@@ -102,9 +103,9 @@ impl Sensor for PortSensor {
         for (port, result) in pending.into_iter().zip(host::check_ports(&targets).await) {
             self.ports.record(port, &result.answer, clock::since_boot());
         }
-        let closed = self.ports.warnings(clock::since_boot(), &self.to_open);
+        let closed = self.ports.closed(clock::since_boot(), &self.to_open);
         if output.peek(|last| *last != closed) {
-            warn(&closed);
+            warn(&closed.iter().map(ClosedPort::why).collect::<Vec<_>>());
         }
         output.publish(closed);
         if is_member { HOST_SLOW_INTERVAL } else { PROBE_INTERVAL }

@@ -299,25 +299,24 @@ impl K3s {
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
     pub(super) fn warnings(&mut self, address: IpAddr) -> Vec<Why> {
         let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
-        let mut short: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
-        short.extend(unreadable::reasons(&self.paths));
-        short.extend(super::state_files::damage(&self.paths.state_dir));
-        short.extend(encryption::kept(&settings, &self.paths));
-        let Some((_, facts)) = &self.facts else { return short };
+        let mut warnings: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
+        warnings.extend(unreadable::reasons(&self.paths));
+        warnings.extend(super::state_files::damage(&self.paths.state_dir));
+        warnings.extend(encryption::kept(&settings, &self.paths));
+        let Some((_, facts)) = &self.facts else { return warnings };
         if let Known::Yes(role) = facts.running() {
-            short.extend(self.hold(&mut settings, role));
-            short.extend(Started::lost(&self.paths));
+            warnings.extend(self.hold(&mut settings, role));
+            warnings.extend(Started::lost(&self.paths));
         }
         if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
             self.pods_by_route = elsewhere.is_some();
-            short.extend(elsewhere);
+            warnings.extend(elsewhere);
         }
-        short.extend(seen::without_effect(facts));
-        short.extend(self.overruled());
-        short.extend(self.images.why());
-        short.extend(self.changed_by_k3s());
-        short
+        warnings.extend(seen::without_effect(facts));
+        warnings.extend(self.overruled());
+        warnings.extend(self.images.why());
+        warnings
     }
 
     /// Warnings about changes that other tools made to k3s's services.

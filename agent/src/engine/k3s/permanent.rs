@@ -9,6 +9,7 @@ use crate::edge::fs;
 use crate::k3s::config::held::{self, FlagValues};
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::probe::ca_of_servers;
+use crate::k3s::trouble::StartHazard;
 use crate::k3s::{CaBundle, K3sRole, TokenFile};
 use crate::ledger::{Data, Record};
 use crate::types::{CaHash, Known, Rule, Why};
@@ -91,27 +92,18 @@ impl K3s {
     }
 
     /// Changes made with k3s's own commands that would make this server's next start fail.
-    pub(super) fn changed_by_k3s(&self) -> Vec<Why> {
+    pub(crate) fn start_hazards(&self) -> Vec<StartHazard> {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return Vec::new() };
-        let mut found: Vec<Why> = kept.contradicted(&self.paths).into_iter().collect();
+        let mut found: Vec<_> = kept.contradicted(&self.paths).into_iter().collect();
         if facts.running() != Known::Yes(K3sRole::Server) {
             return found;
         }
-        let data = self.paths.data_dir.display();
+        let data_dir = self.paths.data_dir.clone();
         if let Known::Yes(ca) = &facts.disk.ca
             && !kept.has(ca)
         {
-            let detail = format!(
-                "k3s has the CA {} here, and the cluster's old CA {} has not signed it",
-                ca.short(),
-                kept.newest().short()
-            );
-            let next = format!(
-                "do not restart k3s on any server: it would not start, and no machine could join. On a server that was not restarted since, put the \
-                 old CA back: mkdir -p /root/old-ca && cp -r {data}/server/tls /root/old-ca && k3s certificate rotate-ca --force --path=/root/old-ca; then restart k3s on one \
-                 server after the other. k3s's rotate-default-ca-certs.sh makes a new CA that Muster takes over by itself"
-            );
-            found.push(Why::new(Rule::K3sCaReplaced, detail, next));
+            let (ca, old) = (ca.clone(), kept.newest().clone());
+            found.push(StartHazard::CaReplaced { found: ca, old, data_dir: data_dir.clone() });
         }
         let (theirs, ours) =
             (self.paths.data_dir.join("server/token"), self.paths.token_file(K3sRole::Server));
@@ -127,13 +119,7 @@ impl K3s {
             // Else Muster was given another token, and k3s takes it at its next start.
             && written(&theirs) > written(&ours)
         {
-            let detail = "the token of k3s's servers was changed on this machine, by k3s token rotate, and Muster's is the old one";
-            // Advise no command that contains the tokens: every local user can read arguments.
-            let next = format!(
-                "do not restart k3s or a server before this is settled: it would not start. Write the new token, which {data}/server/token has here, \
-                 into a file on every server, name that file as k3s.token-file, and run systemctl restart muster there"
-            );
-            found.push(Why::new(Rule::K3sTokenRotated, detail, next));
+            found.push(StartHazard::TokenRotated { data_dir });
         }
         found
     }

@@ -14,6 +14,7 @@ use crate::k3s::gate::GateLedger;
 use crate::k3s::kube::NodeInfo;
 use crate::k3s::probe::gate_facts;
 use crate::k3s::service::logtext::JournalFinding;
+use crate::k3s::trouble::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 
@@ -36,10 +37,10 @@ impl K3s {
         let node = facts.live.yes().and_then(|live| live.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready.clone());
         seen.trouble.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
-        let refused = gated(facts, record, &self.paths);
+        let refused = gated(facts, record, &self.paths).map(Trouble::Gated);
         seen.trouble.splice(0..0, refused);
         if seen.ready != Known::Yes(true) {
-            seen.trouble.splice(0..0, unreadable::for_k3s(&self.paths).iter().map(unreadable::why));
+            seen.trouble.splice(0..0, unreadable::for_k3s(&self.paths).into_iter().map(Trouble::Unreadable));
         }
         seen
     }
@@ -52,13 +53,11 @@ impl K3s {
     }
 }
 
-/// The advice for a k3s without a pod network. No Node is Ready until one is installed.
-fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Why> {
-    let detail = "k3s runs, and its network plug-in is missing: k3s.flannel-backend is \"none\"";
-    let next = "install your network plug-in now, such as Cilium or Calico: kubectl works on every server. The rest happens by itself";
+/// Without a pod network no Node becomes Ready.
+fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Trouble> {
     let lacks_plugin =
         node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
-    (backend == "none" && lacks_plugin).then(|| Why::new(Rule::NetworkPluginMissing, detail, next))
+    (backend == "none" && lacks_plugin).then_some(Trouble::NoNetworkPlugin)
 }
 
 pub(crate) fn member(member: &ListedMember) -> MemberSeen {
@@ -189,7 +188,7 @@ pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_
 }
 
 /// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.
-fn trouble(facts: &K3sFacts) -> Vec<Why> {
+fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
     // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong
     // then.
     let meant = |finding: &&JournalFinding| match facts.datastore() {
@@ -198,28 +197,11 @@ fn trouble(facts: &K3sFacts) -> Vec<Why> {
     };
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
     let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
-    let said = findings.into_iter().flatten().filter(meant).rev().map(reason);
-    let next = "remove these keys: Muster sets them";
+    let said = findings.into_iter().flatten().filter(meant).rev();
+    let said = said.map(|finding| Trouble::Logged(finding.hazard.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
-    let foreign = foreign.map(|foreign| {
-        Why::new(
-            Rule::ForeignK3sConfig,
-            format!("{} sets {}", foreign.path.display(), foreign.keys.join(", ")),
-            next,
-        )
-    });
-    foreign.chain(said).collect()
-}
-
-/// The reason for a finding. Hazards 6 and 23 both mean that the cluster knows another machine of this name:
-/// they get the rule by which servers recognise that.
-fn reason(finding: &JournalFinding) -> Why {
-    let mut why = finding.why();
-    if matches!(finding.hazard.number, 6 | 23) {
-        why.rule = Rule::NameHeld.into();
-    }
-    why
+    foreign.cloned().map(Trouble::Foreign).chain(said).collect()
 }
 
 #[cfg(test)]
@@ -253,7 +235,7 @@ mod tests {
             not_ready: Some("network not ready: cni plugin not initialized".into()),
             ..node("10.0.0.3")
         };
-        let why = plugin_missing("none", &waits).unwrap();
+        let why = plugin_missing("none", &waits).unwrap().why();
         assert!(why.rule == Rule::NetworkPluginMissing && why.next.contains("kubectl works"), "{why:?}");
         assert_eq!(plugin_missing("vxlan", &waits), None, "flannel is on its way");
         assert_eq!(plugin_missing("none", &node("10.0.0.3")), None);

@@ -36,6 +36,8 @@ pub(crate) struct Reporter {
     metrics: Metrics,
     timeline: Timeline,
     events: EventWriter,
+    /// The warnings that the edge found in this tick.
+    pub(crate) warnings: Vec<Why>,
     /// The request that the last tick refused.
     pub(crate) refusal: Option<Box<RefusalClaim>>,
 }
@@ -176,7 +178,7 @@ impl Real {
         let now = clock::since_boot();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
         self.decisions.after(now, &self.node.name, report);
-        self.reporter.refusal = crate::report::refusal(&self.node.name, report, &seen.host.short);
+        self.reporter.refusal = crate::report::refusal(&self.node.name, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
         let status = self.status(now, seen, report, &record);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
@@ -205,7 +207,7 @@ impl Real {
         };
         let shows_address = report.plan.role == Role::Server || self.settings.balances;
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
-        Status {
+        let mut status = Status {
             written_unix: clock::wall_seconds(),
             floating_address: self.floating.status(now, name).filter(|_| shows_address),
             vitals: self.vitals(now),
@@ -215,7 +217,9 @@ impl Real {
             decisions: self.decisions.status(),
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
-        }
+        };
+        status.host.splice(0..0, self.reporter.warnings.iter().cloned());
+        status
     }
 }
 

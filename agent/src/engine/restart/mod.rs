@@ -18,7 +18,6 @@ use crate::engine::Outcome;
 use crate::gossip::{PeerView, Role};
 use crate::k3s::K3sRole;
 use crate::ledger::Record;
-use crate::types::Rule;
 
 /// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
@@ -35,13 +34,15 @@ impl Real {
         let next = upcoming(&release, record, peers);
         RestartSeen {
             images: self.k3s.images.observe(now, &self.k3s.paths, release.runs.as_deref(), next),
-            unfit: release.next.as_deref().and_then(|next| self.unfit_for(next)),
+            unfit: release.next.as_deref().and_then(|next| self.host.unfit_for(next)),
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,
             leads: leader.as_ref() == Some(&self.node.name),
             etcd: self.vitals.get(now).etcd_version(),
             release,
             changed: self.k3s.changed.clone(),
+            // They are about files that Muster writes.
+            hazards: if record.adopting().is_none() { self.k3s.start_hazards() } else { Vec::new() },
             ready_since: Some(self.k3s.on_disk.1),
             reboot,
             forced: reboots == Reboots::Forced,
@@ -54,16 +55,6 @@ impl Real {
             settings: self.k3s.last_good.read(),
             wellness: Wellness::default(),
         }
-    }
-
-    /// Why this host must not start a release yet.
-    fn unfit_for(&self, release: &str) -> Option<String> {
-        let host = self.host.seen(Some(release));
-        if !host.prepared {
-            return Some(format!("waits until this host has been checked for {release}"));
-        }
-        let fault = host.short.iter().find(|why| why.rule == Rule::HostCgroupVersion)?;
-        Some(format!("waits, because {release} would not start on this host: see {}", fault.rule))
     }
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.

@@ -16,6 +16,7 @@ use super::own::drop_ins;
 use super::started::Started;
 use crate::config::{Cidr, K3sSettings, is_kept_for_life};
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use crate::k3s::trouble::StartHazard;
 use crate::k3s::{CaBundle, K3sRole, Paths};
 use crate::types::{CaHash, Rule, Why};
 
@@ -177,18 +178,13 @@ impl Permanent {
     }
 
     /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
-    pub fn contradicted(&self, paths: &Paths) -> Option<Why> {
+    pub fn contradicted(&self, paths: &Paths) -> Option<StartHazard> {
         let keys = self.keys.as_ref()?;
         let (path, key) = extra_settings(paths).into_iter().find_map(|(path, says)| {
             let (key, _) = says.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
             Some((path, key.clone()))
         })?;
-        let detail = format!(
-            "{} sets {key}, and this cluster has another value, which it keeps for life",
-            path.display()
-        );
-        let next = "take the key out of that file now: k3s would read it at its next start, and the cluster would break";
-        Some(Why::new(Rule::K3sFileContradicts, detail, next))
+        Some(StartHazard::FileContradicts { path, key })
     }
 }
 
@@ -341,6 +337,6 @@ mod tests {
         assert!(kept.keep(&paths, &["10.52.0.0/24".into()]));
         assert_eq!(kept.contradicted(&paths), None);
         fs::write_atomic(&other, b"cluster-cidr: 10.62.0.0/16\n", 0o644).unwrap();
-        assert_eq!(kept.contradicted(&paths).unwrap().rule, "k3s-file-contradicts");
+        assert_eq!(kept.contradicted(&paths).unwrap().why().rule, "k3s-file-contradicts");
     }
 }

@@ -8,6 +8,7 @@ use super::{config_file, yaml};
 use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
+use crate::k3s::trouble::Trouble;
 use crate::types::{Known, Rule, Unread, Why, try_known, try_yes};
 
 /// The faults in the files that k3s reads itself: `config.yaml`, its drop-ins and `registries.yaml`.
@@ -41,12 +42,7 @@ pub(crate) fn reasons(paths: &Paths) -> Vec<Why> {
         let next = "correct that file. Until then k3s keeps the settings that it has";
         Why::new(Rule::K3sFileUnreadable, fault.to_string(), next)
     });
-    faults.iter().map(why).chain(kept).collect()
-}
-
-pub(crate) fn why(fault: &Unread) -> Why {
-    let next = "correct or remove that file. Do not restart k3s or reboot before: k3s would not start";
-    Why::new(Rule::K3sFileUnreadable, fault.to_string(), next)
+    faults.into_iter().map(|fault| Trouble::Unreadable(fault).why()).chain(kept).collect()
 }
 
 fn unknown(path: &Path, cause: impl ToString) -> Known<()> {

@@ -6,7 +6,8 @@
 //! wins.
 
 use super::proxy::PROXIED;
-use crate::types::{Rule, Why, plain};
+use crate::k3s::trouble::logged;
+use crate::types::{Rule, Why};
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,9 +32,7 @@ pub struct JournalFinding {
 
 impl JournalFinding {
     pub fn why(&self) -> Why {
-        let rule = self.hazard.rule;
-        let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());
-        Why::new(rule, format!("{} (k3s says: {})", text(0), self.line), text(1))
+        logged(self.hazard.rule, &self.line)
     }
 }
 

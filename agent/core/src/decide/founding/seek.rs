@@ -61,7 +61,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
         plan.why.splice(0..0, restore::progress(seen));
         // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
-        plan.why.splice(at..at, seen.k3s.trouble.iter().cloned());
+        plan.why.splice(at..at, seen.k3s.reasons());
         plan.why.splice(0..0, database::hinders(seen));
     }
     plan

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::Role;
-use crate::types::{NodeId, Rule, Upgrade, Why};
+use crate::types::{NodeId, Rule, Upgrade};
 
 /// A restart that is due.
 pub(super) struct Due {
@@ -37,13 +37,12 @@ pub(super) enum Patience {
 
 /// Why k3s would not start again with the current files.
 pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
-    let fatal =
-        |why: &&Why| why.is_any(&[Rule::K3sTokenRotated, Rule::K3sCaReplaced, Rule::K3sFileContradicts]);
-    let changed = seen.host.short.iter().find(fatal);
-    let said = |why: &Why| format!("waits until {} is settled: k3s would not start again", why.rule).into();
+    let hazard = seen.heal.restart.hazards.first().map(|hazard| hazard.rule());
+    let hazard =
+        hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
     let unreadable = seen.heal.restart.settings.unreadable.as_ref();
     let unreadable = unreadable.map(|file| format!("waits until {} can be read", file.what).into());
-    unreadable.or_else(|| changed.map(said)).or_else(|| halted(seen))
+    unreadable.or(hazard).or_else(|| halted(seen))
 }
 
 /// The staged release, if it failed on some server.

@@ -192,6 +192,7 @@ pub struct RestartSeen {
     pub release: ReleaseSeen,
     /// The settings that have changed since k3s started.
     pub changed: Vec<String>,
+    pub hazards: Vec<crate::k3s::StartHazard>,
     /// When k3s's binary or files last changed; none if that was long ago.
     pub ready_since: Option<Duration>,
     /// Whether the system needs a reboot, and the configuration leaves that to Muster.

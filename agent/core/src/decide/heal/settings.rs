@@ -10,6 +10,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::rules::{Case, Says};
 use crate::gossip::{Role, Unwell};
+use crate::k3s::Trouble;
 use crate::ledger::Data;
 use crate::types::{Rule, Unread, Why, brief};
 
@@ -80,10 +81,9 @@ impl SettingsTrial {
             return (well_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
         };
         self.well_since = None;
-        let refusal =
-            seen.k3s.trouble.iter().find(|why| why.is_any(&[Rule::K3sComponentArgument, Rule::K3sAgentFlag]));
+        let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
         let (limit, cause) =
-            refusal.map_or((READY_WITHIN, &*unwell.cause), |why| (REFUSED_WITHIN, &*why.detail));
+            refusal.as_ref().map_or((READY_WITHIN, &*unwell.cause), |why| (REFUSED_WITHIN, &*why.detail));
         (lasts >= limit).then(|| SettingsVerdict::Failed(brief(cause)))
     }
 }
@@ -176,9 +176,9 @@ mod tests {
     #[test]
     fn an_argument_that_k3s_refuses_fails_sooner() {
         let mut seen = member();
-        seen.k3s.trouble.push(Why::new(Rule::K3sComponentArgument, "unknown flag", ""));
+        seen.k3s.trouble.push(Trouble::Logged(Rule::K3sComponentArgument, "unknown flag".into()));
         let failed = verdict(seen, Untried::Changed, &[(0, false), (29, false), (30, false)]);
-        assert_eq!(failed, Some(SettingsVerdict::Failed("unknown flag".into())));
+        assert!(matches!(failed, Some(SettingsVerdict::Failed(cause)) if cause.contains("unknown flag")));
     }
 
     #[test]

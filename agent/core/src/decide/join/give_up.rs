@@ -52,7 +52,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says>
     if voters.peek().is_none() || voters.any(|member| seen.is_this(member)) {
         return None;
     }
-    let cause = seen.k3s.trouble.first().map_or("k3s does not come up", |why| &*why.detail);
+    let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
     let reason = format!("{GAVE_UP} in {} s: {cause}", seen.watch.trying_for.as_secs());
     let then = "it joins as an agent, and another machine is tried";
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };

@@ -193,7 +193,7 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<Says> {
         }
     };
     let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
-    plan.why.extend(seen.k3s.trouble.iter().cloned());
+    plan.why.extend(seen.k3s.reasons());
     Says::plan(plan)
 }
 
@@ -233,7 +233,7 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     }
     let why = database::nobody_serves(seen).unwrap_or_else(|| server::no_server(seen, certificate));
     let mut plan = waits(Phase::Joining, why, WAITING_TICK);
-    plan.why.extend(seen.k3s.trouble.iter().cloned());
+    plan.why.extend(seen.k3s.reasons());
     plan
 }
 
@@ -244,6 +244,6 @@ fn starts(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
 
 /// Puts the reasons of k3s and the gate first, because they are what blocks.
 fn after_trouble(case: &Case<'_>, mut plan: Plan) -> Plan {
-    plan.why.splice(0..0, case.seen.k3s.trouble.iter().cloned());
+    plan.why.splice(0..0, case.seen.k3s.reasons());
     plan
 }

@@ -42,7 +42,8 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
         return Says::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
     }
-    let says = seen.k3s.removal_notice();
+    let notice = seen.k3s.removal_notice();
+    let says = notice.as_ref();
     let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote over its outgoing connections, but its API never serves.

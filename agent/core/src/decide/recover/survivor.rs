@@ -133,7 +133,7 @@ fn starts(
     let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
     let steps = [configure(certificate, Role::Server, None)].into_iter().chain(start);
     let mut plan = acts(Phase::Degraded, why.clone(), steps, FAST_TICK);
-    plan.why.extend(seen.k3s.trouble.iter().cloned());
+    plan.why.extend(seen.k3s.reasons());
     plan
 }
 

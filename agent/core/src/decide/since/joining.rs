@@ -80,7 +80,8 @@ impl Watcher {
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)
                 );
-                let is_queued = k3s.trouble.first().is_some_and(|why| why.rule == Rule::K3sAnotherLearner);
+                let is_queued =
+                    k3s.trouble.first().is_some_and(|last| last.rule() == Rule::K3sAnotherLearner);
                 if serves && runs && !is_queued {
                     self.watch.trying_for += passed;
                 }

@@ -275,7 +275,8 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
     ] {
         let mut seen = stranded(&ours);
         seen.k3s.voter = Known::unknown("/db/info", "500");
-        seen.k3s.trouble = vec![Why::named(rule_of_k3s, "said by k3s", "")];
+        seen.k3s.trouble =
+            vec![crate::k3s::Trouble::Logged(Rule::named(rule_of_k3s).unwrap().0, "said by k3s".into())];
         seen.watch.voted = voted;
         says(&mut seen, 2, recovery(1, 2), &ours);
         let plan = decide(&seen, &ours);
@@ -565,7 +566,7 @@ fn renumbered(ours: &Settings, logs: [u64; 3]) -> Observed {
     }
     seen.node.address = [10, 0, 1, 1].into();
     heal_of(&mut seen).own.log = end(0);
-    seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "it is not a member", "")];
+    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "it is not a member".into())];
     seen
 }
 
@@ -596,7 +597,8 @@ fn an_only_server_recovers_at_its_new_address_but_not_beside_another_one_of_its_
         record(&mut seen).peers.clear();
         record(&mut seen).voters = [("node1".to_owned(), address(9))].into();
         seen.checks.insert(address(9), Known::Absent);
-        seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "it is not a member", "")];
+        seen.k3s.trouble =
+            vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "it is not a member".into())];
         seen.now += Duration::from_secs(60);
         if let Some(other) = other {
             hears(&mut seen, other, &ours);

@@ -154,14 +154,14 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
         (claim.asks(), claim.why.to_string(), plan.why[0].rule.to_string())
     };
     assert_eq!(said(&seen).0, None);
-    let harmless = Why::new(Rule::ForeignK3sConfig, "/etc/systemd/system/k3s-agent.service.d/proxy.conf", "");
-    let held = Why::new(Rule::NameHeld, "node password rejected", "");
+    let harmless = crate::k3s::Trouble::Logged(Rule::K3sSlowDisk, String::new());
+    let held = crate::k3s::Trouble::Logged(Rule::K3sNodePassword, "node password rejected".into());
     for trouble in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
         seen.k3s.trouble = trouble;
         let (asks, old, shown) = said(&seen);
         // An agent of version 0.1.0 reads only the second value.
         assert_eq!((asks, old.as_str()), (Some(Ask::Name), "name-held"));
-        assert_eq!(shown, seen.k3s.trouble[0].rule, "people see the same as before");
+        assert_eq!(shown, seen.k3s.trouble[0].rule(), "people see the same as before");
     }
 }
 
@@ -307,7 +307,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
     let (mut seen, certificate) = member(&ours);
     std::sync::Arc::make_mut(&mut seen.record).data =
         Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
-    seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "not a member", "")];
+    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
     // The list was fetched just before the member was added.
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     let second = Duration::from_secs(1);
@@ -401,7 +401,7 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one() {
 fn a_machine_whose_address_changed_joins_anew() {
     let ours = settings(&[]);
     let (mut seen, _) = member(&ours);
-    seen.k3s.trouble = vec![Why::new(Rule::K3sNotAMember, "not a member", "")];
+    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
     // A copied disk looks the same, so the old address is probed first.
     let plan = decide(&seen, &ours);

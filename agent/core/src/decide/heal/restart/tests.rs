@@ -213,7 +213,9 @@ fn a_harmful_drop_in_is_neither_applied_nor_advised() {
     heal_of(&mut seen).restart.changed = vec!["10.yaml".into()];
     let now = seen.now;
     heal_of(&mut seen).restart.ready_since = Some(now);
-    seen.host.short.push(crate::types::Why::new(crate::types::Rule::K3sFileContradicts, "", ""));
+    let hazard =
+        crate::k3s::StartHazard::FileContradicts { path: "10.yaml".into(), key: "cluster-cidr".into() };
+    heal_of(&mut seen).restart.hazards.push(hazard);
     let plan = decide(&seen, &settings(&[]));
     let why = plan.why.iter().find(|why| why.rule == "k3s-settings-changed").unwrap();
     assert!(why.next.starts_with("waits until k3s-file-contradicts is settled"), "{why:?}");
