@@ -3,6 +3,8 @@
 //! This crate is the program: the commands, and everything that touches the world, such as the host, k3s,
 //! clouds and backups. `muster-core` makes the decisions, and `muster-gossip` carries the claims.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
+
 pub mod adopt;
 pub mod backup;
 pub mod balance;

@@ -399,7 +399,10 @@ impl LocalBackup {
 fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(String, Vec<SocketAddr>)> {
     let status = ctx.status().ok();
     let newest = status.as_ref().and_then(|status| status.backup.as_ref());
-    let here = BackupDir::new(&settings.state_dir).list().yes().cloned().unwrap_or_default();
+    let here = match BackupDir::new(&settings.state_dir).list().into_result() {
+        Err(unread) if id == "latest" => bail!("the latest backup is unknown: {unread}. Name one instead"),
+        here => here.ok().flatten().unwrap_or_default(),
+    };
     let known = later(newest.map(|newest| &*newest.id), here.last().map(|(about, _)| &*about.id));
     let id = match (id, known, store(settings)?) {
         ("latest", Some(known), _) => known.to_owned(),

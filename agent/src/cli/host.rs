@@ -9,6 +9,7 @@ use anyhow::{anyhow, bail};
 use super::{AGENT_ONLY, DONE, FAILED, Invocation, NEITHER, is_root, print_json, runtime};
 use crate::config::{ConfigError, Env, Settings, load, load_without_token};
 use crate::edge::address::floating::{NetworkCard, address_in_use};
+use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif::AddressError;
 use crate::engine::start::node_address;
@@ -252,7 +253,10 @@ fn image(root: &Path) -> anyhow::Result<PathBuf> {
     let real = root
         .canonicalize()
         .map_err(|error| anyhow!("there is no image at {}: {error}. Nothing was changed", root.display()))?;
-    if !["etc", "usr"].iter().any(|part| real.join(part).is_dir()) {
+    if fs::any_there(["etc", "usr"].map(|part| fs::known_directory(&real.join(part))))
+        .into_result()?
+        .is_none()
+    {
         bail!("there is no system in {}: is the image mounted? Nothing was changed", root.display());
     }
     Ok(real)

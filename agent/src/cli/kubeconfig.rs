@@ -49,7 +49,9 @@ pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Res
     let tls = settings.k3s.data_dir.join("server/tls");
     let own = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
     let serving = fs::known_text(&tls.join("dynamic-cert.json"));
-    let serving = serving.yes().and_then(|text| serving_certificate(text));
+    let serving = serving
+        .assume_absent("it only helps to choose an address")
+        .and_then(|text| serving_certificate(&text));
     let is_named = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
     let configured = &settings.api_addresses;
     let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_named));

@@ -103,8 +103,8 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let paths = Paths::of(settings);
     let state = || key_file::state(&paths).yes().cloned();
     let from = match requests::read::<KeysRequest>(state_dir) {
-        Ok(Some(begun)) => begun.from,
-        _ => {
+        Known::Yes(begun) => begun.from,
+        Known::Absent | Known::Unknown(_) => {
             check(&server, &paths)?;
             let from = state().context("k3s's state of encryption cannot be read. Nothing was changed")?;
             if !server.may_restart(yes, "muster secrets rotate") {

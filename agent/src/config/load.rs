@@ -219,7 +219,7 @@ fn followed(
         // A user who cannot look into the state directory changes nothing with the configured token.
         if let Known::Yes(()) = fs::known_there(&file.path(&state)) {
             tokens.fingerprint.watch(&file.path(&state));
-            tokens.problems.push(ConfigError::NextToken { unread, if_deleted: file.if_deleted });
+            tokens.problems.push(ConfigError::NextToken { unread, advice: file.advice });
         }
         None
     });

@@ -81,9 +81,9 @@ pub enum ConfigError {
     Token { what: String, source: TokenError },
     /// The cluster has changed the token, and the new one is lost. The configured one is retired.
     #[error(
-        "{unread}. It holds the token that replaced the configured one. Put a good copy back, or delete the file: {if_deleted}"
+        "{unread}. It holds the token that replaced the configured one. Put a good copy back, or delete the file: {advice}"
     )]
-    NextToken { unread: crate::types::Unread, if_deleted: &'static str },
+    NextToken { unread: crate::types::Unread, advice: &'static str },
     /// A token with surrounding characters that are probably not part of it.
     #[error("{what} {}", around.words())]
     TokenAround { what: String, around: Around },

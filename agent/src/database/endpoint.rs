@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use super::{DatabaseAddress, DatabaseKind, DatabaseTrust};
+use crate::edge::fs;
 use crate::types::{Secret, url_encoded};
 
 /// The paths where distributions keep the system's trusted CAs, in Go's search order.
@@ -44,7 +45,10 @@ impl DatabaseAddress {
             DatabaseTrust::Authorities(Some(file)) => Some(file.clone()),
             // If none exists, name the first anyway. k3s then fails instead of connecting unencrypted.
             DatabaseTrust::Authorities(None) => {
-                Some(SYSTEM.into_iter().find(|file| Path::new(file).exists()).unwrap_or(SYSTEM[0]).into())
+                let is_there = |file: &&str| {
+                    fs::known_file(Path::new(file)).assume_absent("k3s could not read it").is_some()
+                };
+                Some(SYSTEM.into_iter().find(is_there).unwrap_or(SYSTEM[0]).into())
             }
         }
     }

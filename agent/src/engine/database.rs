@@ -26,7 +26,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// One line: the cluster's id, and the revision.
 pub(super) const REVISION: StateFile<(String, i64)> = StateFile {
     name: "datastore-revision",
-    if_deleted: "this machine cannot tell whether the database was restored meanwhile. If it was, restart k3s on every machine",
+    advice: "this machine cannot tell whether the database was restored meanwhile. If it was, restart k3s on every machine",
     parse: |bytes| {
         let (cluster, revision) = std::str::from_utf8(bytes).ok()?.trim().split_once(' ')?;
         Some((cluster.to_owned(), revision.parse().ok()?))

@@ -16,10 +16,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits for a drill request. It never returns during a drill, which the plan's deadlines time.
 pub(super) async fn begins(run_dir: &Path) {
     let path = requests::path::<Hold>(run_dir);
-    if fs::known_there(&path).yes().is_some() {
+    let is_asked = || fs::known_there(&path).assume_absent("the next tick reads it again").is_some();
+    if is_asked() {
         return std::future::pending().await;
     }
-    while fs::known_there(&path).yes().is_none() {
+    while !is_asked() {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -10,7 +10,7 @@ use crate::config::other_networks;
 use crate::decide::heal::{LeaveRequest, Requests};
 use crate::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
 use crate::edge::clock;
-use crate::engine::requests::{current, read};
+use crate::engine::requests::{current, reported};
 use crate::founding::PermissionSeen;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
@@ -147,15 +147,16 @@ impl Real {
         warnings: &mut Vec<Why>,
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
-        warnings.extend(read::<MusterProgress>(state).err());
-        let (leave, stays) = match read(state).transpose().or_else(|| read(run).transpose()).transpose() {
-            Ok(leave) => (leave, None),
-            // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
-            Err(why) if record.data == Data::None => {
-                (Some(LeaveRequest { reason: why.detail.to_string() }), None)
-            }
-            Err(why) => (None, Some(why)),
-        };
+        warnings.extend(reported::<MusterProgress>(state).err());
+        let (leave, stays) =
+            match reported(state).transpose().or_else(|| reported(run).transpose()).transpose() {
+                Ok(leave) => (leave, None),
+                // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
+                Err(why) if record.data == Data::None => {
+                    (Some(LeaveRequest { reason: why.detail.to_string() }), None)
+                }
+                Err(why) => (None, Some(why)),
+            };
         Requests {
             leave,
             stays,

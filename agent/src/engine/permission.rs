@@ -69,14 +69,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let given = |record: &Record| {
             requests::delete_expired(directory.path(), directory.path(), record);
-            requests::read::<OpenRequest>(directory.path()).unwrap().map(|request| request.reason)
+            requests::read::<OpenRequest>(directory.path())
+                .into_result()
+                .unwrap()
+                .map(|request| request.reason)
         };
         let mut record = Record::new("lab");
         assert_eq!(given(&record), None);
 
         request_opening(directory.path(), 1, "the rack burnt", None).unwrap();
         assert_eq!(given(&record).as_deref(), Some("the rack burnt"));
-        let until = requests::read::<OpenRequest>(directory.path()).unwrap().unwrap().until_ms;
+        let until = requests::read::<OpenRequest>(directory.path()).required("").unwrap().until_ms;
         let left = Duration::from_millis(until) - clock::since_boot();
         assert!(REQUEST_LIFETIME / 2 < left && left <= REQUEST_LIFETIME, "{left:?}");
 

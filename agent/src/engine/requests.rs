@@ -14,22 +14,21 @@ use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
 use crate::decide::requests::{Expires, ReadAt};
 use crate::edge::clock;
+use crate::edge::fs::state::StateFile;
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
 use crate::ledger::Record;
 use crate::types::{Known, MusterProgress, Rule, Upgrade, Why, chain};
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
-    const FILE: &'static str;
-    /// The advice for an unreadable request. Empty for a drill, which then simply ends.
-    const ADVICE: &'static str;
+    /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.
+    const FILE: StateFile<Self>;
 }
 
 macro_rules! requests {
     ($($of:ty: $file:literal, $again:literal;)*) => {
         $(impl Request for $of {
-            const FILE: &'static str = $file;
-            const ADVICE: &'static str = $again;
+            const FILE: StateFile<Self> = StateFile::json($file, $again);
         })*
 
         pub(crate) const FILES: &[&str] = &[$($file),*];
@@ -50,12 +49,17 @@ requests! {
 }
 
 pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
-    directory.join(R::FILE)
+    R::FILE.path(directory)
 }
 
-/// Saves a request in the state directory, where it outlasts a reboot.
+/// Saves an operator's request in the state directory, where it outlasts a reboot. A damaged one is moved aside.
 pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
-    Ok(fs::write_json(&path::<R>(state_dir), request)?)
+    Ok(R::FILE.replace(state_dir, request)?)
+}
+
+/// [`leave`] for the agent itself: it fails on a damaged file.
+pub(crate) fn save<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
+    Ok(R::FILE.write(state_dir, request)?)
 }
 
 /// Saves a request in the run directory, where it ends with this boot.
@@ -72,27 +76,26 @@ pub(crate) fn withdraw<R: Request>(directory: &Path) -> Result<bool, FsError> {
     fs::remove(&path).map(|()| true)
 }
 
-/// Reads a request. An unreadable one is reported.
-pub(crate) fn read<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
-    let path = path::<R>(directory);
-    let unread = |cause: String| {
-        let detail = format!("the request in {} cannot be read: {cause}", path.display());
-        Why::new(Rule::RequestUnreadable, detail, R::ADVICE)
-    };
-    match fs::known_text(&path) {
-        Known::Yes(text) => serde_json::from_str(&text).map(Some).map_err(|error| unread(error.to_string())),
-        Known::Absent => Ok(None),
-        Known::Unknown(cause) => Err(unread(cause.cause.into_owned())),
-    }
+pub(crate) fn read<R: Request>(directory: &Path) -> Known<R> {
+    R::FILE.read(directory)
+}
+
+/// Reads a request, or gives the reason to report.
+pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
+    read(directory).into_result().map_err(|unread| {
+        let detail = format!("the request in {} cannot be read: {}", unread.what, unread.cause);
+        Why::new(Rule::RequestUnreadable, detail, R::FILE.advice)
+    })
 }
 
 /// Reads a request that still counts.
 pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
-    Ok(read(directory)?.filter(|request| counts(request, directory, record)))
+    Ok(reported(directory)?.filter(|request| counts(request, directory, record)))
 }
 
 fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
-    let written_unix = std::fs::metadata(path::<R>(directory)).ok().map(|file| file.mtime());
+    let file = fs::known_metadata(&path::<R>(directory)).assume_absent("the file has just been read");
+    let written_unix = file.map(|file| file.mtime());
     request
         .counts(record, ReadAt { since_boot: clock::since_boot(), unix: clock::wall_seconds(), written_unix })
 }
@@ -100,7 +103,7 @@ fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) 
 /// Deletes the requests that are over. An unreadable one is kept.
 pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) {
     fn delete<R: Request + Expires>(directory: &Path, record: &Record) {
-        if read::<R>(directory).is_ok_and(|found| found.is_some_and(|one| !counts(&one, directory, record))) {
+        if matches!(read::<R>(directory), Known::Yes(one) if !counts(&one, directory, record)) {
             finish::<R>(directory);
         }
     }

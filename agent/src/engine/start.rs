@@ -39,6 +39,7 @@ use crate::gossip::{
 use crate::identity::keys::ClusterKeys;
 use crate::k3s::config::own;
 use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::trouble::Trouble;
 use crate::k3s::{ConfigFile, Paths};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
@@ -49,6 +50,12 @@ use crate::types::{Known, Rule, Why, chain, lock};
 /// # Errors
 /// The first failure. Everything opened before it is closed again.
 pub async fn begin(settings: &Settings) -> Result<Real, Why> {
+    // k3s's file has the name and the address that a member must keep.
+    if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
+        && saved_record(settings).is_some_and(|record| record.is_member())
+    {
+        return Err(Trouble::Unreadable(unread).why());
+    }
     let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
     let told = settings.clone();
@@ -212,7 +219,8 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
         return None;
     }
     let text = fs::known_text(&Paths::of(settings).config());
-    text.yes().and_then(|text| crate::k3s::parse_config(text).ok()).filter(|file| file.by_muster)
+    let text = text.assume_absent("a member does not start while it cannot be read")?;
+    crate::k3s::parse_config(&text).ok().filter(|file| file.by_muster)
 }
 
 /// The addresses at which the configuration expects peers. Names are resolved to find the route to them.

@@ -36,7 +36,7 @@ impl Real {
         if keys_are_rotated(seen) {
             requests::finish::<KeysRequest>(&self.settings.state_dir);
         } else if let Some(Err(error)) =
-            first_key_request(seen).map(|one| requests::leave(&self.settings.state_dir, &one))
+            first_key_request(seen).map(|one| requests::save(&self.settings.state_dir, &one))
         {
             tracing::warn!(%error, "the encryption of Secrets could not begin");
         }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use crate::config::{BinarySource, K3sSettings};
+use crate::edge::fs;
 use crate::k3s::facts::parse_version;
 use crate::k3s::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
 use crate::k3s::release::{Arch, Location, candidate};
@@ -27,11 +28,10 @@ pub async fn release_to_install(settings: &K3sSettings) -> String {
 
 /// The release of a local binary. It is run only if its checksum is right.
 async fn local_release(source: &BinarySource, path: &Path, settings: &K3sSettings) -> Option<String> {
-    let download = candidate(source, path.is_dir(), settings, Arch::here()?).ok()?;
+    let is_directory = fs::known_directory(path).into_result().ok()?.is_some();
+    let download = candidate(source, is_directory, settings, Arch::here()?).ok()?;
     let Location::File(binary) = &download.artefact else { return None };
-    if !binary.is_file() {
-        return None;
-    }
+    fs::known_file(binary).assume_absent("its release is unknown either way")?;
     let expected = wanted_sum(&download).await.ok()?;
     // A copy in memory runs even if the file is not executable, and nobody can replace it after the check.
     let mut copy = File::from(memfd_create("k3s", MFdFlags::MFD_CLOEXEC).ok()?);

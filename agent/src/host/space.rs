@@ -28,7 +28,9 @@ pub fn measure_space(examined: &mut Examined, data_dir: &Path, limits: &Limits) 
 
 /// The largest directories on the disk of the data directory, with their sizes.
 fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
-    let device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let device = |path: &Path| {
+        fs::known_metadata(path).assume_absent("it is only shown").map(|metadata| metadata.dev())
+    };
     let Some(disk) = device(data_dir) else { return Vec::new() };
     // Data that was moved aside is next to it: `k3s-discarded-1`, `k3s-recovery-2`.
     let beside = data_dir.parent().unwrap_or(Path::new("/"));

@@ -40,7 +40,7 @@ impl Tree {
                 Ok(_) => return Err(HostError::Outside { path: inner }),
                 // Nothing there, or a broken link: then there must not be a link either.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    if ancestor.symlink_metadata().is_ok() {
+                    if !fs::known_there(ancestor).is_absent() {
                         return Err(HostError::Outside { path: inner });
                     }
                 }
@@ -51,6 +51,7 @@ impl Tree {
     }
 
     /// Reads the file or link at a path, if there is one. Links are not followed.
+    #[expect(clippy::disallowed_methods, reason = "it returns every error")]
     pub fn read(&self, path: &str) -> Result<Option<FileState>, HostError> {
         let at = self.at(path)?;
         let fail = |source| fs::FsError::Read { path: at.clone(), source };
@@ -145,9 +146,10 @@ impl Tree {
         match inner.canonicalize() {
             Ok(real) if real.starts_with(&root) => Ok(Some(real)),
             Ok(_) => Err(HostError::Outside { path: inner }),
-            Err(error) if error.kind() == ErrorKind::NotFound => match inner.symlink_metadata() {
-                Ok(_) => Err(HostError::Outside { path: inner }),
-                Err(_) => Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound => match fs::known_there(&inner) {
+                Known::Yes(()) => Err(HostError::Outside { path: inner }),
+                Known::Absent => Ok(None),
+                Known::Unknown(unread) => Err(fs::FsError::from(unread).into()),
             },
             Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(None),
             Err(error) => Err(fail(error)),
@@ -186,7 +188,8 @@ impl Tree {
         for name in names.iter().filter(|name| fs::is_temporary(name)) {
             let left = directory.join(name);
             // Muster makes no directories of such a name.
-            if std::fs::symlink_metadata(&left).is_ok_and(|seen| seen.is_file() || seen.is_symlink()) {
+            let seen = fs::known_entry(&left).assume_absent("a temporary file then stays");
+            if seen.is_some_and(|seen| seen.is_file() || seen.is_symlink()) {
                 fs::remove(&left)?;
             }
         }

@@ -18,6 +18,7 @@ pub struct Runner {
 ///
 /// # Errors
 /// When `/proc` cannot be read: it is then unknown whether anything runs.
+#[expect(clippy::disallowed_methods, reason = "a process may end between two reads")]
 pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(proc)? {

@@ -147,6 +147,7 @@ impl ImageTree {
         let Some(fd) = self.resolve(path, OFlag::O_PATH).map_err(|errno| fail(errno.into()))? else {
             return Ok(None);
         };
+        #[expect(clippy::disallowed_methods, reason = "it returns every error")]
         let outer = std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).map_err(fail)?;
         match outer.strip_prefix(&self.path) {
             Ok(inner) => Ok(Some(Path::new("/").join(inner))),

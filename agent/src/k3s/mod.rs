@@ -37,6 +37,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
+use crate::edge::fs;
 pub use ca::{CaBundle, CaError};
 pub use config::config_file::parse_config;
 use muster_core::k3s::token;
@@ -77,13 +78,13 @@ const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 /// Where a program of this name is, or will be installed.
 pub fn program(name: &str) -> PathBuf {
     let [usual, other] = PROGRAMS.map(|directory| Path::new(directory).join(name));
-    let stays = usual.exists() || !is_read_only(Path::new(PROGRAMS[0]));
+    let stays = !fs::known_metadata(&usual).is_absent() || !is_read_only(Path::new(PROGRAMS[0]));
     if stays { usual } else { other }
 }
 
 /// Whether the file system of a directory, or of the place where it would be made, is read-only.
 pub fn is_read_only(directory: &Path) -> bool {
-    let there = directory.ancestors().find(|at| at.exists());
+    let there = directory.ancestors().find(|at| !fs::known_metadata(at).is_absent());
     there.is_some_and(|at| statvfs(at).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
 }
 

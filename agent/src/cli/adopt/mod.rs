@@ -11,6 +11,7 @@ use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, require_root};
 use crate::decide::adoption::AdoptRequest;
 use crate::engine::requests;
+use crate::types::Known;
 use crate::types::{CaHash, Phase};
 
 /// The Lease that names the one server on which an adoption may begin. It is never renewed.
@@ -57,7 +58,7 @@ pub(super) fn adopt(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
 
 /// Whether this machine has a k3s that Muster watches, or is about to.
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    let is_asked = || matches!(requests::read(&ctx.state_dir()), Ok(Some(AdoptRequest::Watch { .. })));
+    let is_asked = || matches!(requests::read(&ctx.state_dir()), Known::Yes(AdoptRequest::Watch { .. }));
     ctx.record().is_ok_and(|record| record.adopting().is_some()) || is_asked()
 }
 

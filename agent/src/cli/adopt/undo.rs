@@ -77,7 +77,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
     let paths = ctx.local_k3s().0.with_muster_run_from(std::env::current_exe().ok().as_deref());
     let before: Before = required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
     runtime()?.block_on(async {
-        let was_running = init.state("muster").await.yes().is_some_and(|unit| unit.is_up());
+        let was_running = init.state("muster").await.into_result()?.is_some_and(|unit| unit.is_up());
         // A stopped or parked agent knows no peers.
         let status = ctx.status().ok().filter(|status| was_running && status.certificate.is_some());
         stop_installed(&*init, &["muster"]).await?;

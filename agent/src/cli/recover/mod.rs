@@ -336,7 +336,7 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
             name.clone(),
         ))
     };
-    let (at, name) = names.yes()?.iter().filter_map(written).max()?;
+    let (at, name) = names.assume_absent("it is only shown")?.iter().filter_map(written).max()?;
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }
 

@@ -17,7 +17,10 @@ const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muste
 
 /// Replaces page names with their local paths, if the manual is installed.
 pub(crate) fn on_this_machine(text: &str) -> String {
-    match MANUALS.iter().find(|at| fs::known_there(&Path::new(at).join("docs")).yes().is_some()) {
+    match MANUALS
+        .iter()
+        .find(|at| fs::known_there(&Path::new(at).join("docs")).assume_absent("it is only a hint").is_some())
+    {
         Some(at) => text.replace("docs/", &format!("{at}/docs/")),
         None => text.to_owned(),
     }

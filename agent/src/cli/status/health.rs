@@ -112,7 +112,8 @@ fn read_status(path: &Path) -> StatusRead {
     };
     let why = if summary.phase == Phase::Serving { unwell(&text, &summary.name) } else { summary.why };
     let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
-    let written = summary.written_unix.or_else(|| std::fs::metadata(path).ok().map(|file| file.mtime()));
+    let modified = || fs::known_metadata(path).assume_absent("the status then counts as old");
+    let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
     StatusRead::Status {
         phase: summary.phase,
         word: summary.phase_name,

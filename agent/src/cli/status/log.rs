@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 use crate::edge::clock;
+use crate::edge::fs;
 use crate::edge::fs::lines;
 use crate::report::Status;
 use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
@@ -110,7 +111,9 @@ async fn follow(
 ) -> anyhow::Result<u8> {
     let mut seen = None;
     loop {
-        let state = std::fs::metadata(directory.join(files::NEWER)).ok().map(|file| (file.ino(), file.len()));
+        let state = fs::known_metadata(&directory.join(files::NEWER))
+            .into_result()?
+            .map(|file| (file.ino(), file.len()));
         if state != seen {
             seen = state;
             let [older, newer] = read_files(directory)?;

@@ -107,16 +107,16 @@ impl Redactor {
     }
 }
 
-/// A file that cannot be read has no secret to look for. Its secrets are still masked by their shape.
 fn read(path: &Path) -> Option<String> {
-    fs::known_bytes(path).yes().map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+    let bytes = fs::known_bytes(path).assume_absent("its secrets are still masked by their shape")?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The files that have k3s's settings, and Muster's copies of them.
 fn files_of_k3s(root: &Path, state_dir: &Path, data_dir: &Path) -> Vec<PathBuf> {
     let list = |directory: &Path, prefix: &str| -> Vec<PathBuf> {
-        let names = fs::known_names(directory);
-        let names = names.yes().into_iter().flatten().filter(|name| name.starts_with(prefix));
+        let names = fs::known_names(directory).assume_absent("their secrets are still masked by their shape");
+        let names = names.into_iter().flatten().filter(|name| name.starts_with(prefix));
         names.map(|name| directory.join(name)).collect()
     };
     let etc = root.join("etc");

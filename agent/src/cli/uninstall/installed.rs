@@ -59,9 +59,9 @@ pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<Pa
     );
     files.extend(OF_K3S.map(|path| paths.root.join(path)));
     let links = ["kubectl", "crictl", "ctr"].map(|name| paths.binary.with_file_name(name));
-    files.extend(
-        links.into_iter().filter(|link| std::fs::read_link(link).is_ok_and(|to| to.ends_with("k3s"))),
-    );
+    for link in links {
+        files.extend(fs::known_link(&link).into_result()?.filter(|to| to.ends_with("k3s")).map(|_| link));
+    }
     files.push(paths.binary.clone());
     for unit in K3S_UNITS.map(|unit| paths.root.join(unit)) {
         files.extend([unit.with_extension("service.d"), unit.with_extension("service.env"), unit]);
@@ -76,15 +76,16 @@ pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = is_own.then(|| paths.state_dir.clone()).into_iter().collect();
     files.extend(OF_MUSTER.map(|path| paths.root.join(path)));
     let programs = paths.muster.parent().unwrap_or(&paths.root);
-    let names = fs::known_names(programs);
-    let candidates = names.yes().into_iter().flatten().filter(|name| name.starts_with(".muster-"));
+    let names = fs::known_names(programs).assume_absent("only temporary files would stay");
+    let candidates = names.into_iter().flatten().filter(|name| name.starts_with(".muster-"));
     files.extend(candidates.map(|name| programs.join(name)));
     files.push(paths.muster.clone());
     existing(files)
 }
 
+/// A path that cannot be examined stays in the list, so that its deletion fails.
 fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
-    files.into_iter().filter(|path| path.symlink_metadata().is_ok()).collect()
+    files.into_iter().filter(|path| !fs::known_there(path).is_absent()).collect()
 }
 
 /// Deletes a file or a directory. A directory that is a mount point is emptied.
@@ -92,7 +93,7 @@ fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
 /// # Errors
 /// When something is mounted inside it, which may be a volume with data. Nothing of it is deleted then.
 pub(crate) fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
-    if !path.symlink_metadata().is_ok_and(|about| about.is_dir()) {
+    if !fs::known_entry(path).into_result()?.is_some_and(|about| about.is_dir()) {
         return Ok(fs::remove(path)?);
     }
     let path = &std::fs::canonicalize(path)?;

@@ -97,7 +97,7 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     if let Some(status) = status.filter(|status| plan.leaves && status.node.role == Role::Agent) {
         println!("To delete this machine's Node, on a server: muster remove {}", status.node.name);
     }
-    if Path::new(PACKAGED).exists() {
+    if fs::known_there(Path::new(PACKAGED)).assume_absent("it is only a hint").is_some() {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
     }
     Ok(DONE)
@@ -125,7 +125,7 @@ fn owns_k3s(paths: &Paths) -> bool {
 
 /// False if the machine remains a member.
 fn leave(ctx: &Invocation, state_dir: &Path) -> anyhow::Result<bool> {
-    let was_asked = !matches!(requests::read::<LeaveRequest>(state_dir), Ok(None));
+    let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
     requests::leave(state_dir, &LeaveRequest { reason: "muster uninstall".to_owned() })?;
     let code = follow(ctx, |status| {
         let progress = leave::leaving(status);
@@ -177,7 +177,8 @@ impl Uninstall {
             paragraph!("Danger: if this is the last server, the cluster and its data are lost for good.");
         }
         let volumes = data_dir.join(VOLUMES);
-        if self.owns_k3s && fs::known_names(&volumes).yes().is_some_and(|names| !names.is_empty()) {
+        let names = fs::known_names(&volumes);
+        if self.owns_k3s && !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty()) {
             let fate = if self.args.delete_volumes {
                 "are deleted, too"
             } else {
@@ -232,7 +233,9 @@ impl Uninstall {
             println!("[x] Undo the changes to this host");
         }
         delete(&installed::of_muster(paths))?;
-        if paths.state_dir.exists() && !paths.state_dir.to_string_lossy().contains("muster") {
+        if !fs::known_there(&paths.state_dir).is_absent()
+            && !paths.state_dir.to_string_lossy().contains("muster")
+        {
             println!(
                 "{} stays, because other programs may use it. It holds secrets.",
                 paths.state_dir.display()

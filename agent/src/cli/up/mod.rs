@@ -139,7 +139,8 @@ async fn start_service(verbose: bool) -> anyhow::Result<()> {
         InitKind::OpenRc => &[("/etc/init.d/muster", OPENRC_SCRIPT, 0o755)],
     };
     // Keep a unit that an image or a package put in /usr/lib.
-    let packaged = fs::known_there(Path::new("/usr/lib/systemd/system/muster.service")).yes().is_some();
+    let packaged =
+        fs::known_there(Path::new("/usr/lib/systemd/system/muster.service")).into_result()?.is_some();
     let binary = program("muster").display().to_string();
     for (path, text, mode) in files {
         let text = text.replace(BINARY, &binary);

@@ -195,7 +195,9 @@ fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
     let is_ours = |request: &Upgrade| {
         status.certificate.as_ref().is_some_and(|ours| ours.cluster_id == request.cluster)
     };
-    let new = requests::read::<Upgrade>(&ctx.state_dir()).ok().flatten().filter(is_ours);
+    let new = requests::read::<Upgrade>(&ctx.state_dir())
+        .assume_absent("the agent does not follow it either")
+        .filter(is_ours);
     new.max(status.wanted.k3s.clone())
 }
 

@@ -108,7 +108,7 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
 }
 
 fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
-    let about = std::fs::metadata(file)?;
+    let about = fs::known_metadata(file).required("there is no such file")?;
     ensure!(
         about.is_file() && about.len() <= MAX_PROGRAM_BYTES as u64,
         "this is not a file of at most {} MiB",

@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs the trial if one is due. True when the new program is installed, and the service must restart.
 /// `alive` feeds the watchdog.
 pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
-    let own = requests::read::<MusterProgress>(&settings.state_dir).unwrap_or_default();
+    let own = requests::read::<MusterProgress>(&settings.state_dir)
+        .assume_absent("no trial begins, and the agent reports the file");
     let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
     let installed = program("muster");
     let candidate = installed.with_file_name(".muster-next");
@@ -41,7 +42,7 @@ pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
         Err(error) => own.release.at(MusterStage::Failed, &format!("{error:#}")),
     };
     tracing::warn!("Muster {result}");
-    let saved = fs::remove(&candidate).map_err(Into::into).and(requests::leave(&settings.state_dir, &result));
+    let saved = fs::remove(&candidate).map_err(Into::into).and(requests::save(&settings.state_dir, &result));
     if let Err(error) = &saved {
         tracing::warn!(error = format!("{error:#}"), "the result of the trial was not saved");
     }
@@ -94,7 +95,7 @@ async fn attempt(
 
 /// Parse it as untyped JSON, because a newer program wrote it.
 fn read(status: &Path) -> Value {
-    fs::known_text(status).yes().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    fs::known_json(status).assume_absent("the program then counts as not serving").unwrap_or_default()
 }
 
 fn hears_peers(status: &Value) -> bool {

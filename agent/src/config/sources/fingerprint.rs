@@ -35,6 +35,7 @@ type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
 
 impl SourceStamps {
     /// Looks at these files, and at these directories with everything in them that could be a drop-in.
+    #[expect(clippy::disallowed_methods, reason = "a stamp keeps the error")]
     pub(crate) fn read(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
         let mut stamps = Stamps::new();
         for directory in &directories {
@@ -79,6 +80,7 @@ pub(crate) fn is_drop_in(path: &Path) -> bool {
     name.is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.'))
 }
 
+#[expect(clippy::disallowed_methods, reason = "a stamp keeps the error")]
 fn add_stamp(path: &Path, stamps: &mut Stamps) {
     // Record both the link and its target, because either may be replaced.
     let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {

@@ -211,13 +211,15 @@ impl Places {
         let mut doubts = Vec::new();
         if let Some((only, place)) = &self.only {
             watched.watch(&self.beneath(only));
-            if !std::fs::metadata(self.beneath(only)).is_ok_and(|at| at.is_dir()) {
+            if fs::known_directory(&self.beneath(only)).assume_absent("both are errors").is_none() {
                 doubts.push(ConfigError::NoDirectory { place: place.clone(), path: only.clone() });
             }
         }
         for path in self.directories() {
             let beneath = self.beneath(&path);
-            let Ok(at) = std::fs::metadata(&beneath) else { continue };
+            let Some(at) = fs::known_metadata(&beneath).assume_absent("reading it fails, too") else {
+                continue;
+            };
             // A container's configuration is often a volume that everybody could write to, and that is
             // mounted read-only.
             let fixed = statvfs(&beneath).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY));

@@ -43,7 +43,11 @@ pub enum Loose {
 impl Trusted {
     /// The trusted owners of the tree under this root, and of the directory that was named.
     pub(crate) fn of(root: &Path, named: Option<&Path>) -> Self {
-        let of = |path: &Path| std::fs::metadata(path).map_or((0, 0), |at| (at.uid(), at.gid()));
+        let of = |path: &Path| {
+            fs::known_metadata(path)
+                .assume_absent("only root is then trusted")
+                .map_or((0, 0), |at| (at.uid(), at.gid()))
+        };
         let (owner, group) = of(root);
         let map = fs::read_text(Path::new(MAP)).ok().flatten().unwrap_or_default();
         Self { owner, group, named: named.map_or((0, 0), of), outside: !is_whole(&map) }

@@ -5,7 +5,7 @@ use crate::edge::fs::state::StateFile;
 
 pub const FILE: StateFile<NextToken> = StateFile {
     name: "next-token.json",
-    if_deleted: "this machine then uses its token file, so first write the cluster's current token there",
+    advice: "this machine then uses its token file, so first write the cluster's current token there",
     parse: NextToken::parse,
     encode: |next| Some(next.text()),
 };

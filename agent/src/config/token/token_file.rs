@@ -35,9 +35,9 @@ pub(crate) fn read_token(path: &Path) -> TokenText {
         Ok((text, _)) => TokenText::Text(text),
         Err(TokenUnread::Absent) => TokenText::Absent,
         Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
-        Err(TokenUnread::Loose(_)) => {
-            TokenText::Open(std::fs::metadata(path).map_or(0, |at| at.mode() & 0o7777))
-        }
+        Err(TokenUnread::Loose(_)) => TokenText::Open(
+            fs::known_metadata(path).assume_absent("it is only shown").map_or(0, |at| at.mode() & 0o7777),
+        ),
     }
 }
 

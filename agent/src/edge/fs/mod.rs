@@ -1,6 +1,8 @@
 //! File access: durable writes, and reads that distinguish absent from unreadable. The submodules handle text
 //! files, files of lines, state files, and mounts.
 
+#![expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
+
 pub mod lines;
 pub mod mounts;
 pub mod state;
@@ -117,6 +119,16 @@ pub fn known_metadata(path: &Path) -> Known<std::fs::Metadata> {
         Err(error) if error.kind() == ErrorKind::NotFound => Known::Absent,
         result => Known::of_result(path.display().to_string(), result),
     }
+}
+
+/// Whether a path leads to a directory.
+pub fn known_directory(path: &Path) -> Known<()> {
+    known_metadata(path).and_then(|found| if found.is_dir() { Known::Yes(()) } else { Known::Absent })
+}
+
+/// Whether a path leads to a regular file.
+pub fn known_file(path: &Path) -> Known<()> {
+    known_metadata(path).and_then(|found| if found.is_file() { Known::Yes(()) } else { Known::Absent })
 }
 
 /// Whether the path exists: yes, absent, or unknown. Symbolic links are not followed.
@@ -256,7 +268,6 @@ pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> 
 }
 
 /// Deletes a directory with everything in it, without following links. Use it only if a person asked for it.
-#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn remove_tree(path: &Path) -> Result<(), FsError> {
     if_found(std::fs::remove_dir_all(path)).map(drop).map_err(FsError::changing(path, "delete"))
 }
@@ -268,7 +279,6 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
 }
 
 /// Removes a file. It is no error if there is none.
-#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn remove(path: &Path) -> Result<(), FsError> {
     if_found(std::fs::remove_file(path)).map(drop).map_err(FsError::changing(path, "remove"))
 }
@@ -284,7 +294,6 @@ pub fn remove_directory(path: &Path) -> Result<(), FsError> {
 }
 
 /// Moves a path to another place on the same file system and syncs both directories.
-#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
     let fail = FsError::changing(from, "move aside");
     std::fs::rename(from, to).map_err(fail)?;

@@ -14,17 +14,17 @@ pub const LEARNED_AGAIN: &str = "Muster learns its content again";
 
 pub struct StateFile<T> {
     pub name: &'static str,
-    /// What follows, or must be done, when a person deletes the damaged file.
-    pub if_deleted: &'static str,
+    /// What a person must know or do about the damaged file, such as what follows if it is deleted.
+    pub advice: &'static str,
     pub parse: fn(&[u8]) -> Option<T>,
     pub encode: fn(&T) -> Option<Zeroizing<Vec<u8>>>,
 }
 
 impl<T: Serialize + DeserializeOwned> StateFile<T> {
-    pub const fn json(name: &'static str, if_deleted: &'static str) -> Self {
+    pub const fn json(name: &'static str, advice: &'static str) -> Self {
         Self {
             name,
-            if_deleted,
+            advice,
             parse: |bytes| serde_json::from_slice(bytes).ok(),
             encode: |value| serde_json::to_vec(value).ok().map(Zeroizing::new),
         }
@@ -94,7 +94,7 @@ impl<T> AnyStateFile for StateFile<T> {
 
     fn damage(&self, directory: &Path) -> Option<Why> {
         let unread = self.read(directory).into_result().err()?;
-        let next = format!("put a good copy back, or delete the file: {}", self.if_deleted);
+        let next = format!("put a good copy back, or delete the file: {}", self.advice);
         Some(Why::new(Rule::StateFileUnreadable, unread.to_string(), next))
     }
 }

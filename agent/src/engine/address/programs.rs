@@ -49,12 +49,13 @@ pub(crate) async fn stop_unwanted(settings: &Settings, init: &Arc<dyn Init>) {
 /// Stops programs whose files are Muster's.
 async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
     for Program { name, file, .. } in programs {
-        let ours =
-            fs::known_text(Path::new(file)).yes().is_some_and(|text| text.starts_with(KEPT.trim_end()));
-        if !ours {
+        let text = fs::known_text(Path::new(file)).assume_absent("the program may be somebody else's");
+        if !text.is_some_and(|text| text.starts_with(KEPT.trim_end())) {
             continue;
         }
-        if init.state(name).await.yes().is_some_and(|state| state.enabled || state.is_up()) {
+        // One whose state is unknown may still hold the address.
+        let state = init.state(name).await;
+        if !state.is_absent() && state.yes().is_none_or(|state| state.enabled || state.is_up()) {
             for outcome in [init.disable(name).await, init.stop(name, PROGRAM_TIMEOUT).await] {
                 if let Err(error) = outcome {
                     tracing::warn!(program = name, "{}", chain(&error));
@@ -81,7 +82,8 @@ pub(crate) fn yields(run_dir: &Path, other: bool) {
 
 /// Whether a running agent reports that another machine has the floating address.
 pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
-    let at = fs::known_text(&mark(run_dir)).yes().and_then(|text| text.trim().parse::<u64>().ok());
+    let text = fs::known_text(&mark(run_dir)).assume_absent("Keepalived then decides alone");
+    let at = text.and_then(|text| text.trim().parse::<u64>().ok());
     at.is_some_and(|at| clock::since_boot().as_secs().saturating_sub(at) < NOTE_LIFETIME_SECONDS)
 }
 

@@ -58,7 +58,8 @@ impl Real {
         if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
-        let request = requests::read::<OpenRequest>(&self.settings.run_dir).unwrap_or_default();
+        let request =
+            requests::read::<OpenRequest>(&self.settings.run_dir).assume_absent("nobody has then allowed it");
         let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
         let view = self.view.borrow().clone();
         let has = |peer: &&crate::gossip::Peer| {

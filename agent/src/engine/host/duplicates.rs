@@ -34,7 +34,8 @@ impl Duplicates {
 /// Reads the ids that distinguish this machine from others. Empty and placeholder values are ignored.
 pub(crate) fn fingerprint() -> Fingerprint {
     let read = |path: &str| {
-        let text = fs::known_text(Path::new(path)).yes().map(|text| text.trim().to_ascii_lowercase())?;
+        let text = fs::known_text(Path::new(path)).assume_absent("a missing id is never compared")?;
+        let text = text.trim().to_ascii_lowercase();
         (!tells_nothing(&text)).then_some(text)
     };
     Fingerprint { machine_id: read("/etc/machine-id"), product_uuid: read("/sys/class/dmi/id/product_uuid") }
@@ -48,7 +49,11 @@ fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
     let product_uuid = seen.product_uuid.filter(|_| container(&Tree::new(Path::new("/"))).is_absent());
     let mac = fs::known_text(&Path::new("/sys/class/net").join(interface).join("address"));
     let key = IdentityHashKey::derive(&settings.cluster, token);
-    IdentityHashes::of(&key, &Fingerprint { product_uuid, ..seen }, mac.yes().map(String::as_str))
+    IdentityHashes::of(
+        &key,
+        &Fingerprint { product_uuid, ..seen },
+        mac.assume_absent("a missing id is never compared").as_deref(),
+    )
 }
 
 /// One reason for each thing that is shared. A node at this node's own address may be this machine before it

@@ -201,7 +201,7 @@ impl K3s {
         (self.running, self.changed) = self.compared();
         let settings = own::with_users_keys(&self.settings, &self.paths).0;
         self.keys = KeysSeen {
-            count: key_file::count(&self.paths).yes().copied(),
+            count: key_file::count(&self.paths).assume_absent("no step is taken without a count"),
             wanted: encryption::is_wanted(&settings, &self.paths),
             obstacle: encryption::obstacle(&settings, &self.paths, &self.version()),
             on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
@@ -245,7 +245,10 @@ impl K3s {
     /// The servers that k3s on this agent knows.
     fn listed_servers(&self) -> Vec<IpAddr> {
         let kept = self.paths.data_dir.join("agent/etc/k3s-agent-load-balancer.json");
-        fs::known_text(&kept).yes().map(|text| listed(text)).unwrap_or_default()
+        fs::known_text(&kept)
+            .assume_absent("the servers in gossip then count")
+            .map(|text| listed(&text))
+            .unwrap_or_default()
     }
 
     fn installed(&self) -> Option<&str> {

@@ -44,8 +44,9 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn new(run_dir: &Path, started: Duration) -> Self {
-        let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).yes().is_some();
-        let unit = unit_warning(fs::known_text(Path::new(UNIT.0)).yes().map(String::as_str), packaged);
+        let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
+        let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
+        let unit = unit_warning(found.as_deref(), packaged.is_some());
         if let Some(why) = &unit {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }

@@ -26,7 +26,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Real {
     pub(super) fn read_restarts(&mut self, now: Duration, record: &Record, peers: &PeerView) -> RestartSeen {
-        let is_set = |flag: &&str| fs::known_there(Path::new(flag)).yes().is_some();
+        let is_set =
+            |flag: &&str| fs::known_there(Path::new(flag)).assume_absent("nothing reboots").is_some();
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         let reboots = self.settings.healing.reboots;
         let reboot = reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);

@@ -201,7 +201,7 @@ impl Fetch {
         let before = move || {
             // It was verified before it got its name.
             if staged {
-                return Ok(fs::known_there(&binary).yes().is_some());
+                return Ok(fs::known_there(&binary).into_result()?.is_some());
             }
             let runs = runs.filter(|runs| *runs != wanted);
             if kept::exchange(&binary, &data_dir, runs.as_deref(), &wanted)? {

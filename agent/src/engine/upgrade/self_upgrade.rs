@@ -20,6 +20,7 @@ use crate::engine::{Outcome, requests};
 use crate::k3s::release::Arch;
 use crate::k3s::{PACKAGED, is_read_only, program};
 use crate::ledger::Record;
+use crate::types::Known;
 use crate::types::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
 
 /// The largest program, in bytes.
@@ -91,6 +92,10 @@ fn has_caught_up(stage: MusterStage, release: Ordering) -> bool {
 
 impl Real {
     pub(crate) fn fetch_muster(&mut self, release: MusterRelease, from: &[IpAddr]) -> Outcome {
+        // The file may say that this release has failed here.
+        if let Known::Unknown(unread) = requests::read::<MusterProgress>(&self.settings.state_dir) {
+            return Outcome::Refused(unread.to_string());
+        }
         let (own, now) = (&mut self.self_upgrade, clock::since_boot());
         if let Some(result) = own.job.poll().filter(|result| result.release == release) {
             own.retry_at = now + RETRY_DELAY;
@@ -109,7 +114,7 @@ impl Real {
     }
 
     pub(crate) fn try_muster(&mut self) -> Outcome {
-        let own = requests::read::<MusterProgress>(&self.settings.state_dir).unwrap_or_default();
+        let own = requests::read::<MusterProgress>(&self.settings.state_dir).assume_absent("no trial begins");
         let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
         let outcome = self.save_progress(&own.release.at(MusterStage::Trial, ""));
         self.self_upgrade.begins_trial = outcome == Outcome::Done;
@@ -117,7 +122,7 @@ impl Real {
     }
 
     fn save_progress(&self, progress: &MusterProgress) -> Outcome {
-        let saved = requests::leave(&self.settings.state_dir, progress);
+        let saved = requests::save(&self.settings.state_dir, progress);
         saved.map_or_else(Outcome::failed, |()| Outcome::Done)
     }
 }
@@ -133,7 +138,8 @@ impl Download {
     /// from.
     async fn run(self, release: MusterRelease) -> MusterProgress {
         let directory = self.state_dir.join(DIRECTORY);
-        for name in fs::known_names(&directory).yes().into_iter().flatten() {
+        for name in &fs::known_names(&directory).assume_absent("older programs then stay").unwrap_or_default()
+        {
             if release.sums.values().all(|sum| sum != name)
                 && let Err(error) = fs::remove(&directory.join(name))
             {

@@ -136,16 +136,10 @@ impl View<'_> {
     }
 
     fn place(&self, part: &Path, path: &Path) -> Result<PathKind, DiscardError> {
-        let kind = match std::fs::symlink_metadata(path) {
-            Ok(metadata) => metadata.file_type(),
-            Err(error) if is_absence(&error) => return Ok(PathKind::Absent),
-            Err(error) => return Err(unread(path, &error)),
-        };
+        let Some(kind) = fs::known_entry(path).into_result()? else { return Ok(PathKind::Absent) };
         if kind.is_symlink() {
             return match std::fs::canonicalize(path) {
-                Ok(target) if target.is_dir() && !target.starts_with(self.data) => {
-                    Ok(PathKind::Elsewhere(target))
-                }
+                Ok(target) if self.is_outside(&target)? => Ok(PathKind::Elsewhere(target)),
                 Err(error) if is_absence(&error) && is_disk(part) => {
                     Err(DiscardError::Nowhere(path.to_owned()))
                 }
@@ -163,6 +157,11 @@ impl View<'_> {
         Ok(if split { PathKind::Split } else { PathKind::Whole })
     }
 
+    /// Whether the target of a link is a directory outside the data directory.
+    fn is_outside(&self, target: &Path) -> Result<bool, DiscardError> {
+        Ok(!target.starts_with(self.data) && fs::known_directory(target).into_result()?.is_some())
+    }
+
     /// Whether a link beneath a directory leads to another disk, present or missing, or the directory
     /// contains a subvolume.
     fn leads_out(&self, part: &Path, directory: &Path, depth: u32) -> Result<bool, DiscardError> {
@@ -171,7 +170,7 @@ impl View<'_> {
             let Some(metadata) = fs::known_entry(&path).into_result()? else { continue };
             let out = if metadata.is_symlink() {
                 match std::fs::canonicalize(&path) {
-                    Ok(to) => to.is_dir() && !to.starts_with(self.data),
+                    Ok(to) => self.is_outside(&to)?,
                     Err(_) => is_disk(&part),
                 }
             } else {
@@ -218,9 +217,9 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
 
 /// The dangling link that makes a path seem absent, if any. Its disk is missing, so the data may still exist.
 pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
-    let there = path.ancestors().find(|at| std::fs::symlink_metadata(at).is_ok())?;
-    let link = std::fs::symlink_metadata(there).is_ok_and(|metadata| metadata.is_symlink());
-    (link && std::fs::metadata(there).is_err_and(|error| is_absence(&error))).then(|| there.to_owned())
+    let there = path.ancestors().find(|at| !fs::known_there(at).is_absent())?;
+    let link = fs::known_link(there).assume_absent("the path is then unknown, not absent").is_some();
+    (link && std::fs::canonicalize(there).is_err_and(|error| is_absence(&error))).then(|| there.to_owned())
 }
 
 fn is_a_persons(part: &Path) -> bool {

@@ -71,8 +71,8 @@ async fn attempt(
     binary_sum: &str,
     data_dir: &Path,
 ) -> Result<(), AttemptError> {
-    let is_directory = matches!(source, BinarySource::Path(path) if path.is_dir());
-    let binary = candidate(source, is_directory, settings, arch).map_err(AttemptError::Source)?;
+    let binary =
+        candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
     // Images run as root. An operator who pins the binary does not trust the mirror.
     if matches!(&binary.sums, Location::Url(url) if binary.said.is_some() && !is_trusted(url, settings)) {

@@ -179,9 +179,8 @@ async fn attempt(
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
-    let is_directory = matches!(source, BinarySource::Path(path) if path.is_dir());
-    let candidate =
-        candidate(source, is_directory, wanted.settings, wanted.arch).map_err(AttemptError::Source)?;
+    let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
+        .map_err(AttemptError::Source)?;
     let sha256 = wanted_sum(&candidate).await?;
     let place = candidate.artefact.to_string();
     let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
@@ -262,7 +261,7 @@ fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
     let name =
         |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     match &candidate.artefact {
-        Location::File(binary) if binary.parent() == path.parent() && binary.is_file() => {
+        Location::File(binary) if binary.parent() == path.parent() && !fs::known_file(binary).is_absent() => {
             AttemptError::NoSums {
                 place,
                 directory: fs::directory_of(path).display().to_string(),

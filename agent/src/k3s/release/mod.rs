@@ -13,6 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use crate::config::{BinarySource, K3sSettings};
+use crate::edge::fs;
 pub use crate::types::Sha256;
 
 /// A processor architecture that k3s is released for.
@@ -224,6 +225,11 @@ pub enum SourceError {
         "{url} is not https: set the binary's checksum in k3s.sha256, or its location in k3s.checksums (a path or https)"
     )]
     Open { url: String },
+}
+
+fn is_directory(source: &BinarySource) -> bool {
+    let BinarySource::Path(path) = source else { return false };
+    fs::known_directory(path).assume_absent("opening it as a file reports the cause").is_some()
 }
 
 /// The download that a source refers to. `is_directory` distinguishes a baked directory from a file.

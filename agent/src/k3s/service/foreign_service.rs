@@ -38,19 +38,20 @@ pub fn copy_path(paths: &Paths) -> PathBuf {
 
 /// Keeps a copy of a foreign service file that is about to be replaced, if it gives k3s flags.
 pub fn keep_copy(paths: &Paths, ours: &WantedFile) -> Result<(), FsError> {
-    match fs::known_text(&ours.path) {
-        // The copy may hold a token.
-        Known::Yes(text) if !is_musters_service(&text) && !flags(&text).is_empty() => {
-            fs::write_atomic(&copy_path(paths), text.as_bytes(), 0o600)
-        }
-        _ => Ok(()),
+    let Some(bytes) = fs::read(&ours.path)? else { return Ok(()) };
+    let text = String::from_utf8_lossy(&bytes);
+    if is_musters_service(&text) || flags(&text).is_empty() {
+        return Ok(());
     }
+    // The copy may hold a token.
+    fs::write_atomic(&copy_path(paths), &bytes, 0o600)
 }
 
 /// Names the flags of a replaced service for as long as its copy exists.
 pub fn why_replaced(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
-    let flags = flags(fs::known_text(&copy).yes()?).join(", ");
+    let bytes = fs::known_bytes(&copy).assume_absent("it only gives a warning")?;
+    let flags = flags(&String::from_utf8_lossy(&bytes)).join(", ");
     let detail = format!(
         "another tool replaced k3s's service, and Muster put its own back. k3s starts without {flags}"
     );

@@ -61,6 +61,7 @@ pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Res
 }
 
 /// The names of the needed directories. `None` if that is unknown, or if k3s has changed since the boot.
+#[expect(clippy::disallowed_methods, reason = "every failed read makes the answer unknown")]
 fn needed(data: &Path, processes: &Path, booted_unix: i64) -> Option<BTreeSet<OsString>> {
     let current = data.join("current");
     if std::fs::symlink_metadata(&current).ok()?.mtime() >= booted_unix {
