@@ -45,6 +45,11 @@ impl Discarded {
 /// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
 /// of its own, and in the database's own one. The oldest first.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
+    Ok(find(data)?.into_iter().map(|aside| DiscardedDir { bytes: size(&aside.path), ..aside }).collect())
+}
+
+/// [`list`] without the sizes, which take time.
+pub fn find(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     let own = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let beside = data.parent().unwrap_or(Path::new("/"));
     let mut found = Vec::new();
@@ -58,8 +63,7 @@ pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
             .iter()
             .filter_map(|name| {
                 let number = name.strip_prefix(&prefix)?.parse().ok()?;
-                let path = place.join(name);
-                Some(DiscardedDir { bytes: size(&path), path, number, newest: false })
+                Some(DiscardedDir { bytes: 0, path: place.join(name), number, newest: false })
             })
             .collect();
         here.sort_by_key(|aside| aside.number);

@@ -6,4 +6,4 @@ mod seen;
 
 pub use name::{DAY, HOUR, made_at};
 pub use restorer::Restorer;
-pub use seen::BackupsSeen;
+pub use seen::{BackupCauses, BackupsSeen};

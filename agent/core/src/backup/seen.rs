@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::gossip::BackupClaim;
+use crate::types::Rule;
 
 /// The local backups, and the results of the last steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,6 +26,19 @@ pub struct BackupsSeen {
     pub upload_failed: Option<(Duration, String)>,
     /// When this agent last tried to test a backup.
     pub tested_unix: Option<i64>,
+    /// When the last step began.
+    pub began: Duration,
+    /// The causes of the last attempts that failed. The fields above have their times.
+    pub causes: BackupCauses,
+}
+
+/// Why the last attempts failed to make or copy, to upload, and to test a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupCauses {
+    /// With the rule of k3s's journal that explains it, if no retry cures it.
+    pub not_made: Option<(String, Option<Rule>)>,
+    pub not_uploaded: Option<String>,
+    pub not_restored: Option<String>,
 }
 
 impl BackupsSeen {

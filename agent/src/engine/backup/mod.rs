@@ -1,6 +1,5 @@
 //! Reads this machine's backups, and starts the steps that `decide/backups.rs` plans.
 
-mod failures;
 mod probes;
 pub(super) mod restore;
 mod worker;
@@ -13,7 +12,7 @@ use super::tasks::{Job, Probe};
 use crate::backup::store::Store;
 use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
 use crate::config::Settings;
-use crate::decide::{BackupStep, Observed, tasks};
+use crate::decide::{BackupStep, Observed, tasks, warnings};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::http::serve::HttpServer;
@@ -24,9 +23,8 @@ use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
 use crate::types::{ClusterId, Known, Rule, Why};
-use failures::Failures;
 use probes::{Heartbeat, Search};
-use worker::{Finished, Worker, not_stored};
+use worker::{Finished, Worker};
 
 pub(super) struct Backups {
     /// None on a machine with a worker token, which cannot decrypt backups.
@@ -41,7 +39,6 @@ pub(super) struct Backups {
     /// The directory's file names when it was last read for this cluster, and when it was last pruned.
     listed: Option<(ClusterId, Vec<String>)>,
     pruned: Vec<String>,
-    failures: Failures,
 }
 
 impl Backups {
@@ -74,16 +71,10 @@ impl Backups {
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
             listed: None,
             pruned: Vec::new(),
-            failures: Failures::default(),
         }
     }
 
     pub(super) fn run_probes(&mut self, seen: &Observed) {
-        self.failures.forget_outdated(
-            &self.seen,
-            seen.now,
-            seen.peers.live().filter_map(|claim| claim.backup.as_ref()),
-        );
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
         let restores = worker.settings.backups.store.as_ref().is_some_and(|store| store.restores);
@@ -100,8 +91,10 @@ impl Backups {
         k3s: String,
         wake: &Arc<Notify>,
     ) {
-        if let Some(worker) = self.worker.clone() {
-            self.job.begin(wake, async move { worker.run(step, &certificate, &k3s).await });
+        if let Some(worker) = self.worker.clone()
+            && self.job.begin(wake, async move { worker.run(step, &certificate, &k3s).await })
+        {
+            self.seen.began = clock::since_boot();
         }
     }
 
@@ -112,16 +105,14 @@ impl Backups {
             Some(Finished::MadeOrCopied(failed)) => {
                 let before = seen.attempted.map_or(0, |(_, failures)| failures);
                 let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
-                // A single failure is normal while the token changes.
-                (seen.attempted, self.failures.not_made) =
-                    (Some((now, failures)), failed.filter(|_| before > 0));
+                (seen.attempted, seen.causes.not_made) = (Some((now, failures)), failed);
             }
             Some(Finished::Tested(failed)) => {
-                (seen.tested_unix, self.failures.not_restored) = (Some(clock::wall_seconds()), failed);
+                (seen.tested_unix, seen.causes.not_restored) = (Some(clock::wall_seconds()), failed);
             }
             Some(Finished::Uploaded(id, failed)) => {
                 seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
-                (seen.upload_failed, self.failures.not_uploaded) =
+                (seen.upload_failed, seen.causes.not_uploaded) =
                     (failed.is_some().then_some((now, id)), failed);
             }
             None => {}
@@ -205,22 +196,22 @@ impl Backups {
     }
 
     /// Why backups fail, if they do.
-    pub(super) fn why(&self) -> Option<Why> {
-        let worker = self.worker.as_ref()?;
-        let failed = self.heartbeat.output.peek(Clone::clone).or_else(|| self.failures.first().cloned());
-        let unfit =
-            |cause| Why { next: "correct that, then: systemctl restart muster".into(), ..not_stored(cause) };
-        failed.or_else(|| self.unfit.as_ref().map(unfit)).or_else(|| {
-            let detail =
-                format!("other machines cannot fetch backups here: {}", self.served.as_ref()?.failure()?);
+    pub(super) fn warnings(&self, seen: &Observed) -> Vec<Why> {
+        let Some(worker) = &self.worker else { return Vec::new() };
+        let unfit = |cause| {
+            warnings::not_stored(&format!("{cause:#}"), "correct that, then: systemctl restart muster")
+        };
+        let unshared = self.served.as_ref().and_then(HttpServer::failure).map(|cause| {
             // Nobody may stop k3s for this.
             let next = if HELD_BY_K3S.contains(&worker.settings.gossip_port) {
                 "everything else works. To copy backups, set another gossip-port on all machines within a few minutes"
             } else {
                 "free the port, or set another gossip-port on all machines within a few minutes; tried again by itself"
             };
-            Some(Why::new(Rule::BackupNotShared, detail, next))
-        })
+            Why::new(Rule::BackupNotShared, format!("other machines cannot fetch backups here: {cause}"), next)
+        });
+        let failed = self.heartbeat.output.peek(Clone::clone).into_iter().chain(warnings::of_backups(seen));
+        failed.chain(self.unfit.as_ref().map(unfit)).chain(unshared).collect()
     }
 
     pub(super) fn stop(&mut self) {

@@ -13,7 +13,7 @@ use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::founding::Certificate;
 use crate::k3s::service::logtext;
-use crate::types::{ClusterId, Rule, Why};
+use crate::types::{ClusterId, Rule};
 
 pub(super) struct Worker {
     pub(super) settings: Settings,
@@ -26,36 +26,29 @@ pub(super) struct Worker {
 pub(super) enum Finished {
     /// The names of the files that are left.
     Pruned(Vec<String>),
-    MadeOrCopied(Option<Why>),
-    Tested(Option<Why>),
-    Uploaded(String, Option<Why>),
-}
-
-pub(super) fn not_stored(cause: &anyhow::Error) -> Why {
-    let detail = format!("the store does not have the newest backup: {cause:#}");
-    Why::new(Rule::BackupNotStored, detail, "tried again every 5 minutes; see docs/backups.md")
+    MadeOrCopied(Option<(String, Option<Rule>)>),
+    Tested(Option<String>),
+    Uploaded(String, Option<String>),
 }
 
 /// etcd's gateway reaches its own member through k3s's proxy, if there is one. No retry cures that.
-fn not_made(cause: &anyhow::Error) -> Why {
-    let detail = format!("{cause:#}");
-    let proxy = logtext::read(&detail).pop().filter(|finding| finding.hazard.rule == Rule::K3sProxy);
-    let next = proxy.map_or("tried again within 5 minutes".into(), |finding| finding.why().next);
-    Why::new(Rule::BackupFailed, detail, next)
+fn not_made(cause: &anyhow::Error) -> (String, Option<Rule>) {
+    let cause = logged(Rule::BackupFailed, format!("{cause:#}"));
+    let rule = logtext::read(&cause).pop().map(|finding| finding.hazard.rule);
+    (cause, rule.filter(|rule| *rule == Rule::K3sProxy))
 }
 
-fn logged(why: Why) -> Why {
-    tracing::warn!(rule = %why.rule, "{}", why.detail);
-    why
+fn logged(rule: Rule, cause: String) -> String {
+    tracing::warn!(%rule, "{cause}");
+    cause
 }
 
 impl Worker {
     /// `k3s` is the release that runs here.
     pub(super) async fn run(&self, step: BackupStep, certificate: &Certificate, k3s: &str) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
-        let made_or_copied = |result: anyhow::Result<()>| {
-            Finished::MadeOrCopied(result.as_ref().err().map(not_made).map(logged))
-        };
+        let made_or_copied =
+            |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(not_made));
         match step {
             BackupStep::Prune { keep } => {
                 backup_dir.prune(cluster, clock::wall_seconds(), keep.as_deref());
@@ -71,10 +64,13 @@ impl Worker {
                 let copied = self.copy(&id, &from, cluster).await;
                 made_or_copied(copied.with_context(|| format!("backup {id} could not be copied here")))
             }
-            BackupStep::Test { id, from } => Finished::Tested(self.test(&id, &from).await.map(logged)),
+            BackupStep::Test { id, from } => Finished::Tested(self.test(&id, &from).await),
             BackupStep::Upload { id, keep } => {
                 let failed = self.upload(&id, cluster, keep.as_deref()).await.err();
-                Finished::Uploaded(id, failed.as_ref().map(not_stored).map(logged))
+                Finished::Uploaded(
+                    id,
+                    failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
+                )
             }
         }
     }
@@ -112,8 +108,8 @@ impl Worker {
         tokio::task::spawn_blocking(keep).await?
     }
 
-    /// Returns a reason if the backup is bad.
-    async fn test(&self, id: &str, from: &[IpAddr]) -> Option<Why> {
+    /// Returns the cause if the backup is bad.
+    async fn test(&self, id: &str, from: &[IpAddr]) -> Option<String> {
         let result =
             drill::run(&self.settings, &self.finder, id, &self.places(from), self.init.as_ref()).await;
         // Another machine may have the room for it.
@@ -124,9 +120,7 @@ impl Worker {
             tracing::info!(id, objects = drilled.objects, seconds = drilled.seconds, "a backup was tested");
             return None;
         };
-        let detail = format!("backup {id} could not be restored in a test: {cause}");
-        let next = "make another one and test it: muster backup now, then muster backup drill latest";
-        Some(Why::new(Rule::DrillFailed, detail, next))
+        Some(logged(Rule::DrillFailed, format!("backup {id} could not be restored in a test: {cause}")))
     }
 
     async fn upload(&self, id: &str, cluster: &ClusterId, keep: Option<&str>) -> anyhow::Result<()> {
@@ -147,7 +141,7 @@ mod tests {
     #[test]
     fn a_backup_that_a_proxy_refuses_names_the_way_out() {
         let refused = anyhow!("etcd answers 503: Error while dialing: failed to do connect handshake");
-        assert!(not_made(&refused).next.contains("NO_PROXY"));
-        assert_eq!(not_made(&anyhow!("no space left on device")).next, "tried again within 5 minutes");
+        assert_eq!(not_made(&refused).1, Some(Rule::K3sProxy));
+        assert_eq!(not_made(&anyhow!("no space left on device")).1, None);
     }
 }

@@ -19,6 +19,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A path changes only with cables and tunnels.
 const INTERVAL: Duration = Duration::from_secs(3_600);
 
+/// How soon a narrow path is measured again, so that its warning ends with its cause.
+const NARROW_INTERVAL: Duration = Duration::from_secs(300);
+
 /// Peers measured at once: a few datagrams to each. In a larger group the next ones get their turn an hour
 /// later.
 const PEERS_PER_ROUND: usize = 8;
@@ -85,13 +88,19 @@ impl Sensor for PathSensor {
     const DELAY: Duration = RETRY_DELAY;
 
     async fn read(&mut self, output: &Output<NarrowPaths>) -> Duration {
-        let peers = peers_of_round(&self.live(), self.round);
+        let narrow = || output.peek(|paths| paths.narrow.keys().copied().collect::<BTreeSet<_>>());
+        let suspects = &narrow() & &self.live();
+        let peers = peers_of_round(&if suspects.is_empty() { self.live() } else { suspects }, self.round);
         self.round = if peers.is_empty() { 0 } else { self.round + 1 };
         let seen = if peers.is_empty() { Vec::new() } else { (self.measure)(peers).await };
         // Peers that fell silent meanwhile are no longer listed.
         let live = self.live();
         output.update(|paths| paths.update(&live, &seen));
-        if self.round == 0 { RETRY_DELAY } else { INTERVAL }
+        match self.round {
+            0 => RETRY_DELAY,
+            _ if narrow().is_empty() => INTERVAL,
+            _ => NARROW_INTERVAL,
+        }
     }
 }
 
@@ -146,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn paths_are_measured_once_a_peer_is_live_and_then_every_hour() {
+    async fn paths_are_measured_once_a_peer_is_live_and_a_narrow_one_again_soon() {
         let begun = tokio::time::Instant::now();
         let (show, view) = watch::channel(Arc::new(PeerView::default()));
         let wake = Arc::new(tokio::sync::Notify::new());
@@ -165,7 +174,7 @@ mod tests {
             there.peers.insert(peer.claim.owner.clone(), peer);
         }
         show.send(Arc::new(there)).unwrap();
-        for second in [180, 3_780] {
+        for second in [180, 480] {
             wake.notified().await;
             let measured: BTreeSet<_> = probe.get(Duration::ZERO).narrow.into_keys().collect();
             assert_eq!((begun.elapsed().as_secs(), measured), (second, addresses([2])));

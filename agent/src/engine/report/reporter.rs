@@ -16,7 +16,7 @@ use crate::engine::Real;
 use crate::engine::{Outcome, Report};
 use crate::gossip::{RefusalClaim, Role};
 use crate::ledger::{Data, Record};
-use crate::report::discarded::{self, Discarded};
+use crate::report::discarded::{self, Discarded, DiscardedDir};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, Timeline, status};
 use crate::types::{Phase, Rule, Why, lock};
@@ -135,15 +135,20 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
 #[derive(Default)]
 struct DiscardedSize {
     counted: Arc<Mutex<Discarded>>,
-    last: Option<(Duration, u64)>,
+    /// When the last measurement began, the ledger's count of discards then, and the directories.
+    last: Option<(Duration, u64, Vec<DiscardedDir>)>,
 }
 
 impl DiscardedSize {
-    /// The last measurement. Starts another one if it is old or more data was discarded.
+    /// The last measurement of the directories that are there now. Starts another one if it is old.
     fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
-        if self.last.is_none_or(|(at, before)| now.saturating_sub(at) >= MEASURE_INTERVAL || before != number)
-        {
-            self.last = Some((now, number));
+        let Ok(found) = discarded::find(data) else { return Discarded::default() };
+        let same = self.last.as_ref().filter(|(_, before, listed)| *before == number && *listed == found);
+        if same.is_none() {
+            self.counted = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
+        }
+        if same.is_none_or(|(at, ..)| now.saturating_sub(*at) >= MEASURE_INTERVAL) {
+            self.last = Some((now, number, found));
             let (counted, data) = (Arc::clone(&self.counted), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {
                 Ok(sum) => *lock(&counted) = sum,
@@ -197,9 +202,9 @@ impl Real {
             reporter.unit.clone(),
             discarded_warning(&discarded),
             self.floating.why(),
-            self.backups.why(),
             crate::engine::tasks::last_panic(now),
         ];
+        let notes = notes.into_iter().flatten().chain(self.backups.warnings(seen));
         let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
         let name = |id: &str| {
             let mut claims = seen.peers.peers.values().map(|peer| &peer.claim);
@@ -214,7 +219,7 @@ impl Real {
             vitals: self.vitals(now),
             backup: self.backups.status(seen, self.claim.as_ref()),
             refusal: self.reporter.refusal.clone(),
-            notes: notes.into_iter().flatten().chain(settings).chain(self.k3s.foreign_services()).collect(),
+            notes: notes.chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
@@ -280,6 +285,21 @@ mod tests {
         let silent = |seconds: u32| format!("1 of 3 lives; missing: node2, silent for {seconds} s; node3");
         assert_eq!(without_durations(&silent(5)), without_durations(&silent(60)));
         assert_ne!(without_durations("1 of 3 machines"), without_durations("2 of 3 machines"));
+    }
+
+    #[tokio::test]
+    async fn the_warning_about_discarded_data_ends_with_the_data() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, aside) = (root.path().join("k3s"), root.path().join("k3s-discarded-1"));
+        fs::create_directory(&aside, 0o700).unwrap();
+        let mut size = DiscardedSize {
+            counted: Arc::new(Mutex::new(Discarded { count: 1, bytes: 2 << 30, in_use: 0 })),
+            last: Some((Duration::ZERO, 1, discarded::find(&data).unwrap())),
+        };
+        let mut warns = || discarded_warning(&size.seen(Duration::from_secs(1), &data, 1)).is_some();
+        assert!(warns());
+        fs::remove_tree(&aside).unwrap();
+        assert!(!warns());
     }
 
     #[test]
