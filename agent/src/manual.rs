@@ -45,7 +45,7 @@ fn the_page_holds_the_generated_tables() {
     }
 }
 
-fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
+pub(crate) fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
         if entry.is_dir() {
             sources(&entry, into);

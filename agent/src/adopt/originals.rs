@@ -57,7 +57,7 @@ impl Original {
     }
 }
 
-const FILE: StateFile<Originals> =
+pub(crate) const FILE: StateFile<Originals> =
     StateFile::json("k3s-originals.json", "the adoption can then not be undone");
 
 /// The operator's drop-ins or environment files.

@@ -23,7 +23,7 @@ pub(crate) mod requests;
 mod restart;
 mod secrets;
 pub mod start;
-mod state_files;
+pub mod state_files;
 mod tasks;
 mod token;
 pub(crate) mod upgrade;

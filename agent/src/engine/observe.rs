@@ -157,13 +157,16 @@ impl Real {
                 }
                 Err(why) => (None, Some(why)),
             };
+        let (recover, fold) = (or_report(current(state, record), &mut unread), current(state, record));
+        // The plan has room for one.
+        let fold = or_report(fold, if unread.is_empty() { &mut unread } else { &mut *warnings });
         Requests {
             leave,
             stays,
             upgrade: or_report(current(state, record), warnings),
             keys: or_report(current(state, record), warnings),
-            recover: or_report(current(state, record), &mut unread),
-            fold: or_report(current(state, record), &mut unread),
+            recover,
+            fold,
             unread: unread.into_iter().next(),
             drill: self.drill(now),
             notice: notice.filter(|_| self.settings.healing.notices),

@@ -32,6 +32,11 @@ macro_rules! requests {
         })*
 
         pub(crate) const FILES: &[&str] = &[$($file),*];
+
+        #[test]
+        fn each_damaged_request_is_reported_and_its_content_is_kept() {
+            $(tests::survives_damage::<$of>();)*
+        }
     };
 }
 
@@ -127,6 +132,25 @@ pub(crate) fn finish<R: Request>(directory: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    pub(super) fn survives_damage<R: Request>() {
+        let state = tempfile::tempdir().unwrap();
+        let (state, path) = (state.path(), path::<R>(state.path()));
+        fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
+        assert!(reported::<R>(state).is_err_and(|why| why.detail.contains(R::FILE.name)));
+        delete_expired(state, state, &Record::new("lab"));
+        assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
+    }
+
+    #[test]
+    fn only_an_operator_replaces_a_damaged_request() {
+        let (state, request) = (tempfile::tempdir().unwrap(), LeaveRequest { reason: "old".to_owned() });
+        fs::write_atomic(&path::<LeaveRequest>(state.path()), b"{", 0o600).unwrap();
+        assert!(save(state.path(), &request).is_err());
+        leave(state.path(), &request).unwrap();
+        assert_eq!(read(state.path()), Known::Yes(request));
+        assert_eq!(fs::read(&state.path().join("leave.json.damaged")).unwrap().unwrap(), b"{");
+    }
 
     #[test]
     fn reading_deletes_nothing_and_an_unreadable_request_is_kept_and_named() {

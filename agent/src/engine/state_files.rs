@@ -1,5 +1,4 @@
-//! The state files whose damage the agent reports. The ledger, the requests and `k3s-adopted.json` have
-//! rules of their own.
+//! The state files whose damage the agent reports. The ledger and the requests have rules of their own.
 
 use std::path::Path;
 
@@ -9,7 +8,7 @@ use crate::k3s::config::{last_good, permanent, started};
 use crate::k3s::data::data_mounts;
 use crate::types::Why;
 
-const ALL: [&dyn AnyStateFile; 13] = [
+const ALL: &[&dyn AnyStateFile] = &[
     &next_token_file::FILE,
     &super::token::old_tokens::FILE,
     &permanent::FILE,
@@ -23,7 +22,15 @@ const ALL: [&dyn AnyStateFile; 13] = [
     &super::restart::recent_reboots::FILE,
     &crate::backup::drill::LAST,
     &crate::drill::record::LAST,
+    &crate::config::sources::inherited::FILE,
+    &crate::adopt::originals::FILE,
+    &super::heal::leave_order::LAST_ORDER,
 ];
+
+/// The names of the state files and of the requests, for the lab.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    ALL.iter().map(|file| file.name()).chain(super::requests::FILES.iter().copied())
+}
 
 pub(super) fn damage(state_dir: &Path) -> impl Iterator<Item = Why> {
     ALL.iter().filter_map(move |file| file.damage(state_dir))
@@ -65,6 +72,21 @@ mod tests {
             kept.save(Some(verdict));
         }
         paths
+    }
+
+    #[test]
+    fn no_state_file_is_left_out() {
+        // The type's own test, the macro for the requests, and a file that only `muster adopt --undo` reads.
+        const ELSEWHERE: [&str; 3] = ["edge/fs/state.rs", "engine/requests.rs", "cli/adopt/undo.rs"];
+        let (mut files, mut declared) = (Vec::new(), Vec::new());
+        crate::manual::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
+        for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {
+            let text = fs::read_text(file).unwrap().unwrap();
+            let declares =
+                |line: &&str| line.contains("const ") && line.contains(concat!(": State", "File<"));
+            declared.extend(text.lines().filter(declares).map(|line| format!("{}: {line}", file.display())));
+        }
+        assert_eq!(declared.len(), ALL.len(), "add the new file to ALL: {declared:#?}");
     }
 
     #[test]

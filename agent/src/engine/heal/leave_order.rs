@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::decide::heal::LeaveRequest;
-use crate::edge::fs;
+use crate::edge::fs::state::StateFile;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
 use crate::types::NodeId;
@@ -13,7 +13,14 @@ use crate::types::NodeId;
 pub(crate) const ANNOTATION: &str = "muster.internal/leave";
 /// The file with the last accepted order. The annotation may outlast `muster leave --cancel`, or come back
 /// with a backup.
-const LAST_ORDER_FILE: &str = "leave-order";
+pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
+    name: "leave-order",
+    advice: "this machine then obeys its last order to leave again, if its Node still has it",
+    parse: |bytes| {
+        Some(std::str::from_utf8(bytes).ok().filter(|order| order.split(' ').count() == 3)?.to_owned())
+    },
+    encode: |order| Some(order.clone().into_bytes().into()),
+};
 
 /// The annotation's value. It names an identity, so that a later machine of the same name stays.
 pub(crate) fn order(identity: &str, by: &str, unix: i64) -> String {
@@ -27,15 +34,14 @@ pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow:
 
 fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
     let [identity, by, _] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
-    let taken = state_dir.join(LAST_ORDER_FILE);
-    if identity != own || fs::read_text(&taken)?.as_deref() == Some(order) {
+    if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
         return Ok(());
     }
     requests::leave(
         state_dir,
         &LeaveRequest { reason: format!("muster remove on {}", crate::types::brief(by)) },
     )?;
-    Ok(fs::write_atomic(&taken, order.as_bytes(), 0o600)?)
+    Ok(LAST_ORDER.write(state_dir, &order.to_owned())?)
 }
 
 #[cfg(test)]
@@ -54,6 +60,14 @@ mod tests {
         assert!(is_obeyed(&order("a1", "node1", 10), state.path()));
         assert!(!is_obeyed(&order("a1", "node1", 10), state.path()));
         assert!(is_obeyed(&order("a1", "node1", 11), state.path()));
+    }
+
+    #[test]
+    fn a_damaged_record_does_not_repeat_a_withdrawn_order() {
+        let state = tempfile::tempdir().unwrap();
+        crate::edge::fs::write_atomic(&LAST_ORDER.path(state.path()), b"", 0o600).unwrap();
+        assert!(accept_order(&order("a1", "node1", 10), "a1", state.path()).is_err());
+        assert!(requests::read::<LeaveRequest>(state.path()).is_absent());
     }
 
     #[test]

@@ -201,38 +201,55 @@ fn bad_setting(ctx: &mut Context) -> Result<()> {
     survives_damage(ctx, servers[0])
 }
 
-/// Damages all state files that a server reads at its start, and changes a setting for life meanwhile.
+/// Damages all state files and requests, and changes a setting for life meanwhile.
 fn survives_damage(ctx: &mut Context, server: &Host) -> Result<()> {
-    const FILES: [&str; 6] = [
-        "k3s-cluster",
-        "k3s-good-settings",
-        "k3s-failed-settings",
-        "k3s-started",
-        "data-mounts",
-        "retired-tokens",
-    ];
-    let path = |name: &str| format!("/var/lib/muster/{name}.json");
+    const SETTINGS: &str = "/etc/muster/conf.d/90-later.toml";
+    const OF_THIS_BOOT: &str = "/run/muster/open-founding.json";
+    /// Without these the agent knows neither its token nor its settings.
+    const NEEDED: [&str; 2] = ["k3s-adopted.json", "next-token.json"];
+    let names = || muster::engine::state_files::names().filter(|name| !NEEDED.contains(name));
+    let path = |name: &str| format!("/var/lib/muster/{name}");
+    let is_damaged = |path: String| server.read(&path).as_deref() == Some(b"{");
+    // A cache that is learned again is moved aside, and only logged.
+    let is_aside = |name: &str| is_damaged(path(name) + ".damaged");
     let k3s = || anyhow::Ok((super::packages::pid(server, "k3s.service")?, server.k3s_config()));
     let before = k3s()?;
     server.shell("systemctl stop muster")?;
-    for name in FILES.iter().chain(&["next-token"]) {
+    for name in names() {
         server.write_mode(&path(name), "{", 0o600)?;
     }
-    server.write("/etc/muster/conf.d/90-later.toml", "[k3s]\ncluster-domain = \"other.example\"\n")?;
-    server.shell("systemctl start muster")?;
-    let why = ctx.says(server, "configuration-refused", 30)?;
-    ensure!(why.detail.contains("next-token.json"), "{}", why.detail);
-    server.unlink(&path("next-token"));
-    serves(ctx, server)?;
-    ctx.until("each damaged file is reported", 30, || {
-        let text = server.status_text().unwrap_or_default();
-        Ok(FILES.iter().all(|name| text.contains(&format!("{name}.json: it is damaged"))).then_some(()))
-    })?;
-    for name in FILES {
-        ensure!(server.read(&path(name)).as_deref() == Some(b"{"), "{name}.json was overwritten");
+    server.write(SETTINGS, "[k3s]\ncluster-domain = \"other.example\"\n")?;
+    for name in NEEDED {
+        server.write_mode(&path(name), "{", 0o600)?;
+        server.shell("systemctl restart muster")?;
+        let is_refused = |text: String| text.contains("configuration-refused") && text.contains(name);
+        ctx.until("the agent parks for the file", 30, || {
+            Ok(server.status_text().is_some_and(is_refused).then_some(()))
+        })?;
         server.unlink(&path(name));
     }
-    ctx.until("the cluster's values are saved again", 60, || Ok(server.read(&path("k3s-cluster"))))?;
+    // It has the member's name and address.
+    let config = "/etc/rancher/k3s/config.yaml";
+    server.shell(&format!("mv {config} {config}.good && mkdir {config} && systemctl restart muster"))?;
+    ctx.says(server, "k3s-file-unreadable", 30)?;
+    server.shell(&format!(
+        "systemctl stop muster && rmdir {config} && mv {config}.good {config} && systemctl start muster"
+    ))?;
+    serves(ctx, server)?;
+    server.write_mode(OF_THIS_BOOT, "{", 0o600)?;
+    server.write(SETTINGS, "[k3s")?;
+    ctx.until("each damaged file is reported", 30, || {
+        let text = server.status_text().unwrap_or_default();
+        let is_reported = |name| text.contains(&format!("/{name}")) || is_aside(name);
+        Ok(names().chain(["90-later.toml"]).all(is_reported).then_some(()))
+    })?;
+    for name in names() {
+        ensure!(is_damaged(path(name)) || is_aside(name), "{name} was overwritten or deleted");
+    }
+    for path in names().map(path).chain([SETTINGS, OF_THIS_BOOT].map(str::to_owned)) {
+        server.unlink(&path);
+    }
+    ctx.until("the cluster's values are saved again", 60, || Ok(server.read(&path("k3s-cluster.json"))))?;
     ensure!(k3s()? == before, "k3s was restarted, or has other settings");
     Ok(())
 }
