@@ -16,7 +16,7 @@ use crate::types::{Known, NodeReady, brief};
 /// The data directory of the k3s server among these processes. k3s hides its flags from its command line, but
 /// works in the directory `server` there.
 fn running_data_dir(processes: &Path) -> Option<PathBuf> {
-    fs::known_names(processes).yes()?.iter().find_map(|pid| {
+    fs::known_names(processes).assume_absent("k3s's files name it, too")?.iter().find_map(|pid| {
         let name = fs::read_text(&processes.join(pid).join("comm")).ok()??;
         let working =
             fs::known_link(&processes.join(pid).join("cwd")).assume_absent("k3s's files name it, too")?;

@@ -38,8 +38,11 @@ impl BackupDir {
     /// deleted after a day.
     pub fn scratch_dir(&self) -> Result<TempDir, FsError> {
         fs::create_directory(&self.0, 0o700)?;
-        for name in
-            fs::known_names(&self.0).yes().into_iter().flatten().filter(|name| name.starts_with(UNFINISHED))
+        for name in fs::known_names(&self.0)
+            .assume_absent("they then stay")
+            .into_iter()
+            .flatten()
+            .filter(|name| name.starts_with(UNFINISHED))
         {
             let path = self.0.join(name);
             let found = fs::known_metadata(&path).assume_absent("it then stays");
@@ -73,12 +76,14 @@ impl BackupDir {
 
     /// Whether this machine put a backup into the store.
     pub fn is_stored(&self, id: &str) -> bool {
-        fs::known_there(&self.mark(id)).yes().is_some()
+        fs::known_there(&self.mark(id)).assume_absent("it is then uploaded again").is_some()
     }
 
     /// The names of all files that look like backups.
     pub fn names(&self) -> Vec<String> {
-        let mut names = fs::known_names(&self.0).yes().cloned().unwrap_or_default();
+        let mut names = fs::known_names(&self.0)
+            .assume_absent("it only tells when to list and prune")
+            .unwrap_or_default();
         names.retain(|name| name.ends_with(END));
         names.sort();
         names

@@ -43,7 +43,10 @@ impl Finder {
 
     fn here(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
         let path = self.backup_dir.path(id).with_context(|| format!("{id} is no name of a backup"))?;
-        Ok(fs::known_there(&path).yes().is_some().then_some(path))
+        Ok(fs::known_there(&path)
+            .assume_absent("it is then fetched from elsewhere")
+            .is_some()
+            .then_some(path))
     }
 
     async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {

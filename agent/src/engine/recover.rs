@@ -205,7 +205,7 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     while clock::since_boot() < until {
         let up = init.state(reset::SERVICE).await.yes().is_some_and(|state| !state.is_down());
         // A service that has already ended has left its log.
-        if up || fs::known_there(log).yes().is_some() {
+        if up || fs::known_there(log).assume_absent("it is read again").is_some() {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

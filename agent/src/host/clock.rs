@@ -22,7 +22,7 @@ pub async fn clock() -> Known<Discipline> {
         Err(error) => error.to_string(),
     };
     let unknown = |cause: String| Known::unknown("the discipline of the clock", cause);
-    if fs::known_there(Path::new("/run/systemd/system")).yes().is_none() {
+    if fs::known_there(Path::new("/run/systemd/system")) != Known::Yes(()) {
         return unknown(refused);
     }
     let program = match std::env::current_exe() {

@@ -33,7 +33,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(3);
 /// Measures in a directory, or in its nearest existing parent. Blocks during the writes, for at most about 3
 /// s plus the last write. The file has no name, or loses it at once, so nothing is ever left behind.
 pub fn measure(dir: &Path) -> Known<Measured> {
-    let Some(place) = dir.ancestors().find(|place| fs::known_there(place).yes().is_some()) else {
+    let Some(place) = dir.ancestors().find(|place| !fs::known_there(place).is_absent()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
     };
     let mut micros = match write_probe(place) {
@@ -43,11 +43,10 @@ pub fn measure(dir: &Path) -> Known<Measured> {
         }
     };
     micros.sort_unstable();
-    let memory = fs::known_text(Path::new("/proc/meminfo")).yes().and_then(|text| parse_memory_kib(text));
+    let read = |path| fs::known_text(Path::new(path)).assume_absent("the measurement is then unknown");
+    let memory = read("/proc/meminfo").and_then(|text| parse_memory_kib(&text));
     let Some(memory_kib) = memory else { return Known::unknown("/proc/meminfo", "it has no MemTotal") };
-    let cores = fs::known_text(Path::new("/sys/devices/system/cpu/online"))
-        .yes()
-        .and_then(|text| parse_cpu_list(text));
+    let cores = read("/sys/devices/system/cpu/online").and_then(|text| parse_cpu_list(&text));
     let Some(cores) = cores else {
         return Known::unknown("/sys/devices/system/cpu/online", "it is not a list of processors");
     };

@@ -35,7 +35,7 @@ fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
     // Data that was moved aside is next to it: `k3s-discarded-1`, `k3s-recovery-2`.
     let beside = data_dir.parent().unwrap_or(Path::new("/"));
     let own = format!("{}-", data_dir.file_name().unwrap_or_default().to_string_lossy());
-    let names = fs::known_names(beside).yes().cloned().unwrap_or_default();
+    let names = fs::known_names(beside).assume_absent("it is only shown").unwrap_or_default();
     let aside = names.iter().filter(|name| name.starts_with(&own)).map(|name| beside.join(name));
     let places =
         IN_DATA.map(|part| data_dir.join(part)).into_iter().chain(aside).chain(elsewhere.iter().cloned());

@@ -275,7 +275,9 @@ impl Places {
                 SourceFile::Directory(path) => (Some(path.as_path()), None),
             };
             let Some(directory) = directory else { continue };
-            let names = fs::known_names(&self.beneath(directory)).yes().cloned().unwrap_or_default();
+            let names = fs::known_names(&self.beneath(directory))
+                .assume_absent("it only finds misnamed files")
+                .unwrap_or_default();
             for name in
                 names.iter().filter(|name| only.is_none_or(|only| stem(name).eq_ignore_ascii_case(only)))
             {
@@ -296,7 +298,10 @@ impl Places {
     /// `/proc`.
     fn command_line(&self) -> Result<CommandLine, ConfigError> {
         let path = self.beneath(Path::new(kernel::COMMAND_LINE));
-        if fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).yes().is_some() {
+        if fs::known_there(&self.beneath(Path::new(kernel::CONTAINER)))
+            .assume_absent("most machines are no containers")
+            .is_some()
+        {
             return Ok(CommandLine::default());
         }
         match fs::read(&path) {

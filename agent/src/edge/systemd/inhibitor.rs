@@ -7,7 +7,7 @@ use std::path::Path;
 use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::edge::fs;
-use crate::types::brief;
+use crate::types::{Unread, brief};
 
 /// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they
 /// end.
@@ -25,11 +25,19 @@ pub fn of_reboot(root: &Path) -> Option<String> {
     if let Some(lock) = PACKAGE_LOCKS.iter().find(|lock| is_locked(&root.join(lock))) {
         return Some(format!("a package manager holds /{lock}"));
     }
-    let directory = root.join(INHIBITORS);
-    let names = fs::known_names(&directory);
+    blocking_inhibitor(&root.join(INHIBITORS)).unwrap_or_else(|unread| Some(format!("Muster {unread}")))
+}
+
+fn blocking_inhibitor(directory: &Path) -> Result<Option<String>, Unread> {
+    let names = fs::known_names(directory).into_result()?.unwrap_or_default();
     // The other entries are pipes. Opening one would block.
-    let mut files = names.yes()?.iter().filter(|name| name.parse::<u64>().is_ok());
-    files.find_map(|name| blocks_shutdown(fs::known_text(&directory.join(name)).yes()?))
+    for name in names.iter().filter(|name| name.parse::<u64>().is_ok()) {
+        let bytes = fs::known_bytes(&directory.join(name)).into_result()?.unwrap_or_default();
+        if let Some(obstacle) = blocks_shutdown(&String::from_utf8_lossy(&bytes)) {
+            return Ok(Some(obstacle));
+        }
+    }
+    Ok(None)
 }
 
 /// Tests the lock without taking it, so that no package manager finds it busy.
@@ -80,5 +88,7 @@ mod tests {
         assert_eq!(of_reboot(root.path()), None);
         put(root.path(), "run/systemd/inhibit/3", "WHAT=shutdown:sleep\nMODE=block\nWHO=APT\n");
         assert!(of_reboot(root.path()).unwrap().starts_with("APT blocks"));
+        put(root.path(), "run/systemd/inhibit/0/file", "");
+        assert!(of_reboot(root.path()).unwrap().starts_with("Muster cannot read"));
     }
 }

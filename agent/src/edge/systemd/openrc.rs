@@ -55,7 +55,7 @@ impl OpenRc {
 
     async fn state(&self, service: &str) -> Known<UnitState> {
         try_yes!(fs::known_there(&self.scripts.join(service)));
-        let enabled = fs::known_there(&self.runlevel.join(service)).yes().is_some();
+        let enabled = crate::types::try_known!(fs::known_there(&self.runlevel.join(service))).is_some();
         let what = format!("service {service}");
         let out = exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await;
         let code = try_yes!(Known::of_result(what.clone(), out)).code;

@@ -73,7 +73,7 @@ fn mark(run_dir: &Path) -> PathBuf {
 /// Notes whether another machine has the floating address by its Lease: Keepalived's check then fails here.
 pub(crate) fn yields(run_dir: &Path, other: bool) {
     let text = if other { clock::since_boot().as_secs().to_string() } else { String::new() };
-    if fs::known_text(&mark(run_dir)).yes() != Some(&text)
+    if fs::known_text(&mark(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
         && let Err(error) = fs::write_volatile(&mark(run_dir), text.as_bytes(), 0o644)
     {
         tracing::warn!("{}", chain(&error));

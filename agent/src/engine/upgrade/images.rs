@@ -45,12 +45,15 @@ impl Images {
             self.failed = result.err().map(|cause| (now, cause));
         }
         let names = archive::names(&paths.data_dir);
-        let lacks =
-            next.filter(|next| !names.is_empty() && !names.iter().any(|name| archive::is_of(name, next)));
+        // A machine that may depend on an archive must not upgrade without one.
+        let needs = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
+        let has =
+            |release| names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of(name, release)));
+        let lacks = next.filter(|next| needs && !has(next));
         if lacks != self.lacks.as_deref() {
             (self.lacks, self.failed) = (lacks.map(str::to_owned), None);
         }
-        next.filter(|_| lacks.is_none()).or(runs).filter(|_| !names.is_empty()).map(str::to_owned)
+        next.filter(|_| lacks.is_none()).or(runs).filter(|_| needs).map(str::to_owned)
     }
 
     pub(crate) fn lacks(&self) -> Option<&str> {
@@ -94,5 +97,22 @@ impl Images {
              data directory, with {release} in its name. If this machine can pull images, delete the old archive there"
         );
         Some(Why::new(Rule::K3sImagesMissing, detail, next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::fs;
+
+    #[test]
+    fn an_upgrade_waits_while_the_archives_cannot_be_listed() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let here = || Images::new(Arc::default()).observe(Duration::ZERO, &paths, Some("old"), Some("new"));
+        assert_eq!(here(), None);
+        fs::create_directory(&paths.data_dir.join("agent"), 0o700).unwrap();
+        fs::write_atomic(&paths.data_dir.join("agent/images"), b"", 0o600).unwrap();
+        assert_eq!(here().as_deref(), Some("old"));
     }
 }

@@ -28,7 +28,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
     let (all, mut notes) = with_users_file(settings, paths);
     notes.extend(overridden(&all, paths));
     let edited = paths.config_dir().join(EDITED);
-    if fs::known_there(&edited).yes().is_some() {
+    if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
         let detail = format!("somebody edited {}, and Muster has undone that", paths.config().display());
         let next = format!(
             "move your lines from {} into [k3s.server-config] or [k3s.agent-config] of muster.toml, then delete that file",

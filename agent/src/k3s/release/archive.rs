@@ -12,6 +12,7 @@ use super::transfer::{AttemptError, Progress, write_error};
 use super::{Arch, Location, candidate, sum_of};
 use crate::config::{BinarySource, K3sSettings};
 use crate::edge::fs;
+use crate::types::Known;
 
 const STEM: &str = "k3s-airgap-images";
 /// The forms in which a release has its archive, the smallest first.
@@ -24,9 +25,9 @@ fn directory(data_dir: &Path) -> PathBuf {
 }
 
 /// The archives of k3s's images on this machine.
-pub fn names(data_dir: &Path) -> Vec<String> {
-    let is_archive = |name: &&String| name.contains(STEM) && name.contains(".tar");
-    fs::known_names(&directory(data_dir)).yes().into_iter().flatten().filter(is_archive).cloned().collect()
+pub fn names(data_dir: &Path) -> Known<Vec<String>> {
+    let is_archive = |name: &String| name.contains(STEM) && name.contains(".tar");
+    fs::known_names(&directory(data_dir)).map(|names| names.into_iter().filter(is_archive).collect())
 }
 
 /// Whether the name of an archive has this release, with or without its build.
@@ -53,7 +54,7 @@ pub async fn stage(
                 let is_old = |name: &&String| {
                     name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, &settings.version)
                 };
-                for name in names(data_dir).iter().filter(is_old) {
+                for name in names(data_dir).assume_absent("they then stay").iter().flatten().filter(is_old) {
                     let _ = fs::remove(&directory(data_dir).join(name));
                 }
                 return Ok(());
@@ -155,7 +156,7 @@ mod tests {
             put(&directory(root.path()).join(own(release)), "");
         }
         stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap();
-        let mut names = names(root.path());
+        let mut names = names(root.path()).required("").unwrap();
         names.sort();
         assert_eq!(names, [ARCHIVE.to_owned(), own(OLD), own(NEW)]);
         assert_eq!(
@@ -170,7 +171,7 @@ mod tests {
         put(&root.path().join(NEW).join(ARCHIVE), "changed");
         let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err().to_string();
         assert!(error.contains("has SHA-256"), "{error}");
-        assert_eq!(names(root.path()), [ARCHIVE]);
+        assert_eq!(names(root.path()).required("").unwrap(), [ARCHIVE]);
     }
 
     #[tokio::test]

@@ -352,7 +352,7 @@ fn link(target: &Path) {
 /// Removes the part files of other releases after an installation.
 fn sweep(target: &Path) {
     let Some(directory) = target.parent() else { return };
-    for name in fs::known_names(directory).yes().into_iter().flatten() {
+    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
         if name.starts_with(".muster-k3s-") && name.ends_with(".part") {
             let _ = fs::remove(&directory.join(name));
         }

@@ -56,7 +56,9 @@ pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<
 pub fn has_keys(paths: &Paths) -> Option<bool> {
     // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the
     // token.
-    let has = |name: &&str| fs::known_there(&paths.data_dir.join(name)).yes().is_some();
+    let has = |name: &&str| {
+        fs::known_there(&paths.data_dir.join(name)).assume_absent("there is then no answer").is_some()
+    };
     match key_file::count(paths) {
         Known::Yes(1..) => Some(true),
         Known::Yes(0) | Known::Absent => {

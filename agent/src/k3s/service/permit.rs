@@ -17,7 +17,7 @@ fn path(paths: &Paths) -> PathBuf {
 
 /// Whether the permit was given in this boot and not taken back.
 pub fn stands(paths: &Paths) -> bool {
-    fs::known_there(&path(paths)).yes().is_some()
+    fs::known_there(&path(paths)).assume_absent("the gate then refuses").is_some()
 }
 
 /// Gives the permit, or takes it back. The file is written only when that changes.

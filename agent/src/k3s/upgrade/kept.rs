@@ -48,7 +48,7 @@ pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError
 fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Result<(), FsError> {
     let kept = path(target, release);
     let directory = fs::directory_of(target);
-    for name in fs::known_names(directory).yes().into_iter().flatten() {
+    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
         let other = directory.join(name);
         let stays = [&*kept, &unpacked(&kept), next, &unpacked(next)].contains(&&*other);
         if name.starts_with(KEPT) && !stays {
