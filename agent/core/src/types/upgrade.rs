@@ -42,7 +42,20 @@ pub struct MusterRelease {
     pub sums: BTreeMap<String, String>,
 }
 
+/// Older than every program, so each machine counts it as installed.
+const CANCELLATION: &str = "0.0.0";
+
 impl MusterRelease {
+    /// The request that withdraws this one.
+    pub fn cancellation(&self) -> Self {
+        let (number, cluster) = (self.number.saturating_add(1), self.cluster.clone());
+        Self { number, version: CANCELLATION.to_owned(), cluster, sums: BTreeMap::new() }
+    }
+
+    pub fn is_cancellation(&self) -> bool {
+        self.version == CANCELLATION
+    }
+
     pub fn at(self, stage: MusterStage, cause: &str) -> MusterProgress {
         MusterProgress { release: self, stage, cause: cause.to_owned() }
     }
@@ -79,6 +92,9 @@ pub struct MusterProgress {
 
 impl fmt::Display for MusterProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.release.is_cancellation() {
+            return f.write_str("upgrade was cancelled");
+        }
         let stage = match self.stage {
             MusterStage::Fetching => "is being fetched",
             MusterStage::Ready => "waits for its turn",

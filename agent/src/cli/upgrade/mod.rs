@@ -1,5 +1,6 @@
 //! `muster upgrade`: upgrades k3s or Muster in the whole cluster.
 
+mod cancel;
 pub(super) mod self_upgrade;
 pub(super) mod trial;
 
@@ -56,6 +57,11 @@ pub(super) enum UpgradeCommand {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Withdraw the upgrade that is under way. Run it on a server, as root.
+    ///
+    /// An upgrade of k3s can be withdrawn until a server runs the new release. Machines that have a new Muster keep it.
+    #[command(long_flag = "cancel", after_help = "Example:\n  muster upgrade --cancel")]
+    Cancel,
 }
 
 /// Parses a release. A version without a build means its first build.
@@ -80,6 +86,7 @@ pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyh
             k3s(ctx, &release, yes, sha256.into_iter().collect(), wait)
         }
         Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(ctx, &files, wait),
+        Some(UpgradeCommand::Cancel) => cancel::cancel(ctx),
         None => show(ctx),
     }
 }
@@ -301,7 +308,21 @@ fn k3s(
     let upgrade = Upgrade { number, release: release.to_owned(), cluster, outage, sums };
     requests::leave(&settings.state_dir, &upgrade)?;
     paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
-    follow_upgrade(ctx, wait, |status| k3s_progress(status, release))
+    println!("To withdraw the request: muster upgrade --cancel");
+    follow_upgrade(ctx, wait, |status| {
+        let progress = k3s_progress(status, release);
+        Progress { ending: overruled(status, &upgrade).or(progress.ending), ..progress }
+    })
+}
+
+/// The ending of a request that was cancelled, or replaced by one for another release.
+fn overruled(status: &Status, ours: &Upgrade) -> Option<Ending> {
+    let later =
+        status.wanted.k3s.as_ref().filter(|wanted| *wanted > ours && wanted.release != ours.release)?;
+    Some(Ending::new(
+        FAILED,
+        format!("another command has ended this upgrade, and asks for k3s {}", later.release),
+    ))
 }
 
 fn follow_upgrade(

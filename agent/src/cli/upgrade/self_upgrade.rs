@@ -52,7 +52,14 @@ fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
         machines.iter().filter(|one| stage(one) == Some(wanted)).map(|one| &*one.name).collect::<Vec<_>>()
     };
     let (failed, skipped, version) = (at(MusterStage::Failed), at(MusterStage::Skipped), &release.version);
-    let ending = if !failed.is_empty() {
+    let ending = if status
+        .wanted
+        .muster
+        .as_ref()
+        .is_some_and(|own| own.release > *release && own.release.is_cancellation())
+    {
+        Some(Ending::new(FAILED, "the upgrade was cancelled"))
+    } else if !failed.is_empty() {
         let text = format!(
             "Muster {version} failed on {}. The old program runs there again, and the upgrade has stopped. To find the cause, run there: \
              journalctl -u muster",

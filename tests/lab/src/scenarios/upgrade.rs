@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::Scenario;
@@ -108,6 +108,12 @@ fn rolls(ctx: &mut Context) -> Result<()> {
     std::thread::sleep(Duration::from_secs(2));
     let before = releases(&lab)?;
     ensure!(before.iter().all(|runs| !runs.starts_with(good)), "it runs already: {before:?}");
+    let (minor, _) = short(good).rsplit_once('.').context("a release has a patch number")?;
+    server.shell(&format!("muster upgrade k3s {minor}.99"))?;
+    let lacks_it = |host: &Host| host.status_text().is_some_and(|text| text.contains(&format!("{minor}.99")));
+    ctx.until("a mistyped release is wanted", 30, || Ok(lacks_it(&server).then_some(())))?;
+    ctx.fact("cancelled", server.shell("muster upgrade --cancel")?);
+    ctx.until("no machine wants it", 60, || Ok((!lab.hosts.iter().any(lacks_it)).then_some(())))?;
     let began = Instant::now();
     server.shell(&format!("muster upgrade k3s {}", short(good)))?;
     let least = reaches(ctx, &lab, good, 400)?;
