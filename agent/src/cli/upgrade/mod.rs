@@ -32,7 +32,7 @@ pub(super) enum UpgradeCommand {
     )]
     K3s {
         /// The release, such as v1.37.1 or v1.37.1+k3s1.
-        #[arg(value_name = "RELEASE", value_parser = release)]
+        #[arg(value_name = "RELEASE", value_parser = k3s_version)]
         release: String,
         /// With one or two servers: do it, although the API is down for a few seconds.
         #[arg(long)]
@@ -62,11 +62,6 @@ pub(super) enum UpgradeCommand {
     /// An upgrade of k3s can be withdrawn until a server runs the new release. Machines that have a new Muster keep it.
     #[command(long_flag = "cancel", after_help = "Example:\n  muster upgrade --cancel")]
     Cancel,
-}
-
-/// Parses a release. A version without a build means its first build.
-fn release(text: &str) -> anyhow::Result<String> {
-    k3s_version(&if text.contains('+') { text.to_owned() } else { format!("{text}+k3s1") })
 }
 
 /// Reads `SUM` or `ARCH=SUM`.
@@ -386,13 +381,6 @@ mod tests {
         status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
         assert!(table(&status, None).contains("checks that k3s works"));
         assert_eq!(k3s_progress(&status, NEW).ending, None);
-    }
-
-    #[test]
-    fn a_release_may_be_named_without_its_build() {
-        assert_eq!(release("v1.37.1").unwrap(), "v1.37.1+k3s1");
-        assert_eq!(release("v1.37.1+k3s2").unwrap(), "v1.37.1+k3s2");
-        assert!(release("stable").is_err());
     }
 
     #[test]

@@ -244,8 +244,11 @@ pub(crate) fn networks(text: &str) -> anyhow::Result<Vec<Cidr>> {
     }
 }
 
-/// A version of k3s as its releases are named.
+/// A version of k3s as its releases are named. A version without a build means its first build.
 pub(crate) fn k3s_version(text: &str) -> anyhow::Result<String> {
+    let (v, build) =
+        (if text.starts_with('v') { "" } else { "v" }, if text.contains('+') { "" } else { "+k3s1" });
+    let text = &format!("{v}{text}{build}");
     let number = |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
     let three = |text: &str| text.split('.').count() == 3 && text.split('.').all(number);
     let candidate = |text: &str| text.strip_prefix("rc").is_some_and(number);
@@ -271,7 +274,12 @@ pub(crate) fn k3s_version(text: &str) -> anyhow::Result<String> {
 /// A path that does not depend on where the program was started.
 pub(crate) fn absolute(text: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(text);
-    ensure!(path.is_absolute() && !text.contains('\0'), "it needs a full path, which begins with /");
+    ensure!(path.is_absolute(), "it needs a full path, which begins with /");
+    // Paths are written into units, where a line break would begin another setting.
+    ensure!(
+        !text.contains(char::is_control),
+        "a path must not have a line break or another control character"
+    );
     Ok(path.to_owned())
 }
 
@@ -477,8 +485,7 @@ mod tests {
         }
         for text in [
             "",
-            "1.33.1+k3s1",
-            "v1.33.1",
+            "v1.33",
             "v1.33+k3s1",
             "v1.33.1+k3s",
             "v1.33.1-k3s1",

@@ -29,6 +29,22 @@ fn checked(text: &str) -> Result<Settings, Vec<String>> {
 }
 
 #[test]
+fn a_release_and_a_role_are_read_as_commands_take_them() {
+    for (typed, release) in
+        [("v1.36.3", "v1.36.3+k3s1"), ("1.36.3", "v1.36.3+k3s1"), ("v1.36.3+k3s2", "v1.36.3+k3s2")]
+    {
+        assert_eq!(checked(&format!("k3s.version = \"{typed}\"")).unwrap().k3s.version, release);
+    }
+    assert_eq!(checked("role = \"Worker\"").unwrap().role, WantedRole::Agent);
+}
+
+#[test]
+fn a_line_break_in_a_path_is_refused() {
+    let lines = checked("state-dir = \"/var/lib/a\\nExecStart=b\"").unwrap_err();
+    assert!(lines[0].contains("line break") && !lines[0].contains('\n'), "{lines:?}");
+}
+
+#[test]
 fn a_wrong_number_of_copies_does_not_hide_a_wrong_bucket() {
     let said = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
     assert!(said.len() == 2 && said[1].starts_with("backup.bucket"), "{said:?}");

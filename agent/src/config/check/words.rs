@@ -13,10 +13,16 @@ pub(crate) fn keyword(key: Key, text: &str) -> anyhow::Result<String> {
     }
 }
 
-/// The value with its keyword in canonical spelling.
+/// The value in its canonical spelling.
 pub(crate) fn spelt(key: Key, text: String) -> String {
     if key == Key::HostSkip {
         return crate::profile::row(&text.to_ascii_lowercase()).map_or(text, |row| row.name.to_owned());
+    }
+    if key == Key::Role && text.eq_ignore_ascii_case("worker") {
+        return "agent".to_owned();
+    }
+    if key == Key::K3sVersion {
+        return super::names::k3s_version(&text).unwrap_or(text);
     }
     if key == Key::K3sAllowChange {
         return text.to_ascii_lowercase();

@@ -119,7 +119,7 @@ keys! {
     Machines "machines" Whole None,
         "The most machines that may boot before the cluster exists, for groups whose addresses nobody knows beforehand. `founders` follows from it. Same on all machines.";
     Role "role" ["auto", "server", "agent", "balancer"] Text text("auto"),
-        "What this machine may become: `auto`, `server` (preferred), `agent` (never a server) or `balancer`, which only [forwards connections to the API](api-address.md#machines-that-only-balance).";
+        "What this machine may become: `auto`, `server` (preferred), `agent` or `worker` (never a server) or `balancer`, which only [forwards connections to the API](api-address.md#machines-that-only-balance).";
     Zone "zone" Text None,
         "The failure domain of this machine: 1 to 63 letters, digits, `-`, `_` and `.`. Servers are spread over zones, and the Node gets the label `topology.kubernetes.io/zone`.",
         "what the cloud's metadata says";
@@ -153,7 +153,7 @@ keys! {
     RunDir "run-dir" Text text("/run/muster"),
         "Directory of the status file.";
     K3sVersion "k3s.version" Text text("v1.36.3+k3s1"),
-        "Version of k3s, such as `v1.36.3+k3s1`; channels are not supported. Without this key a cluster keeps its k3s until you [upgrade it](operations.md#upgrade-k3s), and a new cluster takes the release in `k3s.sources`, else the default.";
+        "Version of k3s, such as `v1.36.3` or `v1.36.3+k3s1`; channels are not supported. Without this key a cluster keeps its k3s until you [upgrade it](operations.md#upgrade-k3s), and a new cluster takes the release in `k3s.sources`, else the default.";
     K3sSources "k3s.sources" List list(&["/opt/muster/k3s", "https://github.com/k3s-io/k3s/releases/download"]),
         "Where k3s comes from, tried in order. Each is a directory with `k3s` (`k3s-arm64`, `k3s-armhf`) and its checksum file, the binary itself, or a URL to which `/<version>/k3s` is added.";
     K3sChecksums "k3s.checksums" Text None,
