@@ -64,7 +64,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     27 K3sClockUnset ["server time isn't set properly"];
     26 K3sCertificateTime ["x509: certificate has expired or is not yet valid"];
     28 K3sNameNotInCertificate ["CA cert validation failed" & "tls: "], ["x509: certificate is valid for" & ", not "];
-    15 K3sPasswordRefused ["not authorized"], ["401 Unauthorized"], ["invalid username/password combination"];
+    15 K3sPasswordRefused ["not authorized"], ["401 Unauthorized"];
     22 K3sTombstoneNoServer ["tombstone file has been detected but --server is empty"];
     21 K3sRemoved ["This node has been removed from the cluster"], ["the member has been permanently removed from the cluster"];
     6 K3sDuplicateName ["duplicate node name found, please use a unique name for this node"];
@@ -179,7 +179,11 @@ fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
 /// The row that a line shows.
 pub fn classify(line: &str) -> Option<&'static Hazard> {
     // Since September 2025 a reason arrives quoted and escaped; none of the fragments needs its quotes.
-    HAZARDS.iter().find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))))
+    let row = HAZARDS
+        .iter()
+        .find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))));
+    // A server also logs the refusals that it sends to other machines.
+    row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
 }
 
 /// The line for display: truncated, without tokens and without the logger's prefix.
