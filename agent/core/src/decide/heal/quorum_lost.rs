@@ -10,13 +10,22 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::types::{Datastore, Known, Rule, Why};
 
+/// How long a starting agent needs to hear the servers that run.
+const FIRST_CONTACT: Duration = Duration::from_secs(10);
+
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     let voters = &seen.record.voters;
     if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
         return None;
     }
-    let missing: Vec<String> = voters.iter().filter_map(|(name, at)| absence(seen, name, *at)).collect();
+    let is_known = |name: &&String| {
+        seen.age(seen.watch.started) >= FIRST_CONTACT
+            || **name == seen.node.name
+            || seen.live().any(|claim| claim.name == **name)
+    };
+    let known = voters.iter().filter(|(name, _)| is_known(name));
+    let missing: Vec<String> = known.filter_map(|(name, at)| absence(seen, name, *at)).collect();
     let (there, needed) = (voters.len() - missing.len(), majority(voters.len()));
     if there >= needed {
         return None;

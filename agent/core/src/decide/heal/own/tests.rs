@@ -667,6 +667,9 @@ fn a_lost_quorum_names_who_is_missing() {
         plan.commit.is_none()
             && !plan.acts.iter().any(|act| matches!(act, Act::Heal { .. } | Act::Discard { .. }))
     );
+    let mut starting = seen.clone();
+    starting.watch.started = starting.now - std::time::Duration::from_secs(2);
+    assert_ne!(rule(&decide(&starting, &ours)), "quorum-lost", "it has had no time to hear them");
     // A machine that was reimaged under a voter's name does not count as that voter.
     let anew = Claim { name: "node3".into(), address: address(3), ..claim(7, &ours) };
     hears(&mut seen, anew, &ours);
