@@ -106,7 +106,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         () if wants == 1 => {
             eprintln!("The new machine becomes an agent. For three servers, first: muster up --servers 3")
         }
-        () => eprintln!("The new machine becomes an agent, and replaces a server that is lost."),
+        () => eprintln!("The new machine becomes an agent. If a server dies, it can take its place."),
     }
     Ok(DONE)
 }

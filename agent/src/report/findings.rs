@@ -297,7 +297,7 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
         }
     } else if !closed && !status.has_just_begun() && servers.len() + silent < wanted {
         let (fixed_by, next) = match status.wanted.spares {
-            0 => (FixedBy::You, "start a machine: it joins by itself"),
+            0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
             _ => (FixedBy::Muster, "an agent is promoted"),
         };
         let detail = format!("the cluster has {} of {wanted} servers", servers.len());

@@ -204,8 +204,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             || !healer.spares().is_empty()
             || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
-            let next =
-                "it remains a member until a machine can take its place: start one, and it joins by itself";
+            let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
             waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
             continue;
         }

@@ -102,7 +102,11 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<Says> {
     let limit = READY_WITHIN.as_secs();
     let detail =
         format!("k3s has at most {limit} s to work with its changed settings, of which {lasts} have passed");
-    Says::note(Why::new(Rule::K3sSettingsChanged, detail, "then this machine goes back to the earlier ones"))
+    Says::note(Why::new(
+        Rule::K3sSettingsChanged,
+        detail,
+        "only if it does not work by then, this machine goes back to the earlier ones",
+    ))
 }
 
 /// Whether k3s runs with settings that failed, and the earlier ones are in its files again.

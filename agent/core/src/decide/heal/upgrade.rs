@@ -152,7 +152,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     if lasts < READY_WITHIN {
         let detail =
             format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
-        let next = format!("then this machine goes back to {from}");
+        let next = format!("only if it does not work by then, this machine goes back to {from}");
         return Says::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
     let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
