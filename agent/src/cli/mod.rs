@@ -16,6 +16,7 @@ mod host;
 mod image;
 mod invite;
 mod kubeconfig;
+mod pause;
 mod recover;
 mod remove;
 mod rollout;
@@ -165,6 +166,8 @@ pub fn main() -> ExitCode {
         Command::Invite(args) => invite::invite(ctx, args),
         Command::Remove(args) => remove::remove(ctx, &args),
         Command::Uninstall(args) => uninstall::uninstall(ctx, args),
+        Command::Pause(args) => pause::pause(ctx, &args),
+        Command::Resume => pause::resume(ctx),
         Command::Support(args) => support::support(ctx, args),
         Command::Log(args) => status::log::log(ctx, &args),
         Command::Discarded(args) => remove::discarded::discarded(ctx, args),

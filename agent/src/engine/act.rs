@@ -75,7 +75,7 @@ impl Real {
                 None => Outcome::AlreadySo,
             },
             // A drill simulates a crash, so clients get no warning.
-            Act::Pause { .. } => self.k3s.stop(K3sRole::Server).await,
+            Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => {
                 self.database.hold(&self.node.founder(), instead.as_deref()).await?
             }

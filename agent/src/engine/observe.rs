@@ -164,6 +164,7 @@ impl Real {
             leave,
             stays,
             upgrade: or_report(current(state, record), warnings),
+            pause: or_report(current(state, record), warnings),
             keys: or_report(current(state, record), warnings),
             recover,
             fold,

@@ -18,7 +18,7 @@ use crate::edge::fs::state::StateFile;
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
 use crate::ledger::Record;
-use crate::types::{Known, MusterProgress, Rule, Upgrade, Why, chain};
+use crate::types::{Known, MusterProgress, Pause, Rule, Upgrade, Why, chain};
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.
@@ -48,6 +48,7 @@ requests! {
     FoldRequest: "fold.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
     Upgrade: "upgrade.json", "nothing is upgraded for it; run the command again: muster upgrade k3s";
     MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
+    Pause: "pause.json", "run the command again: muster pause, or muster resume";
     KeysRequest: "secrets.json", "run the command again: muster secrets rotate";
     AdoptRequest: "adopt.json", "run the command again: muster adopt";
     Hold: "drill.json", "";
@@ -117,6 +118,7 @@ pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) 
     delete::<RecoverRequest>(state_dir, record);
     delete::<FoldRequest>(state_dir, record);
     delete::<Upgrade>(state_dir, record);
+    delete::<Pause>(state_dir, record);
     delete::<MusterProgress>(state_dir, record);
     delete::<KeysRequest>(state_dir, record);
     delete::<AdoptRequest>(state_dir, record);

@@ -140,6 +140,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::StateFileUnreadable,
         Rule::K3sUpgradeHalted,
         Rule::K3sImagesMissing,
+        Rule::PauseIgnored,
     ];
     let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));
@@ -176,6 +177,10 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
             }
             _ if !wanted.heals => (FixedBy::You, format!("healing is off: start it. {}", destroyed(name))),
+            _ if status.paused().is_some() => (
+                FixedBy::You,
+                "it is not replaced during the pause. Start it before the pause ends".to_owned(),
+            ),
             _ if wanted.spares == 0 => {
                 let next = "no machine can take its place: start it, or another one";
                 (FixedBy::You, format!("{next}. {}", destroyed(name)))
@@ -298,6 +303,7 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
     } else if !closed && !status.has_just_begun() && servers.len() + silent < wanted {
         let (fixed_by, next) = match status.wanted.spares {
             0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
+            _ if status.paused().is_some() => (FixedBy::Muster, "an agent is promoted after the pause"),
             _ => (FixedBy::Muster, "an agent is promoted"),
         };
         let detail = format!("the cluster has {} of {wanted} servers", servers.len());

@@ -8,6 +8,13 @@ use crate::types::{Phase, Rule};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
+    match status.paused() {
+        Some(pause) => format!("{}; paused {}", state(status), pause.length()),
+        None => state(status),
+    }
+}
+
+fn state(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
     if *rule == Rule::QuorumLost {
@@ -154,6 +161,7 @@ impl<'a> Cluster<'a> {
             _ if !wanted.heals => {
                 format!("{who}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
             }
+            _ if self.status.paused().is_some() => who,
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
             Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {}", span(left)),
             _ => format!("{who}; {it} {is} being replaced"),

@@ -11,6 +11,7 @@ pub mod log;
 mod machines;
 pub mod metrics;
 pub mod page;
+pub mod pause;
 mod refusal;
 pub mod status;
 mod summary;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use super::discarded::Discarded;
+use super::pause::StatusPause;
 use super::vitals::StatusVitals;
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::recover::{Outlook, outlook};
@@ -63,6 +64,9 @@ pub struct Status {
     /// field.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub against: Option<StatusObjections>,
+    /// The newest `muster pause` or `muster resume`.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub pause: Option<StatusPause>,
     /// Work that this machine refuses or cannot do.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
@@ -405,6 +409,8 @@ pub fn status(
     let fact = |known: &Known<bool>| known.yes().copied();
     let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
     let server = plan.role == Role::Server;
+    let pause = StatusPause::of(seen);
+    let paused = pause.iter().flat_map(StatusPause::reasons);
     Status {
         node: StatusNode {
             id: seen.node.id.to_string(),
@@ -419,7 +425,8 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
-        host: crate::decide::warnings::of_machine(seen).collect(),
+        host: paused.chain(crate::decide::warnings::of_machine(seen)).collect(),
+        pause,
         certificate: record.certificate.clone(),
         peers: seen
             .peers
@@ -538,6 +545,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         vitals: StatusVitals::default(),
         backup: None,
         against: None,
+        pause: None,
         refusal: None,
         floating_address: None,
         discarded: Discarded::default(),

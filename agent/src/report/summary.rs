@@ -24,8 +24,9 @@ pub fn summary(status: &Status, width: usize) -> String {
     for fact in facts {
         text.push_str(&wrap(&fact, "", "  ", width));
     }
-    let (remarks, problems): (Vec<_>, Vec<_>) =
-        problems(status).into_iter().partition(|problem| problem.fixed_by == FixedBy::Nobody);
+    let is_remark =
+        |problem: &Finding| problem.fixed_by == FixedBy::Nobody && problem.why.rule != Rule::Paused;
+    let (remarks, problems): (Vec<_>, Vec<_>) = problems(status).into_iter().partition(is_remark);
     for problem in problems.iter().take(MOST_PROBLEMS) {
         let _ = write!(text, "\n{}", entry(problem, width));
     }

@@ -58,7 +58,7 @@ impl Whole {
                 | Act::StopInTurn { .. }
                 | Act::PromoteLearner { .. }
                 | Act::Restart { .. }
-                | Act::Pause { .. }
+                | Act::StopForDrill { .. }
                 | Act::Reboot { .. }
                 | Act::ChangeKeys { .. }
                 | Act::FetchMuster { .. }

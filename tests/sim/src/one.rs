@@ -424,7 +424,7 @@ impl Door for One<'_> {
                 unreachable!("every machine has the same Muster here")
             }
             Act::Adopt { wanted } => self.adopt(wanted),
-            Act::Pause { .. } => Outcome::Refused("there are no drills here".to_owned()),
+            Act::StopForDrill { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {
                 match self.world.reset_etcd(number, recovery, attempt) {
                     true => Outcome::Done,

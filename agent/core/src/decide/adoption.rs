@@ -205,6 +205,9 @@ fn is_down(case: &Case<'_>) -> Why {
 
 /// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
 fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    if seen.is_paused() {
+        return super::pause::holds(seen);
+    }
     if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
         return Some(format!("waits, because it {unread}").into());
     }

@@ -16,7 +16,7 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     };
     let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
-    let steps = case.runs().then_some(Act::Pause { costs_quorum });
+    let steps = case.runs().then_some(Act::StopForDrill { costs_quorum });
     Says::plan(acts(Phase::Degraded, why, steps, FAST_TICK))
 }
 
@@ -51,7 +51,7 @@ mod tests {
             seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
             let plan = decide(&seen, &ours);
             let stops = plan.acts.iter().find_map(|act| match act {
-                Act::Pause { costs_quorum } => Some(*costs_quorum),
+                Act::StopForDrill { costs_quorum } => Some(*costs_quorum),
                 _ => None,
             });
             assert_eq!(stops, costs_quorum, "{off:?}");

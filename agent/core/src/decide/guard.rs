@@ -79,7 +79,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Reboot { role: Role::Server }
         | Act::StopInTurn { role: Role::Server }
         | Act::ChangeKeys { .. }
-        | Act::Pause { costs_quorum: false } => {
+        | Act::StopForDrill { costs_quorum: false } => {
             vec![Question::Quorum]
         }
         Act::ResetEtcd { .. } | Act::Restore { .. } | Act::RaiseDatabase => vec![Question::ServerDown],
@@ -101,7 +101,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::StopInTurn { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::Adopt { .. }
-        | Act::Pause { costs_quorum: true }
+        | Act::StopForDrill { costs_quorum: true }
         | Act::Mark
         | Act::PromoteLearner { .. }
         | Act::Seal { .. }
@@ -120,8 +120,10 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
     let ledger = |allows: bool| {
         if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
     };
-    let starts_again =
-        matches!(act, Act::Restart { .. } | Act::Reboot { .. } | Act::StopInTurn { .. } | Act::Pause { .. });
+    let starts_again = matches!(
+        act,
+        Act::Restart { .. } | Act::Reboot { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. }
+    );
     if let Some(file) = facts.unreadable.as_ref().filter(|_| starts_again) {
         return Err(Refusal::Unknown(file.clone()));
     }
@@ -185,7 +187,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ledger(record.is_member_server())?;
             needed(&facts.quorum, "the members of etcd").map(drop)
         }
-        Act::Pause { costs_quorum } => {
+        Act::StopForDrill { costs_quorum } => {
             ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
         }

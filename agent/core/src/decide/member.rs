@@ -199,7 +199,7 @@ fn split(case: &Case<'_>) -> Option<Why> {
 fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
-    if !case.is_server() || split(case).is_some() {
+    if !case.is_server() || split(case).is_some() || seen.is_paused() {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;

@@ -22,6 +22,7 @@ mod leaves;
 mod member;
 mod observed;
 mod parked;
+pub mod pause;
 mod plan;
 mod progress;
 mod readings;
@@ -90,6 +91,7 @@ const FIRST: &[First] = &[
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let mut plan = adoption::decide(seen, settings).unwrap_or_else(|| of_own_k3s(seen, settings));
     remember(seen, &mut plan);
+    pause::save(seen, &mut plan);
     plan.role = role_of(&seen.record);
     // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
     let backup = backups::next_step(seen, settings, &plan);

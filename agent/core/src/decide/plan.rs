@@ -140,7 +140,7 @@ pub enum Act {
     /// Take a step towards a new token.
     ChangeToken { step: TokenStep },
     /// Stop k3s on this server for a drill; it starts again when the drill is over.
-    Pause {
+    StopForDrill {
         /// Whether the drill may break the quorum.
         costs_quorum: bool,
     },

@@ -12,6 +12,7 @@ use super::heal::{
     Check, HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, RebootHeld, Requests, RestartSeen, RestoreSeen,
     SettingsTrial, SettingsVerdict, TokenSeen, Trial, Untried,
 };
+use super::pause::PauseTimer;
 use super::since::{Since, Watcher};
 use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::backup::BackupsSeen;
@@ -67,6 +68,8 @@ pub struct HealReadings {
     /// `None` in the simulator, which has no workloads and sets `restart.wellness` itself.
     pub trial: Option<TrialReading>,
     pub requests: Requests,
+    /// The wall clock, in seconds since 1970. It only ends a pause.
+    pub now_unix: i64,
     pub restore: RestoreSeen,
     /// Without `since`.
     pub adoption: AdoptionSeen,
@@ -117,6 +120,7 @@ pub struct Memory {
     since: Since,
     serving_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
+    pause: PauseTimer,
     trial: Trial,
     settings_trial: SettingsTrial,
     settings_version: u64,
@@ -134,6 +138,7 @@ impl Memory {
             since,
             serving_since: None,
             adopting: (None, now),
+            pause: PauseTimer::default(),
             trial,
             settings_trial,
             settings_version: 0,
@@ -184,7 +189,8 @@ impl Memory {
         }
         heal.adoption.since = self.adopting.1;
         let trial = heal.trial.take();
-        let mut heal = heal.interpret(&seen);
+        let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
+        let mut heal = HealSeen { pause, ..heal.interpret(&seen) };
         if let Some(trial) = trial {
             self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
             if let Some((check, saved)) = trial.check {
@@ -258,6 +264,7 @@ impl HealReadings {
             adoption: self.adoption,
             since: Since::default(),
             judged: None,
+            pause: None,
         }
     }
 }

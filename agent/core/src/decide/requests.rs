@@ -10,7 +10,7 @@ use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
-use crate::types::{MusterProgress, Upgrade};
+use crate::types::{MusterProgress, Pause, Upgrade};
 
 /// How long a request to discard data is valid, in seconds.
 const REQUEST_LIFETIME: u64 = 300;
@@ -65,6 +65,15 @@ impl Expires for Upgrade {
     /// Valid until this request, or a later one, is in the ledger.
     fn counts(&self, record: &Record, _: ReadAt) -> bool {
         Some(self) > record.wanted()
+    }
+}
+
+impl Expires for Pause {
+    /// Valid until this order, or a later one, is in the ledger.
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        let saved = record.pause.as_ref().filter(|saved| saved.cluster == self.cluster);
+        let is_ours = record.certificate.as_ref().is_some_and(|ours| ours.cluster_id == self.cluster);
+        is_ours && saved.is_none_or(|saved| self.rank() > saved.rank())
     }
 }
 

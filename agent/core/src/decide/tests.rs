@@ -97,6 +97,12 @@ pub(super) fn heal_of(seen: &mut Observed) -> &mut crate::decide::heal::HealSeen
     Arc::make_mut(&mut seen.heal)
 }
 
+/// A pause that is in force.
+pub(super) fn pause() -> Option<super::pause::PauseSeen> {
+    let order = crate::types::Pause::after(0, 0, ClusterId::from_digest(&[1; 32]), "node2", "", 3_600);
+    Some(super::pause::PauseSeen { order, left: Duration::from_secs(3_600), kept_by: Vec::new() })
+}
+
 pub(super) fn claim(n: u8, settings: &Settings) -> Claim {
     Claim {
         register: Some(crate::founding::Register::default()),
@@ -619,6 +625,9 @@ fn a_reimaged_machine_is_let_in_only_when_its_old_self_is_dead_and_quorum_stays(
     };
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     assert_eq!(evidence(&seen), Some(true));
+    let mut paused = seen.clone();
+    heal_of(&mut paused).pause = pause();
+    assert!(!removes(&paused));
     let mut beside = seen.clone();
     heal_of(&mut beside).nodes = Known::Yes(vec![super::heal::tests::node(2)]);
     assert!(removes(&beside), "who is not on its way out holds nothing up");

@@ -133,7 +133,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::ChangeKeys { .. } => Rule::SecretsKeyChanging,
         Act::FetchMuster { .. } | Act::TryMuster => Rule::MusterUpgrade,
         Act::ChangeToken { .. } => Rule::TokenChanging,
-        Act::Pause { .. } => Rule::DrillRefused,
+        Act::StopForDrill { .. } => Rule::DrillRefused,
         Act::HoldDatabase { .. } | Act::FreeDatabase => Rule::DatastoreFounder,
         Act::Halt => Rule::DatastoreReplaced,
         Act::RaiseDatabase => Rule::DatastoreRestored,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 use crate::types::{
-    AdoptionClaim, ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Phase, Recovery, Rule,
+    AdoptionClaim, ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Pause, Phase, Recovery, Rule,
     Upgrade,
 };
 
@@ -164,6 +164,9 @@ pub struct RestartClaim {
     /// The newest release whose images it has, if it takes them from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images: Option<String>,
+    /// The newest `muster pause` or `muster resume`. Published by servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Box<Pause>>,
 }
 
 /// Why a machine is not known to work, regardless of its Node's status.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Role;
-use crate::types::{Adoption, AdoptionStep, ClusterId, NodeId, ParametersHash, Recovery, Upgrade};
+use crate::types::{Adoption, AdoptionStep, ClusterId, NodeId, ParametersHash, Pause, Recovery, Upgrade};
 
 /// The state of k3s's data on this machine, as this node recorded it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -174,6 +174,9 @@ pub struct Record {
     /// Set if another tool installed this machine's k3s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
+    /// The newest `muster pause` or `muster resume` for the cluster that it names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Pause>,
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 

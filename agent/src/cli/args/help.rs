@@ -32,6 +32,8 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Maintain it",
         &[
             ("upgrade", "Upgrade k3s or Muster on all machines"),
+            ("pause", "Stop replacements, restarts and reboots for some time"),
+            ("resume", "End a pause"),
             ("backup", "Make, list and check backups"),
             ("secrets", "Replace the key that encrypts Secrets"),
             ("address", "Configure a load balancer for the API"),

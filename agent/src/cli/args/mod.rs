@@ -253,6 +253,16 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<UpgradeCommand>,
     },
+    /// Stop all replacements, planned restarts and reboots in the cluster for some time. Run it on a server, as root.
+    ///
+    /// Backups and the floating address continue. The pause survives restarts, and every muster status shows it.
+    #[command(after_help = "Example:\n  muster pause --for 4h --reason \"new disks in rack 2\"\n\n\
+                            Exit codes: 0 paused; 1 failed; 3 a server has not received it yet;\n\
+                            4 paused, but a machine with an older Muster ignores it.")]
+    Pause(super::pause::PauseArgs),
+    /// End a pause. Run it on a server, as root.
+    #[command(after_help = "Example:\n  muster resume")]
+    Resume,
     /// Simulate a failure, and measure what clients notice. Muster undoes it afterwards.
     #[command(subcommand)]
     Drill(DrillCommand),

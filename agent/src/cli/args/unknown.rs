@@ -4,7 +4,7 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 use crate::config::key_of_flag;
 
-const KNOWN: [(&[&str], &str); 15] = [
+const KNOWN: [(&[&str], &str); 17] = [
     (
         &["init", "create", "install", "bootstrap"],
         "To form a cluster on this machine, or join one: muster up",
@@ -13,6 +13,11 @@ const KNOWN: [(&[&str], &str); 15] = [
         &["join", "add"],
         "To add a machine, on a server: muster invite | ssh root@ADDRESS sh. A machine that has the settings and the token joins with: muster up",
     ),
+    (
+        &["maintenance", "cordon", "hold", "freeze"],
+        "To stop replacements, restarts and reboots in the cluster: muster pause. To keep new pods off a machine: kubectl cordon NAME",
+    ),
+    (&["unpause", "continue"], "To end a pause: muster resume"),
     (&["start", "enable"], "To start Muster on this machine: muster up"),
     (
         &["stop", "disable", "down"],

@@ -254,7 +254,7 @@ fn utc(unix_ms: i64) -> String {
     clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
 }
 
-fn milliseconds(text: &str) -> anyhow::Result<i64> {
+pub(crate) fn milliseconds(text: &str) -> anyhow::Result<i64> {
     let read =
         |(unit, factor): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * factor);
     let units = [('s', 1_000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)];

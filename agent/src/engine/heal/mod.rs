@@ -57,6 +57,7 @@ impl Real {
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
+            now_unix: crate::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
             survey: self.survey.read(now),
             restart: self.read_restarts(now, record, peers),

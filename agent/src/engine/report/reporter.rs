@@ -247,6 +247,9 @@ fn shape(status: &Status) -> u64 {
         let told = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
         let _ = write!(digest, "{told:?}");
     }
+    if let Some(pause) = &status.pause {
+        let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));
+    }
     let k3s = &status.k3s;
     let certificate = status.certificate.as_ref().map(|certificate| certificate.cluster_id.to_string());
     let _ = write!(

@@ -60,6 +60,18 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
         (Some(gone), None) => made.push(certificate(Kind::Verdict, "certificate-dropped", gone)),
         _ => {}
     }
+    if let Some(pause) = new.pause.as_ref().filter(|_| old.pause != new.pause) {
+        let (kind, rule, detail) = match pause.over {
+            _ if pause.is_resume() => (Kind::Operator, "resumed", "muster resume".to_owned()),
+            true => (Kind::Verdict, "pause-over", "the time of the pause is over here".to_owned()),
+            false => {
+                let detail =
+                    format!("muster pause for {}. {}", crate::report::span(pause.seconds), pause.reason);
+                (Kind::Operator, Rule::Paused.name(), crate::types::brief(&detail))
+            }
+        };
+        made.push(Decision::new(kind, "cluster", rule, detail).on(format!("ordered on {}", pause.by)));
+    }
     if old.data != new.data {
         made.push(
             data(&old.data, &new.data).on(format!("directories moved aside so far: {}", new.discarded)),
@@ -344,7 +356,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("k3s server", "promote-learner", "ask etcd to let this server vote: its k3s has started")
         }
         Act::TryMuster => step("muster", "try-muster", "restart, and try the new Muster"),
-        Act::Pause { .. } => step("k3s server", "pause-k3s", "stop k3s for a drill"),
+        Act::StopForDrill { .. } => step("k3s server", "pause-k3s", "stop k3s for a drill"),
         Act::Heal { remedy, why } => {
             let (name, rule) = remedy.subject();
             step(name, rule, &format!("{}: {}", why.rule, why.detail))

@@ -15,7 +15,7 @@ use crate::probe;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "heal-with-spare",
-        "a server dies for good: its member is removed, a spare takes its place; returned, it joins as an agent",
+        "a server dies in a pause: after muster resume its member is removed, a spare takes its place; returned, it joins as an agent",
         with_spare,
     ),
     Scenario::new(
@@ -120,8 +120,10 @@ pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
     let dead = founder(&lab, &certificate)?;
     let rest = without(&lab, &dead);
     ctx.fact("dead", dead.name.clone());
-    let began = Instant::now();
+    dead.shell("muster pause --for 1h --reason 'new disks'")?;
     dead.power_cut()?;
+    stays_until_resumed(ctx, &rest, &dead)?;
+    let began = Instant::now();
     let gone = |names: &[String]| !names.contains(&dead.name);
     voters(ctx, &rest, &gone, "its member is removed", NOTICED)?;
     ctx.fact_seconds("removed_seconds", began);
@@ -143,6 +145,22 @@ pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
         rest[0].shell("kubectl get nodes -o json").or_else(|_| rest[1].shell("kubectl get nodes -o json"))?;
     ensure!(!nodes.contains("muster.internal/cordoned"), "a machine was left cordoned");
     Ok(())
+}
+
+/// The pause outlasts the server on which it was ordered, and a restart of Muster on all others.
+fn stays_until_resumed(ctx: &Context, rest: &[Host], dead: &Host) -> Result<()> {
+    let shows = |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("new disks"));
+    ctx.until("every machine shows the pause", 90, || Ok(rest.iter().all(shows).then_some(())))?;
+    rest.iter().try_for_each(|host| host.shell("systemctl restart muster").map(drop))?;
+    let is_overdue = |why: &crate::status::Why| {
+        let seconds = why.detail.split(' ').find_map(|word| word.parse::<u64>().ok());
+        why.rule == "server-silent" && seconds > Some(10)
+    };
+    let healer = ctx.until("the grace is over", NOTICED, || {
+        Ok(rest.iter().find(|host| host.status().is_some_and(|status| status.why.iter().any(is_overdue))))
+    })?;
+    voters(ctx, rest, &|names| names.contains(&dead.name), "its member is kept", 10)?;
+    healer.shell("muster resume").map(drop)
 }
 
 pub(super) fn without_spare(ctx: &mut Context) -> Result<()> {

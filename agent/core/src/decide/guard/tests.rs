@@ -89,8 +89,8 @@ fn the_ledger_says_which_steps_may_be_done() {
         (Act::Retire { role: server }, "joins-agent"),
         (Act::Restart { role: server, next: false }, "server"),
         (Act::Restart { role: agent, next: false }, "agent"),
-        (Act::Pause { costs_quorum: false }, "server"),
-        (Act::Pause { costs_quorum: true }, "server"),
+        (Act::StopForDrill { costs_quorum: false }, "server"),
+        (Act::StopForDrill { costs_quorum: true }, "server"),
         (Act::Mark, "server"),
         (Act::PromoteLearner { member: 7 }, "joins-server"),
         (Act::PromoteLearner { member: 8 }, ""),
@@ -117,7 +117,7 @@ fn the_ledger_says_which_steps_may_be_done() {
 #[test]
 fn a_drill_stops_a_server_only_where_all_others_vote_and_are_a_majority() {
     let record = with(member(Role::Server));
-    let pause = Act::Pause { costs_quorum: false };
+    let pause = Act::StopForDrill { costs_quorum: false };
     for (voters, alive, allowed) in [
         (&[1, 2, 3][..], &[1, 2, 3][..], true),
         (&[1, 2, 3], &[1, 2], false),
@@ -304,7 +304,7 @@ fn k3s_is_not_restarted_into_a_file_that_cannot_be_read() {
     for (role, act) in [
         (Role::Agent, Act::Restart { role: Role::Agent, next: false }),
         (Role::Agent, Act::Reboot { role: Role::Agent }),
-        (Role::Server, Act::Pause { costs_quorum: true }),
+        (Role::Server, Act::StopForDrill { costs_quorum: true }),
     ] {
         assert!(holds(&act, &with(member(role)), &facts()).is_ok(), "{act:?}");
         assert!(holds(&act, &with(member(role)), &GuardFacts::new(&seen)).is_err(), "{act:?}");

@@ -10,9 +10,9 @@ use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, reboot, volumes};
 use crate::config::HealingMode;
-use crate::decide::adoption;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
+use crate::decide::{adoption, pause};
 use crate::gossip::Ask;
 use crate::types::{Datastore, Known, Rule, Why};
 
@@ -62,6 +62,7 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
 
 fn choose(healer: &Healer<'_>) -> Advice {
     let advice = HEALING.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
+    let advice = if healer.seen.is_paused() { waits_for_resume(advice) } else { advice };
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
     let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
@@ -71,6 +72,24 @@ fn choose(healer: &Healer<'_>) -> Advice {
     };
     let uncordon = idle.filter(is_over).map(|node| cordon_left(&node.name));
     Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
+}
+
+/// A pause holds the remedies that begin a change. Those that end one continue.
+fn waits_for_resume(mut advice: Advice) -> Advice {
+    let Some((why, remedy)) = &advice.remedy else { return advice };
+    let rule = match remedy {
+        Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Free { .. } => Rule::ServerSilent,
+        Remedy::Demote { .. } => Rule::ServersSurplus,
+        Remedy::Promote { .. } => Rule::ServersMissing,
+        Remedy::Reboot { .. } => Rule::RebootDue,
+        Remedy::DrainSelf { .. }
+        | Remedy::Withdraw { .. }
+        | Remedy::Label { .. }
+        | Remedy::Settle { .. }
+        | Remedy::Readmit { .. } => return advice,
+    };
+    advice.why.push(Why::new(rule, why.detail.clone(), pause::WAITS));
+    Advice { remedy: None, ..advice }
 }
 
 fn cordon_left(name: &str) -> (Why, Remedy) {
@@ -191,6 +210,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
                 "replaced after {} s without a sign of life",
                 healer.settings.healing.grace.as_secs()
             );
+            let next = pause::holds(healer.seen).unwrap_or(next.into());
             waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
             continue;
         }

@@ -111,7 +111,7 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
     if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
         return None;
     }
-    let (why, remedy) = volumes::frees(seen, settings.healing.mode != HealingMode::Off)?;
+    let (why, remedy) = volumes::frees(seen, settings.healing.mode != HealingMode::Off && !seen.is_paused())?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 

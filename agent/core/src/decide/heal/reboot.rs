@@ -81,7 +81,9 @@ impl RebootOrder {
 /// Whether this machine asks the healer for a reboot.
 pub fn asks_for_reboot(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
+    // In a pause it gives its turn back, and so gets its pods back.
     seen.heal.restart.reboot
+        && !seen.is_paused()
         && match seen.heal.since.reboot {
             RebootOrder::Since(_) => true,
             RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),

@@ -27,10 +27,10 @@ use super::self_upgrade::other_muster;
 use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
-use crate::decide::adoption;
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
+use crate::decide::{adoption, pause};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -49,7 +49,13 @@ const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
 
 /// The restarts that are due on this machine.
 fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
-    REASONS.iter().filter_map(move |reason| reason(seen, role)).map(|due| holds_key_step(seen, due))
+    let due = REASONS.iter().filter_map(move |reason| reason(seen, role));
+    due.map(|due| waits_for_resume(seen, holds_key_step(seen, due)))
+}
+
+/// A pause holds every restart, except one for certificates that are about to expire.
+fn waits_for_resume(seen: &Observed, due: Due) -> Due {
+    Due { hold: pause::holds(seen).filter(|_| due.patience != Patience::Nobody).or(due.hold), ..due }
 }
 
 /// Whether a restart is due here that waits only for its turn.

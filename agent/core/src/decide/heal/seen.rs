@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Stage;
 use crate::decide::adoption::AdoptionSeen;
+use crate::decide::pause::PauseSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
-use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Unread, Upgrade, Why};
+use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Pause, Unread, Upgrade, Why};
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +156,7 @@ pub struct HealSeen {
     pub judged: Option<Vec<super::Judged>>,
     /// None on a machine with a worker token.
     pub token: Option<TokenSeen>,
+    pub pause: Option<PauseSeen>,
     pub own: OwnSeen,
     pub restart: RestartSeen,
     pub requests: Requests,
@@ -262,6 +264,7 @@ pub struct TokenChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requests {
     pub upgrade: Option<Upgrade>,
+    pub pause: Option<Pause>,
     pub keys: Option<super::KeysRequest>,
     /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,

@@ -676,6 +676,14 @@ rules! {
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
+        Paused "paused" Muster:
+            "somebody ran `muster pause`"
+            | "begins no replacement, planned restart or reboot until the time is over"
+            | "nothing. To end the [pause](operations.md#pause-the-cluster) earlier: `muster resume`";
+        PauseIgnored "pause-ignored" Person:
+            "the cluster is paused, and a machine has a Muster older than 0.3.0"
+            | "cannot keep that machine from restarting k3s, or from replacing a server"
+            | "stop Muster there until the pause ends: `systemctl stop muster`";
         RebootDue "reboot-due" Either:
             "the system needs a reboot, and `host.reboots` leaves that to Muster"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"

@@ -3,7 +3,7 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
-use crate::decide::tests::{alone, settings, view};
+use crate::decide::tests::{alone, pause, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 use crate::types::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
@@ -165,6 +165,24 @@ fn a_dead_server_is_removed_after_the_grace_when_another_can_take_its_place() {
     // Without a replacement, its member is kept.
     world.peers.remove(&id(4));
     assert_eq!(world.says(3000), waits("no-spare"));
+}
+
+#[test]
+fn a_pause_holds_every_change_of_the_servers_and_frees_a_drained_machine() {
+    let (mut dead, mut vacant, mut surplus) = (world(3, 1), world(2, 1), world(4, 0));
+    dead.dies(3);
+    for (world, rule) in
+        [(&mut dead, "server-silent"), (&mut vacant, "servers-missing"), (&mut surplus, "servers-surplus")]
+    {
+        world.seen.since.uneven = Some(Duration::ZERO);
+        assert!(world.at(300).remedy.is_some());
+        world.seen.pause = pause();
+        assert_eq!(world.says(300), waits(rule));
+    }
+    assert!(dead.at(10).why[0].next.contains("muster resume"));
+    vacant.seen.drained = Some(name(3));
+    vacant.nodes().push(NodeSeen { cordoned: true, ..node(3, false) });
+    assert_eq!(vacant.says(300), acts("cordon-left", 3));
 }
 
 #[test]

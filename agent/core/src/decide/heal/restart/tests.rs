@@ -7,7 +7,7 @@ use crate::decide::heal::{
     HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, PastReboots, RebootHeld, RebootOrder, Remedy,
     keys_are_rotated,
 };
-use crate::decide::tests::{decide, heal_of, hears, record, server, settings, view};
+use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings, view};
 use crate::decide::{Act, Observed, UnitSeen};
 use crate::founding::testing::id;
 use crate::gossip::{Claim, KeysClaim, Role};
@@ -51,6 +51,7 @@ fn happens_unless(seen: &Observed, is_it: impl Fn(&Act) -> bool, obstacles: &[Ob
     }
 }
 
+const PAUSED: Obstacle = ("the cluster is paused", |seen| heal_of(seen).pause = pause());
 const SILENT: Obstacle =
     ("a server is silent", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false);
 const NO_TURN: Obstacle = ("it is not its turn", |seen| heal_of(seen).turn = Known::Absent);
@@ -67,7 +68,7 @@ fn the_healer_orders_one_reboot_at_a_time() {
     });
     let unseen: Obstacle =
         ("its list may lack its own last order", |seen| heal_of(seen).predates_remedy = true);
-    happens_unless(&seen, orders, &[SILENT, taken, unseen]);
+    happens_unless(&seen, orders, &[SILENT, PAUSED, taken, unseen]);
 
     node3(&mut seen).order = Some(Order::Reboot);
     let lifts = |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. });
@@ -89,12 +90,39 @@ fn a_server_reboots_only_if_it_asked_and_the_others_are_healthy() {
         &[
             SILENT,
             NO_TURN,
+            PAUSED,
             ("it has no order", |seen| heal_of(seen).since.reboot = RebootOrder::Absent),
             ("it did not ask", |seen| heal_of(seen).restart.reboot = false),
             ("a package manager runs", |seen| heal_of(seen).restart.inhibitor = Some("dpkg runs".into())),
             ("another k3s would start", |seen| heal_of(seen).restart.release.replaced = true),
         ],
     );
+}
+
+#[test]
+fn a_pause_holds_restarts_until_certificates_are_about_to_expire() {
+    let restarts = |act: &Act| matches!(act, Act::Restart { .. });
+    let (mut changed, mut expiring) = (in_its_turn(), in_its_turn());
+    heal_of(&mut changed).restart.changed = vec!["tls-san".to_owned()];
+    heal_of(&mut expiring).restart.leaf_ends = Known::Yes(3 * 86_400);
+    for seen in [&mut changed, &mut expiring] {
+        happens_unless(seen, restarts, &[PAUSED]);
+        heal_of(seen).pause = pause();
+        assert!(!super::wants_turn(seen));
+    }
+    heal_of(&mut expiring).restart.leaf_ends = Known::Yes(86_400);
+    assert!(acts(&expiring).iter().any(restarts));
+}
+
+#[test]
+fn a_machine_that_was_drained_for_a_reboot_gets_its_pods_back_in_a_pause() {
+    let mut seen = in_its_turn();
+    let Known::Yes(nodes) = &mut heal_of(&mut seen).nodes else { panic!("the Nodes are listed") };
+    nodes[0].order = Some(Order::Reboot);
+    heal_of(&mut seen).restart.reboot = true;
+    heal_of(&mut seen).since.reboot = RebootOrder::Since(seen.now);
+    heal_of(&mut seen).pause = pause();
+    assert!(acts(&seen).iter().any(|act| matches!(act, Act::Heal { remedy: Remedy::Settle { .. }, .. })));
 }
 
 /// The advice for a reboot that is ordered at this wall time; `None` if it begins.

@@ -1,0 +1,165 @@
+//! `muster pause` and `muster resume`.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+
+use super::status::{self, log::milliseconds};
+use super::terminal::follow::reason;
+use super::terminal::screen;
+use super::{DONE, Invocation, PARKED, WAITING, print_json, require_root, runtime};
+use crate::edge::clock;
+use crate::engine::requests;
+use crate::gossip::Role;
+use crate::report::pause::{StatusPause, names, takes_orders};
+use crate::report::{Status, span};
+use crate::types::{Pause, Phase};
+
+/// A forgotten pause must end.
+const LONGEST_DAYS: u64 = 30;
+/// Every server publishes the reason.
+const MAX_REASON_CHARS: usize = 200;
+/// How long the servers may take to receive an order.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct PauseArgs {
+    /// How long, such as 30m, 4h or 2d. At most 30d.
+    #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = seconds)]
+    seconds: u64,
+    /// Why. Every muster status shows it.
+    #[arg(long, value_name = "TEXT", value_parser = reason_text)]
+    reason: Option<String>,
+}
+
+fn seconds(text: &str) -> anyhow::Result<u64> {
+    let seconds = milliseconds(text)?.unsigned_abs() / 1_000;
+    ensure!(seconds > 0, "to end a pause: muster resume");
+    ensure!(seconds <= LONGEST_DAYS * 86_400, "a pause lasts at most {LONGEST_DAYS} days");
+    Ok(seconds)
+}
+
+fn reason_text(text: &str) -> anyhow::Result<String> {
+    ensure!(text.chars().count() <= MAX_REASON_CHARS, "give at most {MAX_REASON_CHARS} characters");
+    Ok(crate::types::brief(text))
+}
+
+pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
+    let before = server_status(ctx, "muster pause")?;
+    let after = give(ctx, &before, args.reason.as_deref().unwrap_or_default(), args.seconds)?;
+    finish(ctx, &after, || {
+        let mut lines = vec![format!(
+            "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
+            span(args.seconds)
+        )];
+        lines
+            .extend(before.paused().map(|old| format!("This replaces an earlier pause ({}).", old.origin())));
+        if !after.over_on.is_empty() {
+            lines.push(format!(
+                "The clock of {} is ahead of this server's. Correct the clocks: the pause may end early if this server stops.",
+                names(&after.over_on)
+            ));
+        }
+        lines.push("To end it earlier: muster resume".to_owned());
+        lines
+    })
+}
+
+pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
+    let before = server_status(ctx, "muster resume")?;
+    // Also without a pause: a silent server may have one that no other machine has received.
+    let after = give(ctx, &before, "", 0)?;
+    finish(ctx, &after, || {
+        let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
+        let silent = before.machines().into_iter().filter(|one| one.role == Role::Server && !one.live);
+        let silent = silent.map(|one| format!("{} does not answer, and may be replaced now.", one.name));
+        let ended = format!("The pause has ended ({}).", old.origin());
+        [ended].into_iter().chain(silent.filter(|_| before.wanted.heals)).collect()
+    })
+}
+
+/// A server that is degraded takes the order, too, because a pause needs no quorum.
+fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
+    require_root(&format!("{command} changes the cluster"))?;
+    let status = ctx.status()?;
+    ensure!(
+        !status::is_old(&status),
+        "Muster does not run here, or hangs. Nothing was changed. Run {command} on another server"
+    );
+    let is_member = matches!(status.phase, Phase::Serving | Phase::Degraded);
+    ensure!(
+        is_member && status.node.role == Role::Server,
+        "this machine is not a server of a cluster. Nothing was changed. To find one: muster status"
+    );
+    ensure!(
+        takes_orders(Some(&status.version)),
+        "the service runs Muster {}, which cannot pause. Nothing was changed. Upgrade Muster first",
+        status.version
+    );
+    Ok(status)
+}
+
+/// Leaves the order, and waits until the live servers have it.
+fn give(ctx: &Invocation, status: &Status, reason: &str, seconds: u64) -> anyhow::Result<StatusPause> {
+    let cluster = status.certificate.as_ref().context("this machine knows no cluster")?.cluster_id.clone();
+    let (state_dir, own) = (ctx.state_dir(), &status.node.name);
+    let waiting = requests::read::<Pause>(&state_dir)
+        .assume_absent("a damaged request is replaced")
+        .map(|order| order.number);
+    let known = waiting.max(status.pause.as_ref().map(|pause| pause.number)).unwrap_or(0);
+    let order = Pause::after(known, clock::wall_seconds(), cluster, own, reason, seconds);
+    requests::leave(&state_dir, &order)?;
+    let (runtime, deadline) = (runtime()?, clock::since_boot() + DELIVERY_TIMEOUT);
+    loop {
+        let is_late = clock::since_boot() >= deadline;
+        match ctx.status()?.pause.filter(|shown| shown.number >= order.number) {
+            Some(shown) if shown.number > order.number || shown.by != *own => bail!(
+                "another order was given on {} at the same time, and that one counts. See: muster status",
+                shown.by
+            ),
+            Some(shown) if shown.unaware.is_empty() || is_late => return Ok(shown),
+            None if is_late => {
+                bail!("Muster has not taken the order yet. It does when it runs: systemctl status muster")
+            }
+            _ => runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await }),
+        }
+    }
+}
+
+fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
+    if ctx.json {
+        print_json(pause)?;
+    } else {
+        lines().iter().for_each(|line| screen::paragraph(line));
+    }
+    if let Some(why) = pause.ignored() {
+        screen::error(&reason(&why));
+        return Ok(PARKED);
+    }
+    if !pause.unaware.is_empty() {
+        screen::error(&format!("{} has not received it yet. See muster why there", names(&pause.unaware)));
+        return Ok(WAITING);
+    }
+    Ok(DONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_has_a_unit_and_an_end() {
+        assert_eq!([seconds("90s").unwrap(), seconds("4h").unwrap()], [90, 14_400]);
+        assert!(seconds("30d").is_ok());
+        for refused in ["4", "0h", "31d", "-1h", "forever", ""] {
+            assert!(seconds(refused).is_err(), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_reason_reaches_no_terminal_with_escapes() {
+        assert_eq!(reason_text("new\n\u{1b}[2Jdisks").unwrap(), "new  [2Jdisks");
+        assert!(reason_text(&"ä".repeat(200)).is_ok() && reason_text(&"a".repeat(201)).is_err());
+    }
+}

@@ -1,0 +1,155 @@
+//! The newest `muster pause` or `muster resume`, as the status shows it.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Status, listed, span};
+use crate::decide::Observed;
+use crate::gossip::{Claim, Role};
+use crate::types::{Pause, Rule, Why, brief};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusPause {
+    pub in_force: bool,
+    pub number: u64,
+    /// The server on which the command ran.
+    pub by: String,
+    pub reason: String,
+    /// The time that is left by this machine's clock.
+    pub left_seconds: u64,
+    /// The other live servers on which its time is not over.
+    pub kept_by: Vec<String>,
+    /// The live servers on which it is over.
+    pub over_on: Vec<String>,
+    /// The live servers that have not received it yet.
+    pub unaware: Vec<String>,
+    /// The live machines whose Muster knows no pause.
+    pub ignored_by: Vec<String>,
+}
+
+/// Whether this version of Muster knows `muster pause` and `muster reboot`.
+pub fn takes_orders(version: Option<&str>) -> bool {
+    version.is_some_and(|version| !version.starts_with("0.1.") && !version.starts_with("0.2."))
+}
+
+impl StatusPause {
+    pub(super) fn of(seen: &Observed) -> Option<Self> {
+        let pause = seen.heal.pause.as_ref()?;
+        let Pause { number, by, reason, cluster, .. } = &pause.order;
+        let names = |is_it: &dyn Fn(&Claim) -> bool| -> Vec<String> {
+            seen.peers.live_in(cluster).filter(|claim| is_it(claim)).map(|claim| claim.name.clone()).collect()
+        };
+        let is_over = |claim: &Claim| {
+            claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
+        };
+        let obeys = |claim: &Claim| takes_orders(claim.muster_version.as_deref());
+        let in_force = pause.is_in_force();
+        Some(Self {
+            in_force,
+            number: *number,
+            by: brief(by),
+            reason: brief(reason),
+            left_seconds: pause.left.as_secs(),
+            kept_by: pause.kept_by.clone(),
+            over_on: names(&|claim| in_force && is_over(claim) == Some(true)),
+            unaware: names(&|claim| claim.role == Role::Server && obeys(claim) && is_over(claim).is_none()),
+            ignored_by: names(&|claim| in_force && claim.role != Role::Undecided && !obeys(claim)),
+        })
+    }
+
+    /// How long it lasts, to follow the word "paused".
+    pub fn length(&self) -> String {
+        match self.left_seconds {
+            0 => format!("until its time is over on {}, too", names(&self.kept_by)),
+            left @ 1..120 => format!("for another {}", span(left)),
+            left => format!("for another {}", span(left.div_ceil(60) * 60)),
+        }
+    }
+
+    /// Where it was given, and why.
+    pub fn origin(&self) -> String {
+        let colon = if self.reason.is_empty() { "" } else { ": " };
+        format!("muster pause ran on {}{colon}{}", self.by, self.reason)
+    }
+
+    pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
+        let next = format!(
+            "no replacement, planned restart or reboot begins {}. To end the pause, on a server: muster resume",
+            self.length()
+        );
+        let paused = self.in_force.then(|| Why::new(Rule::Paused, self.origin(), next));
+        paused.into_iter().chain(self.ignored())
+    }
+
+    pub fn ignored(&self) -> Option<Why> {
+        let detail =
+            format!("the Muster on {} is older than 0.3.0, and ignores the pause", names(&self.ignored_by));
+        let next = "it may still restart k3s, and on a server replace or reboot other machines. To prevent that, run there: \
+                    systemctl stop muster";
+        (!self.ignored_by.is_empty()).then(|| Why::new(Rule::PauseIgnored, detail, next))
+    }
+}
+
+pub fn names(machines: &[String]) -> String {
+    listed(&machines.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+impl Status {
+    pub fn paused(&self) -> Option<&StatusPause> {
+        self.pause.as_ref().filter(|pause| pause.in_force)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::findings::{FindingContext, FixedBy, findings};
+    use crate::report::testing::cluster;
+    use crate::report::{headline, summary};
+
+    fn paused(ignored_by: &[&str]) -> Status {
+        let pause = StatusPause {
+            in_force: true,
+            by: "node2".to_owned(),
+            reason: "new disks".to_owned(),
+            left_seconds: 14_395,
+            ignored_by: ignored_by.iter().map(|name| (*name).to_owned()).collect(),
+            ..StatusPause::default()
+        };
+        Status { host: pause.reasons().collect(), pause: Some(pause), ..cluster() }
+    }
+
+    fn needs_person(status: &Status) -> bool {
+        findings(status, &FindingContext::default()).iter().any(|one| one.fixed_by == FixedBy::You)
+    }
+
+    #[test]
+    fn the_status_shows_a_pause_and_it_is_no_fault() {
+        let status = paused(&[]);
+        assert!(headline(&status).ends_with("all Ready; paused for another 4 h"), "{}", headline(&status));
+        assert!(summary(&status, 80).contains("paused: muster pause ran on node2: new disks"));
+        assert!(!needs_person(&status));
+    }
+
+    #[test]
+    fn a_machine_that_ignores_the_pause_is_named() {
+        let status = paused(&["node3"]);
+        assert!(summary(&status, 200).contains("node3 is older than 0.3.0") && needs_person(&status));
+        assert!(
+            !takes_orders(None)
+                && !takes_orders(Some("0.2.0"))
+                && takes_orders(Some(env!("CARGO_PKG_VERSION")))
+        );
+    }
+
+    #[test]
+    fn no_replacement_is_promised_during_a_pause() {
+        for silent in [60, 600] {
+            let mut status = paused(&[]);
+            (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(silent));
+            let text = summary(&status, 200);
+            assert!(!text.contains("replaced in") && !text.contains("being replaced"), "{text}");
+            assert!(text.contains("not replaced during the pause"), "{text}");
+        }
+    }
+}
