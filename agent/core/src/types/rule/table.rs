@@ -679,7 +679,7 @@ rules! {
         Paused "paused" Muster:
             "somebody ran `muster pause`"
             | "begins no replacement, planned restart or reboot until the time is over"
-            | "nothing. To end the [pause](operations.md#pause-the-cluster) earlier: `muster resume`";
+            | "nothing. To end the [pause](maintenance.md#pause-the-cluster) earlier: `muster resume`";
         PauseIgnored "pause-ignored" Person:
             "the cluster is paused, and a machine has a Muster older than 0.3.0"
             | "cannot keep that machine from restarting k3s, or from replacing a server"
