@@ -172,6 +172,12 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
     for (name, seconds) in cluster.servers_away.iter().filter(|one| !none && !cluster.reboots(**one)) {
+        if cluster.runs_without_muster(name) {
+            let detail = format!("{name} runs k3s, but its Muster does not answer");
+            let next = format!("it is not replaced. On {name}: systemctl start muster");
+            found.push(finding(FixedBy::You, *seconds, Why::new(Rule::ServerSilent, detail, next)));
+            continue;
+        }
         let (fixed_by, next) = match wanted.grace_seconds.checked_sub(seconds.unwrap_or(0)) {
             _ if no_quorum => {
                 (FixedBy::You, "start it: no server can be replaced without a quorum".to_owned())
@@ -182,11 +188,11 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 "it is not replaced during the pause. Start it before the pause ends".to_owned(),
             ),
             _ if wanted.spares == 0 => {
-                let next = "no machine can take its place: start it, or another one";
+                let next = "no machine can take its place: start it, or add one with muster invite";
                 (FixedBy::You, format!("{next}. {}", destroyed(name)))
             }
             Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {}", span(left))),
-            _ => (FixedBy::Muster, "it is being replaced".to_owned()),
+            _ => (FixedBy::Muster, "it is being replaced, unless its k3s still runs".to_owned()),
         };
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next);
         found.push(finding(fixed_by, *seconds, why));
@@ -208,7 +214,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
             found.push(finding(FixedBy::Muster, None, Why::new(Rule::ApiNotReady, detail, next)));
         }
     }
-    for peer in status.peers.iter().filter(|peer| peer.live && !peer.why.is_empty()) {
+    for peer in status.peers.iter().filter(|peer| peer.live && !peer.why.is_empty() && !peer.has_left()) {
         let fixed_by = match peer.phase {
             Phase::Parked => FixedBy::You,
             Phase::Degraded | Phase::Joining if needs_person(&peer.why) => FixedBy::You,
@@ -666,6 +672,33 @@ mod tests {
                 expected.iter().map(|(rule, fixed_by)| ((*rule).to_owned(), *fixed_by)).collect();
             assert_eq!(told(&status, &context), expected, "case {number}");
         }
+    }
+
+    #[test]
+    fn a_server_that_only_lacks_muster_is_not_said_to_be_replaced() {
+        let mut status = well();
+        (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(400));
+        status.k3s.without_muster = vec!["node2".to_owned()];
+        assert!(findings(&status, &context())[0].why.next.ends_with("systemctl start muster"));
+        assert!(!crate::report::headline(&status).contains("replaced"));
+    }
+
+    #[test]
+    fn a_machine_that_has_left_is_no_problem_under_any_of_its_identities() {
+        let mut status = well();
+        let before_reset = StatusPeer {
+            id: "old".to_owned(),
+            live: false,
+            silent_seconds: Some(1_400),
+            ..peer("node4", "agent")
+        };
+        status.peers.push(before_reset);
+        (status.peers[2].live, status.peers[2].silent_seconds) = (false, Some(200));
+        assert_eq!(told(&status, &context()), [("agent-silent".to_owned(), FixedBy::You)]);
+        (status.peers[2].phase, status.peers[2].why) = (Phase::Parked, "left-cluster".to_owned());
+        assert!(told(&status, &context()).is_empty() && status.machines().len() == 3);
+        (status.peers[2].live, status.peers[2].silent_seconds) = (true, None);
+        assert_eq!(told(&status, &context()), []);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Status;
+use super::{Status, StatusPeer};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
 
@@ -74,6 +74,15 @@ pub(super) fn live_names(status: &Status) -> BTreeSet<&str> {
     live.chain([&*status.node.name]).collect()
 }
 
+/// Whether a silent machine's name has been used since, as after `muster reset`.
+pub(super) fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
+    fn age(peer: &StatusPeer) -> (bool, u64, bool, &str) {
+        (!peer.live, peer.silent_seconds.unwrap_or(u64::MAX), !peer.has_left(), &peer.id)
+    }
+    silent.name == status.node.name
+        || status.peers.iter().any(|other| other.name == silent.name && age(other) < age(silent))
+}
+
 /// The nodes, counted.
 pub(super) struct Cluster<'a> {
     status: &'a Status,
@@ -105,7 +114,6 @@ impl<'a> Cluster<'a> {
             servers_away: Vec::new(),
             agents_away: Vec::new(),
         };
-        let live = live_names(status);
         for peer in &status.peers {
             let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
             match (peer.live, peer.role) {
@@ -127,7 +135,7 @@ impl<'a> Cluster<'a> {
                     }
                 }
                 // A machine of this name is back, or it left cleanly.
-                (false, _) if live.contains(&*peer.name) || !served || peer.why == Rule::Leaving => {}
+                (false, _) if !served || peer.why == Rule::Leaving || is_superseded(status, peer) => {}
                 (false, Role::Server) => cluster.servers_away.push((peer.name.as_str(), peer.silent_seconds)),
                 (false, _) => cluster.agents_away.push((peer.name.as_str(), peer.silent_seconds)),
             }
@@ -148,6 +156,10 @@ impl<'a> Cluster<'a> {
             && self.status.peers.iter().any(|peer| peer.name == name && peer.reboots)
     }
 
+    pub(super) fn runs_without_muster(&self, server: &str) -> bool {
+        self.status.k3s.without_muster.iter().any(|name| name == server)
+    }
+
     /// The servers that do not answer, and what will happen to them.
     fn silent_servers(&self) -> Option<String> {
         let who = have_not_answered(&self.servers_away)?;
@@ -158,13 +170,16 @@ impl<'a> Cluster<'a> {
             _ if matches!(*self.servers_away, [one] if self.reboots(one)) => {
                 format!("{who}; it had asked for a reboot")
             }
+            _ if self.servers_away.iter().all(|(name, _)| self.runs_without_muster(name)) => {
+                format!("Muster on {who}; k3s still runs there")
+            }
             _ if !wanted.heals => {
                 format!("{who}. Healing is off: start {}", if it == "it" { "it" } else { "them" })
             }
             _ if self.status.paused().is_some() => who,
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
             Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {}", span(left)),
-            _ => format!("{who}; {it} {is} being replaced"),
+            _ => format!("{who}; {it} {is} being replaced, unless k3s still runs there"),
         })
     }
 
@@ -185,13 +200,23 @@ impl<'a> Cluster<'a> {
                 text.push_str(&format!(", {}", counted(count, what)));
             }
         }
+        let mut members = self.status.machines();
+        members.retain(|one| one.runs_k3s() && one.phase != Phase::Joining);
+        let all_ready = members.iter().all(|one| one.state() == "Ready");
         text.push_str(&match (&*self.not_ready, alone) {
-            ([], true) => " and is Ready".to_owned(),
-            ([], false) if self.agents_away.is_empty() => ", all Ready".to_owned(),
-            ([], false) => String::new(),
+            ([], true) if all_ready => " and is Ready".to_owned(),
+            ([], false) if all_ready => ", all Ready".to_owned(),
+            ([], _) => String::new(),
             ([one], _) => format!("; {one} is not Ready"),
             (several, _) => format!("; not Ready: {}", listed(several)),
         });
+        let is_named = |name: &str| self.not_ready.contains(&name) || self.voteless.contains(&name);
+        let degraded = members.iter().filter(|one| one.state() == "degraded" && !is_named(&one.name));
+        match degraded.map(|one| &*one.name).collect::<Vec<_>>()[..] {
+            [] => {}
+            [one] => text.push_str(&format!("; {one} is degraded")),
+            ref several => text.push_str(&format!("; degraded: {}", listed(several))),
+        }
         if let Some(who) = have_not_answered(&self.agents_away) {
             text.push_str(&format!("; {who}"));
         }

@@ -1,6 +1,6 @@
 //! The machines of the cluster as one sorted list, this one included.
 
-use super::headline::{Cluster, live_names};
+use super::headline::{Cluster, is_superseded};
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
@@ -8,9 +8,9 @@ use crate::types::{Phase, Rule};
 impl Status {
     /// This machine, the live ones, and the silent ones that are missed: servers first, then by name.
     pub fn machines(&self) -> Vec<StatusPeer> {
-        let (cluster, live) = (Cluster::of(self), live_names(self));
+        let cluster = Cluster::of(self);
         let is_missed = |peer: &StatusPeer| match peer.phase {
-            _ if live.contains(&*peer.name) || peer.has_left() || peer.why == Rule::Leaving => false,
+            _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
             // Gossip still knows a server for a while after its replacement.
             Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
                 cluster.servers_away.iter().any(|(name, _)| *name == peer.name)

@@ -16,6 +16,7 @@ use super::discarded::Discarded;
 use super::pause::StatusPause;
 use super::vitals::StatusVitals;
 use crate::decide::founding::annul::{self, Objectors};
+use crate::decide::heal::Reach;
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
 use crate::founding::Certificate;
@@ -320,6 +321,9 @@ pub struct StatusK3s {
     /// The voters in the ledger, names with addresses. A lost quorum is determined by them. Empty on an
     /// agent.
     pub voters: BTreeMap<String, IpAddr>,
+    /// The servers whose Muster is silent, and whose k3s answers this machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub without_muster: Vec<String>,
     /// Former servers whose Nodes keep volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hold_volumes: Vec<String>,
@@ -483,6 +487,7 @@ pub fn status(
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),
+            without_muster: without_muster(seen),
             hold_volumes: crate::decide::heal::hold_volumes(seen),
             voters: if server { record.voters.clone() } else { BTreeMap::new() },
         },
@@ -492,6 +497,15 @@ pub fn status(
         gossip: seen.peers.counters,
         ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     }
+}
+
+fn without_muster(seen: &Observed) -> Vec<String> {
+    let answers = |claim: &Claim| {
+        seen.heal.reach.get(&claim.address) == Some(&Reach::Answers)
+            && seen.peers.live().all(|other| other.address != claim.address)
+    };
+    let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
+    silent.map(|peer| peer.claim.name.clone()).collect()
 }
 
 /// The version that can neither change the token nor upgrade itself.

@@ -90,11 +90,6 @@ fn problems(status: &Status) -> Vec<Finding> {
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
         found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
-    // A machine that was asked to leave, and did, needs no action.
-    let has_left = |finding: &Finding| {
-        finding.why.rule == Rule::MachineWaits && finding.why.detail.ends_with(Rule::LeftCluster.name())
-    };
-    found.retain(|finding| !has_left(finding));
     for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
         let same = |finding: &Finding| is_about(why, &finding.why) || finding.why.rule == why.rule;
         match found.iter().position(same).map(|at| &mut found[at]) {
@@ -155,6 +150,20 @@ mod tests {
                     "{text}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn the_headline_says_all_ready_only_if_every_row_does() {
+        let phases = [Phase::Serving, Phase::Degraded, Phase::Parked];
+        let facts = [Some(true), Some(false), None];
+        for number in 0..3_usize.pow(4) * 2 {
+            let (mut status, digit) = (cluster(), |at: u32| number / 3_usize.pow(at) % 3);
+            let peer = &mut status.peers[digit(0)];
+            (peer.phase, peer.ready, peer.voter) = (phases[digit(1)], facts[digit(2)], facts[digit(3)]);
+            peer.live = digit(4) == 0;
+            let all_ready = status.machines().iter().all(|machine| machine.state() == "Ready");
+            assert_eq!(headline(&status).contains("all Ready"), all_ready, "{}", summary(&status, 80));
         }
     }
 

@@ -607,7 +607,7 @@ rules! {
         NoSpare "no-spare" Either:
             "a server is dead, and no machine can take its place"
             | "keeps it as a member"
-            | "start a machine: it joins by itself";
+            | "[add a machine](create.md), for example with `muster invite`";
         RemovalRefused "removal-refused" Either:
             "a dead server cannot be removed: too few live servers would be left"
             | "waits"
@@ -623,7 +623,7 @@ rules! {
         ServersMissing "servers-missing" Either:
             "the cluster has fewer servers than `servers`, and no agent can become one"
             | "waits"
-            | "start a machine";
+            | "[add a machine](create.md), for example with `muster invite`";
         ServerJoining "server-joining" Muster:
             "a new server is on its way"
             | "waits for it, at most `healing.patience-s`"
