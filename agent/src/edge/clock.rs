@@ -30,6 +30,13 @@ pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"
 }
 
+/// The kernel's name for the present boot. The kubelet reports the same text in its Node.
+/// It is read through init: a container has an id of its own, which the `/proc` of Muster's sandbox lacks.
+pub fn boot_id() -> crate::types::Known<String> {
+    super::fs::known_text("/proc/1/root/proc/sys/kernel/random/boot_id".as_ref())
+        .map(|text| text.trim().to_owned())
+}
+
 /// How well the kernel's wall clock is synchronised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Discipline {

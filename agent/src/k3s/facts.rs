@@ -13,6 +13,7 @@ use super::token::TokenFile;
 use super::{K3sRole, kube::NodeInfo};
 use crate::config::decides_cluster;
 use crate::decide::Learner;
+use crate::edge::clock;
 use crate::edge::fs::any_there;
 use crate::edge::systemd::UnitState;
 use crate::types::{CaHash, Datastore, Known, NodeReady, brief};
@@ -276,8 +277,22 @@ impl K3sFacts {
     /// Whether this node's object is Ready; absent when there is none.
     pub fn node_ready(&self) -> Known<bool> {
         let node = self.live.as_ref().and_then(|live| live.node.as_ref());
-        node.and_then(|node| node.ready.clone()).and_then(NodeReady::known)
+        let has_just_booted = clock::since_boot() < OLD_READY_LASTS;
+        node.and_then(|node| {
+            ready_in(node, has_just_booted.then(clock::boot_id).as_ref().and_then(Known::yes))
+        })
     }
+}
+
+/// How long after a boot a Node may still have its Ready condition from before.
+const OLD_READY_LASTS: std::time::Duration = std::time::Duration::from_secs(300);
+
+/// Whether a Node is Ready. A condition from another boot than the given one does not count.
+fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
+    if boot_id.is_some_and(|boot| !node.boot_id.is_empty() && node.boot_id != *boot) {
+        return Known::unknown("the Ready condition", "it is from before this boot");
+    }
+    node.ready.clone().and_then(NodeReady::known)
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         let row = why.rule.strip_prefix("host.").and_then(row);
         status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
     };
-    // k3s keeps running with these until its next start.
+    // k3s keeps running with these, at least until its next start.
     let later = [
         Rule::K3sTokenRotated,
         Rule::K3sCaReplaced,
@@ -141,6 +141,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::K3sUpgradeHalted,
         Rule::K3sImagesMissing,
         Rule::PauseIgnored,
+        Rule::WorkloadDown,
     ];
     let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));

@@ -152,7 +152,7 @@ impl World {
         heal.restart.leads = leads;
         if is_harmed && k3s.runs == BAD {
             let unwell = Some(Unwell { cause: "DNS does not run".to_owned(), lasts: true });
-            heal.restart.wellness = Wellness { unwell, in_turn: true, stopped: None };
+            heal.restart.wellness = Wellness { unwell, in_turn: true, ..Wellness::default() };
         }
         heal.restart.release = ReleaseSeen {
             runs: running.then(|| k3s.runs.to_owned()),

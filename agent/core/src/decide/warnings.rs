@@ -15,7 +15,19 @@ const RETRY_MARGIN: Duration = Duration::from_secs(30);
 pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let ports = seen.host.closed_ports.iter().map(ClosedPort::why);
     let hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
-    ports.chain(address_shared(seen)).chain(hazards).chain(super::token::progress(seen))
+    ports
+        .chain(address_shared(seen))
+        .chain(hazards)
+        .chain(super::token::progress(seen))
+        .chain(workloads_down(seen))
+}
+
+fn workloads_down(seen: &Observed) -> Option<Why> {
+    let (first, others) = seen.heal.restart.wellness.broken.split_first()?;
+    let more =
+        if others.is_empty() { String::new() } else { format!(", like {} more of the system", others.len()) };
+    let detail = format!("{first} has had no ready pod for more than 10 minutes{more}");
+    Some(Why::new(Rule::WorkloadDown, detail, "repair or delete it. For the cause: kubectl get pods -A"))
 }
 
 pub(super) fn address_shared(seen: &Observed) -> Option<Why> {

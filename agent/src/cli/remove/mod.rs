@@ -186,6 +186,7 @@ mod tests {
             etcd_name: None,
             deleting: false,
             version: String::new(),
+            boot_id: String::new(),
             not_ready: Default::default(),
             pods: Vec::new(),
             labels: Default::default(),

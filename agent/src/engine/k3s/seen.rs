@@ -220,6 +220,7 @@ mod tests {
             etcd_name: None,
             deleting: false,
             version: String::new(),
+            boot_id: String::new(),
             not_ready: None,
             pods: Vec::new(),
             labels: std::collections::BTreeMap::new(),

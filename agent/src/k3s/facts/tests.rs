@@ -85,6 +85,7 @@ fn node(ready: Known<NodeReady>) -> Known<NodeInfo> {
         etcd_name: None,
         deleting: false,
         version: String::new(),
+        boot_id: String::new(),
         not_ready: None,
         pods: Vec::new(),
         labels: std::collections::BTreeMap::new(),
@@ -201,4 +202,13 @@ fn what_a_server_keeps_is_not_gone_while_its_configuration_is_unread() {
         assert_eq!(on_disk(unclear.clone(), Known::Yes(()), keys()), Known::Yes(()));
         assert_eq!(on_disk(unclear, Known::Absent, Known::Absent), Known::Absent, "an empty disk");
     }
+}
+
+#[test]
+fn a_ready_condition_from_before_the_boot_does_not_count() {
+    let node =
+        NodeInfo { boot_id: "old".to_owned(), ..node(Known::Yes(NodeReady::Ready)).yes().unwrap().clone() };
+    assert_eq!(ready_in(&node, Some(&"old".to_owned())), Known::Yes(true));
+    assert_eq!(ready_in(&node, None), Known::Yes(true));
+    assert!(matches!(ready_in(&node, Some(&"new".to_owned())), Known::Unknown(_)));
 }

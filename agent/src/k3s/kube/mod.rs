@@ -75,6 +75,8 @@ pub struct NodeInfo {
     pub deleting: bool,
     /// Version of its kubelet.
     pub version: String,
+    /// The boot of its machine in which its kubelet last reported. Empty before the first report.
+    pub boot_id: String,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
     /// The networks that it has for pods.
@@ -130,6 +132,8 @@ struct NodeAddress {
 #[serde(rename_all = "camelCase", default)]
 struct System {
     kubelet_version: String,
+    #[serde(rename = "bootID")]
+    boot_id: String,
 }
 
 impl From<NodeObject> for NodeInfo {
@@ -164,6 +168,7 @@ impl From<NodeObject> for NodeInfo {
             etcd_name: annotations.get(ETCD_NAME).cloned(),
             deleting: node.metadata.deletion_timestamp.is_some(),
             version: node.status.node_info.kubelet_version,
+            boot_id: node.status.node_info.boot_id,
             not_ready,
             pods: node.spec.pods,
             taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),

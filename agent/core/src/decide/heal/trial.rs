@@ -23,6 +23,8 @@ const READ_GRACE: Duration = Duration::from_secs(10);
 const REPORT_AFTER: Duration = Duration::from_secs(60);
 /// How long a workload that stopped outside a trial still counts as one that ran before.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// How long a workload may take to run, with the download of its image.
+const BROKEN_AFTER: Duration = Duration::from_secs(600);
 /// The time between checks while a result is pending, and otherwise.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
@@ -42,6 +44,8 @@ pub struct Wellness {
     pub in_turn: bool,
     /// A workload that stopped recently, outside a trial.
     pub stopped: Option<String>,
+    /// The workloads that have not run for a long time, whether or not they ever did. They hold nothing back.
+    pub broken: Vec<String>,
 }
 
 /// The state kept between checks.
@@ -59,6 +63,8 @@ pub struct Trial {
     fault: Option<(String, Duration)>,
     /// When each workload that ran before went down.
     down: BTreeMap<String, Duration>,
+    /// Since when each workload has not run.
+    idle: BTreeMap<String, Duration>,
 }
 
 impl Trial {
@@ -114,6 +120,8 @@ impl Trial {
             Ok(workloads) => workloads,
             Err(unread) => return self.fails(unread.cause.into_owned(), now),
         };
+        let idle = workloads.iter().filter(|(_, runs)| !**runs).map(|(name, _)| name);
+        self.idle = idle.map(|name| (name.clone(), self.idle.get(name).copied().unwrap_or(now))).collect();
         // A workload that is gone was removed on purpose.
         let down = working.iter().filter(|name| workloads.get(*name) == Some(&false));
         self.down = down.map(|name| (name.clone(), self.down.get(name).copied().unwrap_or(now))).collect();
@@ -145,7 +153,13 @@ impl Trial {
             Unwell { cause, lasts: lasts(REPORT_AFTER) }
         });
         let stopped = self.down.keys().next().filter(|_| self.passed).cloned();
-        Wellness { unwell, in_turn: self.in_turn, stopped }
+        let broken = self.idle.iter().filter(|(_, since)| now.saturating_sub(**since) >= BROKEN_AFTER);
+        Wellness {
+            unwell,
+            in_turn: self.in_turn,
+            stopped,
+            broken: broken.map(|(name, _)| name.clone()).collect(),
+        }
     }
 }
 
@@ -243,6 +257,17 @@ mod tests {
     }
 
     #[test]
+    fn a_workload_that_never_ran_is_reported_and_holds_nothing_back() {
+        let mut machine = Machine::started(&[]);
+        assert_eq!(machine.finds(1, Ok(&[(DNS, false)])), Wellness::default());
+        assert_eq!(
+            machine.finds(601, Ok(&[(DNS, false)])),
+            Wellness { broken: vec![DNS.into()], ..Wellness::default() }
+        );
+        assert_eq!(machine.finds(631, Ok(&[(DNS, true)])), Wellness::default());
+    }
+
+    #[test]
     fn a_trial_ends_when_what_ran_before_has_run_again_for_a_while() {
         let mut machine = Machine::started(&[DNS]);
         assert!(!machine.is_well(1, &[(DNS, true)]), "the new manifests may not be applied yet");
@@ -268,7 +293,10 @@ mod tests {
         let stopped = Wellness { stopped: Some(DNS.into()), ..Wellness::default() };
         assert_eq!(machine.finds(31, Ok(&[(DNS, false)])), stopped);
         assert!(machine.1.contains(DNS));
-        assert_eq!(machine.finds(631, Ok(&[(DNS, false)])), Wellness::default());
+        assert_eq!(
+            machine.finds(631, Ok(&[(DNS, false)])),
+            Wellness { broken: vec![DNS.into()], ..Wellness::default() }
+        );
         assert!(machine.1.is_empty());
     }
 

@@ -170,6 +170,10 @@ rules! {
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
             | "see [after a restart](operations.md#after-a-restart)";
+        WorkloadDown "workload-down" Person:
+            "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
+            | "only reports it"
+            | "repair or delete it. For the cause: `kubectl get pods -A`";
         K3sSettingsFailed "k3s-settings-failed" Person:
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
