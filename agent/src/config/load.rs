@@ -170,7 +170,7 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
         }
     }
     rows.extend(shown(&with_name));
-    notes.extend(check::unknown_rows(&merged));
+    notes.extend(check::remarks::all(&merged));
     let (checked, doubted) = check::settings(&merged, secrets);
     doubts.extend(doubted);
     let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));

@@ -8,6 +8,7 @@ pub(super) mod k3s_keys;
 pub(super) mod names;
 pub(super) mod networks;
 pub(super) mod node_labels;
+pub(super) mod remarks;
 pub(super) mod words;
 
 use std::collections::BTreeMap;
@@ -31,7 +32,7 @@ use crate::gossip::WantedRole;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
-use crate::profile::{ROWS, nearest_row, row};
+use crate::profile::{nearest_row, row};
 use crate::types::Secret;
 use crate::types::labels::{self, WantedLabels};
 
@@ -488,20 +489,6 @@ fn misspelt_row(name: &str) -> Option<String> {
     let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);
     (near != name && row(name).is_none() && close)
         .then(|| format!("there is no such row. Did you mean \"{near}\"?"))
-}
-
-/// Remarks on names in `host.skip` that resemble no row.
-pub(super) fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
-    let names =
-        merged.list(Key::HostSkip).iter().take(MOST_PROBLEMS).filter(|name| names::host_row(name).is_ok());
-    names.filter(|name| row(name).is_none() && misspelt_row(name).is_none()).map(|name| {
-        let (name, place) = (shortened(name), merged.origin(Key::HostSkip));
-        let rows: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
-        format!(
-            "host.skip has \"{name}\" ({place}), and there is no such row. The rows are {}",
-            rows.join(", ")
-        )
-    })
 }
 
 #[cfg(test)]

@@ -45,6 +45,22 @@ fn a_line_break_in_a_path_is_refused() {
 }
 
 #[test]
+fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
+    for (text, suggestion) in [
+        ("k3s.disable = [\"treafik\"]", Some("Did you mean \"traefik\"?")),
+        ("k3s.disable = [\"traefik\", \"my-manifest\"]", None),
+        ("k3s.server-config.max-pods = 200", Some("kubelet-arg = [\"max-pods=VALUE\"]")),
+        ("k3s.agent-config.secrets-encryption = true", Some("Move it to k3s.server-config")),
+        ("k3s.server-config.secrets-encryption = true\nk3s.agent-config.debug = true", None),
+    ] {
+        assert!(checked(text).is_ok(), "{text}");
+        let found: Vec<String> = remarks::all(&merged(text)).collect();
+        assert_eq!(found.len(), usize::from(suggestion.is_some()), "{found:?}");
+        assert!(suggestion.is_none_or(|suggestion| found[0].ends_with(suggestion)), "{found:?}");
+    }
+}
+
+#[test]
 fn a_wrong_number_of_copies_does_not_hide_a_wrong_bucket() {
     let said = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
     assert!(said.len() == 2 && said[1].starts_with("backup.bucket"), "{said:?}");
