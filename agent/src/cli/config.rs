@@ -27,7 +27,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(&shown)?;
     } else if verbose {
-        print!("{}", table(&shown));
+        print!("{}", super::terminal::screen::fitted(&table(&shown)));
     } else {
         let (defaults, mut set): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|row| row.origin.starts_with("default"));
@@ -104,7 +104,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             println!("the configuration is right: {holds}");
         }
         for remark in &remarks {
-            println!("remark: {remark}");
+            paragraph!("remark: {remark}");
         }
     }
     for problem in &problems {

@@ -44,12 +44,32 @@ pub(super) fn lost() -> Option<&'static str> {
 }
 
 fn write(stream: &mut impl Write, text: Arguments<'_>, end: &str) -> io::Result<()> {
-    stream.write_fmt(text)?;
+    stream.write_all(without_escapes(&text.to_string()).as_bytes())?;
     stream.write_all(end.as_bytes())
+}
+
+/// Replaces the characters that would control a terminal. Texts come from users and from other machines, and
+/// also a pipe may end at a terminal, as with ssh.
+pub(super) fn without_escapes(text: &str) -> String {
+    let is_escape =
+        |at: usize, c: char| c.is_control() && c != '\n' && c != '\t' && !text[at..].starts_with("\r\n");
+    text.char_indices().map(|(at, c)| if is_escape(at, c) { ' ' } else { c }).collect()
 }
 
 fn note(written: io::Result<()>) {
     if let Err(error) = written {
         LOST.get_or_init(|| error.to_string());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_escape_is_printed() {
+        let mut printed = Vec::new();
+        write(&mut printed, format_args!("a\u{1b}[2J\u{9b}b\rä\tc\r\n"), "\n").unwrap();
+        assert_eq!(printed, "a [2J b ä\tc\r\n\n".as_bytes());
     }
 }

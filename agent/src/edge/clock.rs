@@ -25,6 +25,12 @@ pub fn utc(unix: i64) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}", u8::from(month))
 }
 
+/// A moment in UTC for people: `Jul 29 12:34`.
+pub fn utc_minute(unix: i64) -> String {
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(unix) else { return format!("@{unix}") };
+    format!("{:.3} {:02} {:02}:{:02}", at.month().to_string(), at.day(), at.hour(), at.minute())
+}
+
 /// Like `utc`, without punctuation: `20260729T123456Z`.
 pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"

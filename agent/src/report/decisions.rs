@@ -45,6 +45,8 @@ pub enum Kind {
     Phase,
     /// Commands of a person.
     Operator,
+    /// What happened to the cluster and its machines, in plain words.
+    Cluster,
     /// A kind from a newer version, which this one does not know.
     #[serde(other)]
     #[value(skip)]
@@ -53,8 +55,8 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds that this version writes, in the order of the help.
-    pub const ALL: [Kind; 6] =
-        [Kind::Verdict, Kind::Vote, Kind::Remedy, Kind::Refusal, Kind::Phase, Kind::Operator];
+    pub const ALL: [Kind; 7] =
+        [Kind::Verdict, Kind::Vote, Kind::Remedy, Kind::Refusal, Kind::Phase, Kind::Operator, Kind::Cluster];
 
     pub fn word(self) -> &'static str {
         match self {
@@ -64,6 +66,7 @@ impl Kind {
             Kind::Refusal => "refusal",
             Kind::Phase => "phase",
             Kind::Operator => "operator",
+            Kind::Cluster => "cluster",
             Kind::Other => "other",
         }
     }

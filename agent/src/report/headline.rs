@@ -76,11 +76,8 @@ pub(super) fn live_names(status: &Status) -> BTreeSet<&str> {
 
 /// Whether a silent machine's name has been used since, as after `muster reset`.
 pub(super) fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
-    fn age(peer: &StatusPeer) -> (bool, u64, bool, &str) {
-        (!peer.live, peer.silent_seconds.unwrap_or(u64::MAX), !peer.has_left(), &peer.id)
-    }
     silent.name == status.node.name
-        || status.peers.iter().any(|other| other.name == silent.name && age(other) < age(silent))
+        || status.peers.iter().any(|other| other.name == silent.name && other.age() < silent.age())
 }
 
 /// The nodes, counted.

@@ -61,6 +61,11 @@ impl StatusPeer {
         self.why == Rule::LeftCluster
     }
 
+    /// Of several identities under one name, the one with the lowest age was heard last.
+    pub(super) fn age(&self) -> (bool, u64, bool, &str) {
+        (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
+    }
+
     /// Whether it answers, serves, and is not known to be unready.
     pub fn serves(&self) -> bool {
         self.live && self.phase == Phase::Serving && self.ready != Some(false)

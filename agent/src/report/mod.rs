@@ -7,6 +7,7 @@ pub mod events;
 pub(crate) mod file;
 pub mod findings;
 mod headline;
+pub mod history;
 pub mod log;
 mod machines;
 pub mod metrics;
@@ -30,4 +31,4 @@ pub use status::{
 pub use summary::summary;
 pub use table::{status_table, why_text};
 pub use vitals::{StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
-pub use wrap::wrap;
+pub use wrap::{fit, wrap};

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use ring::digest::{SHA256, digest};
 
+use super::decisions::Kind;
 use super::decisions::chain::Entry;
 use super::findings::{Finding, FixedBy};
 use super::{Status, headline, span};
@@ -120,6 +121,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                         (this_machine(status))
                         (changes(status, decisions, now))
                         (backup(status, now))
+                        (last_events(status))
                     }
                 }
                 footer {
@@ -140,7 +142,7 @@ fn what_to_do(findings: &[Finding]) -> Markup {
     let shown = |fixed_by| match fixed_by {
         FixedBy::You => ("unwell", "!", "For you"),
         FixedBy::Muster => ("coming", "…", "Muster does it"),
-        FixedBy::Nobody => ("unknown", "–", "Nothing to do"),
+        FixedBy::Nobody => ("unknown", "–", "Good to know"),
     };
     html! {
         section.findings {
@@ -281,7 +283,8 @@ fn this_machine(status: &Status) -> Markup {
 fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
     let lately =
         |entry: &&Entry| (0..HOUR).contains(&now.saturating_sub(entry.unix_ms.div_euclid(1_000)).max(0));
-    let newest: Vec<&Entry> = decisions.iter().rev().filter(lately).collect();
+    let newest: Vec<&Entry> =
+        decisions.iter().rev().filter(lately).filter(|entry| entry.decision.kind != Kind::Cluster).collect();
     html! {
         section.changes {
             h2 { "Changed in the last hour" }
@@ -298,7 +301,22 @@ fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
                     " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
                 }
             }))
-            @if newest.len() > MAX_CHANGES { p.more { "All of them: " code { "muster log --since 1h" } } }
+            @if newest.len() > MAX_CHANGES { p.more { "All of them: " code { "muster log -v --since 1h" } } }
+        }
+    }
+}
+
+fn last_events(status: &Status) -> Markup {
+    let events = status.last_events();
+    html! {
+        @if !events.is_empty() {
+            section.changes {
+                h2 { "Last events" }
+                (listed("log", &events, events.len(), "", |event| html! {
+                    time { (crate::edge::clock::utc_minute(event.unix)) }
+                    div { (sentence(&event.text)) }
+                }))
+            }
         }
     }
 }

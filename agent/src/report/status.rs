@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use super::discarded::Discarded;
+use super::history::StatusEvent;
 use super::pause::StatusPause;
 use super::vitals::StatusVitals;
 use crate::decide::founding::annul::{self, Objectors};
@@ -65,6 +66,9 @@ pub struct Status {
     /// field.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub against: Option<StatusObjections>,
+    /// The last events of the cluster, the newest last.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<StatusEvent>,
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
@@ -431,6 +435,7 @@ pub fn status(
         since_seconds: seconds(timeline.since(seen.now)),
         host: paused.chain(crate::decide::warnings::of_machine(seen)).collect(),
         pause,
+        history: Vec::new(),
         certificate: record.certificate.clone(),
         peers: seen
             .peers
@@ -560,6 +565,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         backup: None,
         against: None,
         pause: None,
+        history: Vec::new(),
         refusal: None,
         floating_address: None,
         discarded: Discarded::default(),

@@ -36,7 +36,7 @@ pub fn summary(status: &Status, width: usize) -> String {
         let line = format!("Also noted: {}. To read more: muster health --all", listed(&rest));
         let _ = write!(text, "\n{}", wrap(&line, "", "  ", width));
     }
-    text
+    text + &super::history::section(status, width)
 }
 
 fn table(status: &Status, machines: &[StatusPeer]) -> String {

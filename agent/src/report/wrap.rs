@@ -19,6 +19,19 @@ pub fn wrap(text: &str, first: &str, rest: &str, width: usize) -> String {
     textwrap::fill(&glued, options).replace(GLUE, " ") + "\n"
 }
 
+/// Breaks only the lines that are too long, and indents their rest further.
+pub fn fit(text: &str, width: usize) -> String {
+    let line = |line: &str| {
+        let words = line.trim_start_matches(' ');
+        let indent = &line[..line.len() - words.len()];
+        match line.trim_end().chars().count() > width {
+            true => wrap(words.trim_end(), indent, &format!("{indent}  "), width),
+            false => line.to_owned(),
+        }
+    };
+    text.split_inclusive('\n').map(line).collect()
+}
+
 /// A command reaches to the end of its clause. One that is longer than a line is broken like other text.
 fn glue_commands(text: &str, room: usize) -> String {
     let clause = |clause: &str| {
@@ -43,6 +56,13 @@ fn glue_commands(text: &str, room: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fitting_keeps_short_lines_and_every_word() {
+        let text = "NAME   STATE\n\n  next: an agent is promoted after the pause\n";
+        assert_eq!(fit(text, 80), text);
+        assert_eq!(fit(text, 30), "NAME   STATE\n\n  next: an agent is promoted\n    after the pause\n");
+    }
 
     #[test]
     fn a_command_is_not_broken() {

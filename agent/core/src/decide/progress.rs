@@ -25,7 +25,7 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     }
     let detail = format!("this machine has moved its data aside {failed} times without becoming Ready");
     let next =
-        format!("it pauses for {} s before the next attempt. For the cause: muster log", pause.as_secs());
+        format!("it pauses for {} s before the next attempt. For the cause: muster log -v", pause.as_secs());
     Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
@@ -37,7 +37,7 @@ pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
     }
     let first = plan.why.first().filter(|why| ResolvedBy::of(&why.rule) == ResolvedBy::Muster)?;
     let detail = format!("nothing has changed for {} min: {}", waited.as_secs() / 60, first.detail);
-    let next = "Muster keeps trying, but this is unlikely to pass by itself. For the cause: muster log, and \
+    let next = "Muster keeps trying, but this is unlikely to pass by itself. For the cause: muster log -v, and \
                 journalctl -u k3s -u k3s-agent";
     Some(Why::new(Rule::NoProgress, detail, next))
 }

@@ -192,7 +192,7 @@ pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
 
 pub(super) fn halted_on_agent(name: &str, release: &str) -> Why {
     let next = format!(
-        "no other agent starts the upgrade. Find the cause there with muster log; then, on a server: muster upgrade k3s {release}"
+        "no other agent starts the upgrade. Find the cause there with muster log -v; then, on a server: muster upgrade k3s {release}"
     );
     Why::new(Rule::K3sUpgradeHalted, format!("k3s {release} did not work on {name}"), next)
 }
@@ -257,7 +257,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
         }
         let detail = format!("k3s {wanted} did not work on {}", halted.on);
         let next = match halted.back {
-            Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log; then muster upgrade k3s {wanted}, or another release"),
+            Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log -v; then muster upgrade k3s {wanted}, or another release"),
             None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
                      release: muster upgrade k3s RELEASE"
                 .to_owned(),

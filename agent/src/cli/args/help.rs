@@ -23,7 +23,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("status", "Show the machines and their problems"),
             ("why", "Show what this machine waits for, and what to do"),
             ("health", "Check this machine or the cluster, with an exit code"),
-            ("log", "Show what this machine decided, and when"),
+            ("log", "Show what happened to the cluster, and when"),
             ("metrics", "Print metrics, alert rules and a dashboard"),
             ("support", "Write one archive for a bug report"),
         ],

@@ -176,11 +176,12 @@ pub(super) enum Command {
     /// can hold anything, even an application's password: read the archive before you share it.
     #[command(after_help = "Examples:\n  muster support\n  muster support --no-journals")]
     Support(support::SupportArgs),
-    /// Show what this machine decided, and when. Needs root.
+    /// Show what happened to the cluster, and what this machine decided. Needs root.
     ///
+    /// The short form has the events of the cluster. The long form has every decision, too.
     /// For the messages of the service: journalctl -u muster
     #[command(
-        after_help = "Examples:\n  muster log --since 2h\n  muster log --kind remedy,refusal\n  muster log --verify"
+        after_help = "Examples:\n  muster log --since 22:00\n  muster log -v --since 2h\n  muster log --kind remedy,refusal\n  muster log --verify"
     )]
     Log(log::LogArgs),
     /// List data that was moved aside on this machine, and delete it when you say so.

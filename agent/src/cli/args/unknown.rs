@@ -31,7 +31,7 @@ const KNOWN: [(&[&str], &str); 17] = [
     ),
     (
         &["logs", "journal"],
-        "What this machine decided: muster log. What the service says: journalctl -u muster",
+        "What happened to the cluster: muster log. What the service says: journalctl -u muster",
     ),
     (
         &["info", "nodes", "members", "peers", "list", "ps"],

@@ -59,9 +59,9 @@ pub(crate) fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
         }))?;
     } else {
         if !status::warn_if_old(&status) {
-            println!("{}", headline(&status));
+            paragraph!("{}", headline(&status));
         }
-        print!("{}", text(&found));
+        print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
     }
     Ok(code)
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::bail;
 
+use crate::cli::terminal::screen::fitted;
 use crate::cli::{DONE, print_json};
 use crate::edge::fs;
 use crate::types::{Rule, SECTIONS, plain, plain_with_places};
@@ -41,7 +42,7 @@ pub(crate) fn all(json: bool) -> anyhow::Result<u8> {
                 found
                     .push(serde_json::json!({ "rule": rule.name(), "happened": happened, "advice": advice }));
             } else {
-                println!("{rule}\n  {happened}\n  -> {advice}\n");
+                println!("{}", fitted(&format!("{rule}\n  {happened}\n  -> {advice}\n")));
             }
         }
     }
@@ -67,7 +68,7 @@ pub(crate) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     } else {
         println!("{name}");
         for (about, text) in said {
-            println!("  {about}: {}", on_this_machine(&text));
+            print!("{}", fitted(&format!("  {about}: {}\n", on_this_machine(&text))));
         }
     }
     Ok(DONE)

@@ -57,7 +57,7 @@ pub(crate) fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8>
             "healthy": healthy, "code": health.code, "phase": phase, "age_seconds": age, "line": health.line
         }))?;
     } else {
-        println!("{}", health.line);
+        paragraph!("{}", health.line);
     }
     Ok(health.code)
 }

@@ -1,11 +1,13 @@
 //! `muster log`: reads the decision log, with or without a running agent.
 
+use std::io::IsTerminal;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use crate::cli::terminal::screen::{self, Detail};
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 use crate::edge::clock;
 use crate::edge::fs;
@@ -13,6 +15,7 @@ use crate::edge::fs::lines;
 use crate::report::Status;
 use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
 use crate::report::decisions::{Kind, files};
+use crate::report::history::StatusEvent;
 use crate::types::brief;
 use crate::types::columns;
 
@@ -21,8 +24,8 @@ pub(crate) struct LogArgs {
     /// Only decisions of this kind. Several with commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     kind: Vec<Kind>,
-    /// Only decisions of the last 90s, 30m, 2h or 7d.
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    /// Only decisions of the last 90s, 30m, 2h or 7d, or since 22:00, today or yesterday (UTC).
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| start(text, clock::wall_milliseconds()))]
     since: Option<i64>,
     /// Only the last COUNT decisions.
     #[arg(short = 'n', long, value_name = "COUNT")]
@@ -33,6 +36,8 @@ pub(crate) struct LogArgs {
     /// Check whether entries were changed or are missing.
     #[arg(long, conflicts_with_all = ["kind", "since", "lines", "follow"])]
     verify: bool,
+    #[command(flatten)]
+    detail: Detail,
 }
 
 pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
@@ -48,36 +53,73 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     if args.verify {
         return verify(older, newer, told.as_ref(), ctx.json);
     }
-    let since = args.since.map_or(i64::MIN, |since| clock::wall_milliseconds().saturating_sub(since));
+    let only_events = args.kind.is_empty() && !ctx.json && !args.detail.is_verbose();
+    let kinds = if only_events { &[Kind::Cluster] } else { &*args.kind };
     let wanted = |entry: &Entry| {
-        let kind = entry.decision.kind;
-        entry.unix_ms >= since && (args.kind.is_empty() || args.kind.contains(&kind))
+        args.since.is_none_or(|since| entry.unix_ms >= since)
+            && (kinds.is_empty() || kinds.contains(&entry.decision.kind))
+    };
+    let form = match () {
+        () if ctx.json => Form::Json,
+        () if args.detail.is_verbose() && !std::io::stdout().is_terminal() => Form::Table,
+        () => Form::Sentences,
     };
     let (mut shown, walked) = select(older, newer, 0, wanted);
     if let Some(lines) = args.lines {
         shown.drain(..shown.len().saturating_sub(lines));
     }
-    if ctx.json {
-        for one in &shown {
-            println!("{}", one.line);
-        }
-    } else {
+    if form == Form::Table {
         let head = ["TIME (UTC)", "N", "KIND", "SUBJECT", "RULE", "DETAIL"].map(str::to_owned);
         let rows: Vec<_> = std::iter::once(head).chain(shown.into_iter().map(|one| one.row)).collect();
         print!("{}", columns(&rows));
+    } else {
+        if only_events {
+            paragraph!(
+                "What {} saw of the cluster (UTC). For its own decisions: muster log -v",
+                told.as_ref().map_or("this machine", |status| &status.node.name)
+            );
+        }
+        shown.iter().for_each(|one| one.print(form));
+        if form == Form::Sentences && shown.is_empty() && !args.follow {
+            println!("Nothing was logged in that time.");
+        }
     }
     if let Some(fault) = walked.faults.first() {
         eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
     }
     if args.follow {
-        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, ctx.json));
+        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, form));
     }
     Ok(DONE)
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Json,
+    /// Scripts read it, so its columns stay.
+    Table,
+    Sentences,
+}
+
 struct ShownDecision {
     line: String,
+    unix: i64,
     row: [String; 6],
+}
+
+impl ShownDecision {
+    fn print(&self, form: Form) {
+        let [_, _, kind, subject, rule, detail] = &self.row;
+        match form {
+            Form::Json => println!("{}", self.line),
+            Form::Table => println!("{}", self.row.join("  ")),
+            Form::Sentences => {
+                let is_plain = kind == Kind::Cluster.word();
+                let text = if is_plain { detail.clone() } else { format!("{subject}, {rule}: {detail}") };
+                print!("{}", StatusEvent { unix: self.unix, text }.lines("", screen::width()));
+            }
+        }
+    }
 }
 
 /// The matching decisions after a sequence number.
@@ -92,6 +134,7 @@ fn select(
         if entry.n > behind && wanted(&entry) {
             shown.push(ShownDecision {
                 line: String::from_utf8_lossy(line).into_owned(),
+                unix: entry.unix_ms.div_euclid(1_000),
                 row: row(&entry, line),
             });
         }
@@ -107,7 +150,7 @@ async fn follow(
     directory: &Path,
     mut last: u64,
     wanted: impl Fn(&Entry) -> bool,
-    json: bool,
+    form: Form,
 ) -> anyhow::Result<u8> {
     let mut seen = None;
     loop {
@@ -120,13 +163,7 @@ async fn follow(
             let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
             let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
             let (shown, walked) = select(older, newer, last, &wanted);
-            for one in shown {
-                if json {
-                    println!("{}", one.line);
-                } else {
-                    println!("{}", one.row.join("  "));
-                }
-            }
+            shown.iter().for_each(|one| one.print(form));
             last = walked.head.n;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -254,6 +291,27 @@ fn utc(unix_ms: i64) -> String {
     clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
 }
 
+/// The moment that `--since` names, in milliseconds since 1970. A time of day is the last one that has passed.
+fn start(text: &str, now: i64) -> anyhow::Result<i64> {
+    const DAY: i64 = 86_400_000;
+    let midnight = now - now.rem_euclid(DAY);
+    let time_of_day = || {
+        let (hour, minute) = text.split_once(':')?;
+        let below =
+            |text: &str, limit| text.parse::<u8>().ok().filter(|number| *number < limit).map(i64::from);
+        let today = midnight + (below(hour, 24)? * 60 + below(minute, 60)?) * 60_000;
+        Some(if today > now { today - DAY } else { today })
+    };
+    match text {
+        "today" => Some(midnight),
+        "yesterday" => Some(midnight - DAY),
+        _ => time_of_day().or_else(|| Some(now.saturating_sub(milliseconds(text).ok()?))),
+    }
+    .context(
+        "give a number and its unit (90s, 30m, 2h, 7d), a time of day in UTC (22:00), today or yesterday",
+    )
+}
+
 pub(crate) fn milliseconds(text: &str) -> anyhow::Result<i64> {
     let read =
         |(unit, factor): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * factor);
@@ -291,6 +349,21 @@ mod tests {
         ] {
             assert_eq!(utc(unix), wanted);
         }
+    }
+
+    #[test]
+    fn since_takes_a_time_of_day_and_yesterday() {
+        let since = |text| start(text, 1_772_352_000_000).ok().map(utc);
+        for (text, wanted) in [
+            ("22:00", "2026-02-28 22:00:00"),
+            ("7:30", "2026-03-01 07:30:00"),
+            ("today", "2026-03-01 00:00:00"),
+            ("yesterday", "2026-02-28 00:00:00"),
+            ("2h", "2026-03-01 06:00:00"),
+        ] {
+            assert_eq!(since(text).unwrap(), wanted);
+        }
+        assert_eq!(["24:00", "22:60", "22", ":", "tomorrow"].map(since), [None, None, None, None, None]);
     }
 
     #[test]

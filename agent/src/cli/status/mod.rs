@@ -17,7 +17,7 @@ use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
-use crate::report::{Status, headline, span, status_table, summary, why_text, wrap};
+use crate::report::{Status, headline, history, span, status_table, summary, why_text, wrap};
 use crate::types::{Phase, Rule, Why};
 
 pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
@@ -64,7 +64,8 @@ pub(super) fn text(status: &Status, verbose: bool) -> String {
             format!("{}\n{}", wrap(&warning, "", "", screen::width()), summary(status, screen::width()))
         }
     };
-    explain::on_this_machine(&text)
+    let events = if verbose { history::section(status, screen::width()) } else { String::new() };
+    screen::fitted(&explain::on_this_machine(&(text + &events)))
 }
 
 /// Redraws a terminal. On other outputs it prints each status that has changed.
@@ -103,7 +104,7 @@ pub(super) fn why(ctx: &Invocation) -> anyhow::Result<u8> {
     } else {
         warn_if_old(&status);
         println!("{}: {}", status.node.name, status.phase);
-        print!("{}", explain::on_this_machine(&why_text(&status)));
+        print!("{}", screen::fitted(&explain::on_this_machine(&why_text(&status))));
     }
     // An old status says nothing of now: the agent has ended since, or hangs.
     let old = age(&status).abs() > OLD;
@@ -168,7 +169,7 @@ pub(super) fn k3s_release(ctx: &Invocation) -> Option<String> {
 pub(super) fn warn_if_old(status: &Status) -> bool {
     let age = age(status);
     if age > OLD {
-        println!("{}\n", silent(status, age));
+        paragraph!("{}\n", silent(status, age));
     }
     age > OLD
 }

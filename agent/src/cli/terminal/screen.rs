@@ -41,6 +41,11 @@ pub(crate) fn paragraph(text: &str) {
     }
 }
 
+/// The text for standard output. On a terminal, long lines are broken between words.
+pub(crate) fn fitted(text: &str) -> String {
+    if io::stdout().is_terminal() { crate::report::fit(text, width()) } else { text.to_owned() }
+}
+
 /// Prints an error. It is wrapped only on a terminal.
 pub(crate) fn error(text: &str) {
     let text = format!("muster: {text}");
@@ -85,7 +90,7 @@ impl Screen {
     /// Replaces the text that was drawn last. Text that does not fit is cut off, because a line that has
     /// scrolled cannot be erased.
     pub(crate) fn draw(&mut self, text: &str) {
-        let (rows, columns) = self.term.size();
+        let ((rows, columns), text) = (self.term.size(), crate::cli::output::without_escapes(text));
         let lines = text.lines().take(usize::from(rows).saturating_sub(1));
         let cut = |line: &str| line.chars().take(usize::from(columns).saturating_sub(1)).collect();
         let lines: Vec<String> = lines.map(cut).collect();

@@ -254,7 +254,7 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": about }))?;
         return Ok(DONE);
     }
-    print!("{}", table(status, wanted.as_ref()));
+    print!("{}", super::terminal::screen::fitted(&table(status, wanted.as_ref())));
     for why in about {
         paragraph!("{}: {}\n  next: {}", why.rule, why.detail, why.next);
     }

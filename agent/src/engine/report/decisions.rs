@@ -9,10 +9,11 @@ use std::time::Duration;
 use crate::decide::Act;
 use crate::decide::heal::{Judged, Verdict};
 use crate::engine::Report;
-use crate::report::StatusDecisions;
 use crate::report::decisions::chain::Entry;
 use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
+use crate::report::history::{History, SHOWN, StatusEvent};
+use crate::report::{Status, StatusDecisions};
 use crate::types::{Rule, Why, chain};
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -31,6 +32,9 @@ pub(crate) struct Decisions {
     by_kind: BTreeMap<Kind, u64>,
     /// The last verdict on each server.
     verdicts: BTreeMap<String, Verdict>,
+    history: History,
+    /// The last events of the cluster, the newest last. `None` until they are read from the log.
+    events: Option<Vec<StatusEvent>>,
 }
 
 impl Decisions {
@@ -124,6 +128,21 @@ impl Decisions {
         }
     }
 
+    /// Logs what has happened to the cluster since the last status, and puts the last events into this one.
+    pub(crate) fn note_events(&mut self, now: Duration, status: &mut Status) {
+        let mut events = self.events.take().unwrap_or_else(|| {
+            let logged = self.log.as_ref().and_then(|log| log.last_events(SHOWN).ok());
+            logged.iter().flatten().rev().map(StatusEvent::of).collect()
+        });
+        for decision in self.history.observe(now, status) {
+            self.note(&decision);
+            events.push(StatusEvent { unix: status.written_unix, text: decision.detail });
+        }
+        events.drain(..events.len().saturating_sub(SHOWN));
+        status.history.clone_from(&events);
+        self.events = Some(events);
+    }
+
     pub(crate) fn status(&self) -> StatusDecisions {
         let head = self.log.as_ref().map(DecisionLog::head);
         StatusDecisions {
@@ -178,6 +197,23 @@ mod tests {
         assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
         let status = decisions.status();
         assert_eq!((status.last, status.lost, status.by_kind[&Kind::Remedy]), (2, 2, 3));
+    }
+
+    #[test]
+    fn the_events_outlast_a_restart() {
+        let (state, mut status) = (tempfile::tempdir().unwrap(), crate::report::testing::cluster());
+        let mut decisions = Decisions::new(state.path());
+        decisions.note_events(Duration::ZERO, &mut status);
+        (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(60));
+        decisions.note_events(Duration::ZERO, &mut status);
+
+        let mut restarted = Decisions::new(state.path());
+        restarted.note(&Decision::new(Kind::Phase, "node1", "agent-started", ""));
+        restarted.note_events(Duration::ZERO, &mut status);
+        assert_eq!(
+            status.history.iter().map(|event| &*event.text).collect::<Vec<_>>(),
+            ["node3 stopped answering"]
+        );
     }
 
     #[test]

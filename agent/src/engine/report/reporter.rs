@@ -186,7 +186,8 @@ impl Real {
         self.decisions.after(now, &self.node.name, report);
         self.reporter.refusal = crate::report::refusal(&self.node.name, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
-        let status = self.status(now, seen, report, &record);
+        let mut status = self.status(now, seen, report, &record);
+        self.decisions.note_events(now, &mut status);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
         self.reporter.show(now, status, report, entered, &self.decisions);

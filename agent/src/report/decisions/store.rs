@@ -33,6 +33,8 @@ const TORN_LIMIT: u64 = 1 << 20;
 const WINDOW: u64 = 128 << 10;
 /// How many bytes are read for [`DecisionLog::recent`].
 const RECENT_BYTES: u64 = 32 << 10;
+/// How many bytes are read for [`DecisionLog::last_events`].
+const EVENT_BYTES: u64 = 512 << 10;
 const MODE: u32 = 0o600;
 
 /// A decision that is not in the log, or possibly not. The caller decides whether to continue.
@@ -116,6 +118,17 @@ impl DecisionLog {
         let bytes = self.file.tail(RECENT_BYTES)?;
         let lines = bytes.split(|&byte| byte == b'\n');
         Ok(lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry).collect())
+    }
+
+    /// The last events of the cluster in this file, the newest first.
+    pub fn last_events(&self, most: usize) -> Result<Vec<Entry>, DecisionError> {
+        let bytes = self.file.tail(EVENT_BYTES)?;
+        let entries = bytes.rsplit(|&byte| byte == b'\n').filter_map(|line| chain::read(line).ok());
+        Ok(entries
+            .map(|(entry, _)| entry)
+            .filter(|entry| entry.decision.kind == Kind::Cluster)
+            .take(most)
+            .collect())
     }
 
     /// Adds a line: with its number, the time and the hash of the line before. With `sync` it is on the disk

@@ -132,6 +132,7 @@ pub(super) fn with_spare(ctx: &mut Context) -> Result<()> {
     voters(ctx, &rest, &full, "a spare votes in its place", FILLED)?;
     ctx.fact_seconds("vacancy_filled_seconds", vacant);
     ctx.formed(&lab, &rest, 3, 30)?;
+    shows_the_night(ctx, &rest, &dead)?;
     ensure!(ctx.certificate(&rest)?.identity() == certificate.identity(), "the certificate changed");
     let began = Instant::now();
     dead.start()?;
@@ -161,6 +162,20 @@ fn stays_until_resumed(ctx: &Context, rest: &[Host], dead: &Host) -> Result<()> 
     })?;
     voters(ctx, rest, &|names| names.contains(&dead.name), "its member is kept", 10)?;
     healer.shell("muster resume").map(drop)
+}
+
+/// Every server tells of the replacement.
+fn shows_the_night(ctx: &Context, rest: &[Host], dead: &Host) -> Result<()> {
+    let shows = |host: &Host| {
+        let told = |command| {
+            host.shell(command)
+                .is_ok_and(|text| text.contains(&format!("replaced {} as a server", dead.name)))
+        };
+        told("muster status --brief") && told("muster log --brief --since yesterday")
+    };
+    ctx.until("the servers show the events", 30, || {
+        Ok(rest.iter().filter(|host| role(host) == "server").all(shows).then_some(()))
+    })
 }
 
 pub(super) fn without_spare(ctx: &mut Context) -> Result<()> {

@@ -133,7 +133,7 @@ pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
         hold: objection(seen, role).or(match seen.heal.since.reboot {
             RebootOrder::Since(_) => None,
             RebootOrder::Expired(_) => Some(
-                "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log".into(),
+                "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v".into(),
             ),
             RebootOrder::MayBeOld | RebootOrder::Absent => Some(
                 "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers"

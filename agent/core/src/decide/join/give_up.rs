@@ -64,7 +64,7 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
     let ago = seen.age(seen.watch.gave_up?);
     let left = RETRY_DELAY.checked_sub(ago).filter(|left| !left.is_zero())?;
     let detail = format!("{GAVE_UP}, {} s ago", ago.as_secs());
-    let next = format!("it may be tried again in {} s; `muster log` has the cause", left.as_secs());
+    let next = format!("it may be tried again in {} s; `muster log -v` has the cause", left.as_secs());
     Some(Why::new(Rule::ServerStartFailed, detail, next))
 }
 

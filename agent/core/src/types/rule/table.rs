@@ -161,7 +161,7 @@ rules! {
         K3sUpgradeHalted "k3s-upgrade-halted" Either:
             "a machine did not become ready with another release of k3s, or what ran before did not run again"
             | "puts the previous release back on that machine, where etcd allows it. No other machine begins"
-            | "find the cause there: `muster log`, `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
+            | "find the cause there: `muster log -v`, `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
         K3sImagesMissing "k3s-images-missing" Either:
             "this machine takes k3s's images from an archive, and no source has the archive of the next release"
             | "tries all sources again. No server starts that release meanwhile"
@@ -667,7 +667,7 @@ rules! {
         ServerStartFailed "server-start-failed" Either:
             "this machine could not become a server in time"
             | "joins as an agent, and is not promoted for ten minutes"
-            | "`muster log` has the cause";
+            | "`muster log -v` has the cause";
         LabelsSet "labels-set" Muster:
             "a Node lacks a label from `labels.on-servers` or `labels.on-agents`"
             | "sets it"
@@ -755,7 +755,7 @@ rules! {
         NoProgress "no-progress" Person:
             "a wait that should end by itself has lasted for 10 minutes, or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
-            | "fix the cause that `muster why` quotes. `muster log` and `journalctl -u k3s` have more";
+            | "fix the cause that `muster why` quotes. `muster log -v` and `journalctl -u k3s` have more";
         K3sStopped "k3s-stopped" Person:
             "somebody stopped k3s on this machine, or on the one that is named"
             | "leaves it stopped until it is started or the machine reboots. No server is replaced for this"

@@ -1,0 +1,390 @@
+//! What happened to the cluster, in plain words. Each machine derives it from the changes of its own status,
+//! so nothing is sent for it, and a machine lacks the time in which it was off. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::decisions::chain::Entry;
+use super::decisions::{Decision, Kind};
+use super::{Status, StatusPeer, counted, listed, wrap};
+use crate::edge::clock;
+use crate::gossip::Role;
+use crate::types::{Phase, Rule, brief};
+
+/// How many events the status has, and for how many seconds.
+pub const SHOWN: usize = 6;
+const SHOWN_SECONDS: i64 = 7 * 86_400;
+/// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
+const SHORT_SILENCE: u64 = 20;
+/// Each event adds its cost to a debt, which time pays off. Machines that flap so cannot fill the log.
+const COST: Duration = Duration::from_secs(600);
+/// The debt, in events, at which those of agents are left out, and at which all are.
+const MOST_OF_AGENTS: u32 = 40;
+const MOST: u32 = 80;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusEvent {
+    pub unix: i64,
+    pub text: String,
+}
+
+impl StatusEvent {
+    pub fn of(entry: &Entry) -> Self {
+        Self { unix: entry.unix_ms.div_euclid(1_000), text: entry.decision.detail.clone() }
+    }
+
+    /// The time, and next to it the text.
+    pub fn lines(&self, indent: &str, width: usize) -> String {
+        let first = format!("{indent}{}  ", clock::utc_minute(self.unix));
+        wrap(&brief(&self.text), &first, &" ".repeat(first.len()), width)
+    }
+}
+
+impl Status {
+    /// The events of the last days, the newest last.
+    pub fn last_events(&self) -> Vec<&StatusEvent> {
+        self.history
+            .iter()
+            .filter(|event| self.written_unix.saturating_sub(event.unix) < SHOWN_SECONDS)
+            .collect()
+    }
+}
+
+/// The end of `muster status`.
+pub fn section(status: &Status, width: usize) -> String {
+    let lines: String = status.last_events().iter().map(|event| event.lines("  ", width)).collect();
+    if lines.is_empty() { lines } else { format!("\nLast events (UTC). For more: muster log\n{lines}") }
+}
+
+/// What is remembered of one name.
+#[derive(Debug, Default)]
+struct Machine {
+    /// The role in which it last served.
+    role: Option<Role>,
+    /// Whether it was seen on its way into the cluster. Without that, it may only have been heard late.
+    joins: bool,
+    /// Whether its silence is an event.
+    silent: bool,
+    /// Whether another server has taken its place.
+    replaced: bool,
+    k3s: Option<String>,
+    muster: Option<String>,
+}
+
+/// A rule, and the words that follow the machine's name.
+type Change = (&'static str, String);
+
+impl Machine {
+    fn changes(&mut self, now: &StatusPeer, status: &Status) -> Vec<Change> {
+        let mut found = Vec::new();
+        if now.has_left() {
+            found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
+        } else if !now.live {
+            let lasts =
+                now.reboots || now.silent_seconds >= Some(SHORT_SILENCE.min(status.wanted.grace_seconds));
+            if self.role.is_none() && lasts && now.role == Role::Server && now.phase == Phase::Serving {
+                // It has been off since before this agent started, and nobody knows since when.
+                (self.role, self.silent) = (Some(Role::Server), true);
+            }
+            if self.role.is_some()
+                && lasts
+                && now.why != Rule::Leaving
+                && !std::mem::replace(&mut self.silent, true)
+            {
+                found.push(match () {
+                    () if now.reboots => ("rebooting", "went down to reboot".to_owned()),
+                    () if status.k3s.without_muster.contains(&now.name) => {
+                        ("silent", "stopped answering, but k3s still ran there".to_owned())
+                    }
+                    () => ("silent", "stopped answering".to_owned()),
+                });
+            }
+        } else if now.phase == Phase::Joining {
+            self.joins = true;
+        } else if now.phase == Phase::Serving && now.runs_k3s() {
+            let role = if now.role == Role::Server { "a server" } else { "an agent" };
+            found.extend(match self.role {
+                None if self.joins => Some(("joined", format!("joined as {role}"))),
+                Some(before) if before != now.role && !self.silent => {
+                    Some(("role-changed", format!("became {role}")))
+                }
+                _ if self.silent => Some(("back", format!("came back as {role}"))),
+                _ => None,
+            });
+            for (program, before, runs) in
+                [("k3s", &self.k3s, &now.k3s_version), ("Muster", &self.muster, &now.version)]
+            {
+                if let Some((before, runs)) =
+                    before.as_ref().zip(runs.as_ref()).filter(|(before, runs)| before != runs)
+                {
+                    found.push(("version-changed", format!("went from {program} {before} to {runs}")));
+                }
+            }
+            let (k3s, muster) =
+                (now.k3s_version.clone().or(self.k3s.take()), now.version.clone().or(self.muster.take()));
+            *self = Self { role: Some(now.role), k3s, muster, ..Self::default() };
+        }
+        found
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct History {
+    machines: BTreeMap<String, Machine>,
+    voters: BTreeSet<String>,
+    /// The number of the pause that is in force. `None` before the first status.
+    pause: Option<Option<u64>>,
+    lacks_quorum: bool,
+    debt_ends: Duration,
+}
+
+impl History {
+    /// The events since the last status.
+    pub fn observe(&mut self, now: Duration, status: &Status) -> Vec<Decision> {
+        let mut found = self.of_cluster(status);
+        // Machines with the same change share a line.
+        let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
+        let (own, machines) = (status.own(), by_name(status));
+        let machines: Vec<&StatusPeer> =
+            machines.into_values().filter(|one| one.name != own.name).chain([&own]).collect();
+        for machine in &machines {
+            if !self.machines.contains_key(&machine.name) {
+                self.machines.insert(machine.name.clone(), Machine::default());
+            }
+            let Some(known) = self.machines.get_mut(&machine.name) else { continue };
+            for change in known.changes(machine, status) {
+                changes.entry((machine.role != Role::Server, change)).or_default().push(&machine.name);
+            }
+        }
+        let mut of_agents = Vec::new();
+        for ((is_agent, (rule, words)), names) in changes {
+            let (who, adds_server) = (listed(&names), !is_agent && matches!(rule, "joined" | "role-changed"));
+            let words = match names.len() {
+                1 => words,
+                _ => words.replace("a server", "servers").replace("an agent", "agents"),
+            };
+            let replaced =
+                if adds_server { self.replaced(names.len(), &machines, status) } else { Vec::new() };
+            let text = match status.wanted.spares {
+                _ if replaced.is_empty() => format!("{who} {words}"),
+                0 => format!("{who} replaced {} as a server; no spare is left", replaced.join(", ")),
+                spares => format!(
+                    "{who} replaced {} as a server; {} left",
+                    replaced.join(", "),
+                    counted(spares, "spare")
+                ),
+            };
+            if is_agent { &mut of_agents } else { &mut found }.push(Decision::new(
+                Kind::Cluster,
+                who,
+                rule,
+                text,
+            ));
+        }
+        let is_server = |one: &Machine| one.role == Some(Role::Server);
+        let servers =
+            machines.iter().filter(|one| one.live && self.machines.get(&one.name).is_some_and(is_server));
+        if servers.count() >= status.wanted.servers {
+            // No place is vacant, so a later server replaces none of these.
+            self.replaced(usize::MAX, &machines, status);
+        }
+        if self.machines.len() > machines.len() {
+            let listed: BTreeSet<&str> = machines.iter().map(|one| &*one.name).collect();
+            let awaits_successor = |one: &Machine| is_server(one) && !one.replaced;
+            self.machines.retain(|name, one| listed.contains(&**name) || awaits_successor(one));
+        }
+        found.retain(|_| self.can_afford(now, MOST));
+        found.extend(of_agents.into_iter().filter(|_| self.can_afford(now, MOST_OF_AGENTS)));
+        found
+    }
+
+    fn of_cluster(&mut self, status: &Status) -> Vec<Decision> {
+        let mut found = Vec::new();
+        let mut note = |subject: &str, rule: &str, text: String| {
+            found.push(Decision::new(Kind::Cluster, subject, rule, text))
+        };
+        let pause = status.paused().map(|pause| pause.number);
+        if self.pause.replace(pause).is_some_and(|before| before != pause) {
+            match status.paused() {
+                Some(pause) => note("cluster", "pause-began", pause.origin()),
+                None => note("cluster", "pause-ended", "the pause ended".to_owned()),
+            }
+        }
+        if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
+            self.lacks_quorum = true;
+            note("cluster", "quorum-lost", format!("{} found no quorum", status.node.name));
+        } else if status.phase == Phase::Serving && std::mem::take(&mut self.lacks_quorum) {
+            note("cluster", "quorum-back", "the cluster had a quorum again".to_owned());
+        }
+        if !status.k3s.voters.keys().eq(&self.voters) {
+            let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
+            // A machine that is no longer a server forgets all voters.
+            for name in before.difference(&self.voters).filter(|_| !self.voters.is_empty()) {
+                let is_there = |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
+                let is_silent = *name != status.node.name
+                    && !status.peers.iter().any(|peer| peer.name == *name && is_there(peer));
+                let cause = if is_silent { " did not answer, and" } else { "" };
+                note(name, "server-removed", format!("{name}{cause} was removed from the servers"));
+                if is_silent {
+                    // It may have been off since before this agent started.
+                    let machine = self.machines.entry(name.clone()).or_default();
+                    (machine.role, machine.silent) = (Some(Role::Server), true);
+                }
+            }
+        }
+        found
+    }
+
+    /// The servers, at most this many, that are gone and had no successor yet.
+    fn replaced(&mut self, most: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
+        let is_gone = |name: &String| {
+            !status.k3s.voters.contains_key(name) && !machines.iter().any(|one| one.live && one.name == *name)
+        };
+        let servers =
+            self.machines.iter_mut().filter(|(_, one)| one.role == Some(Role::Server) && !one.replaced);
+        let gone = servers.filter(|(name, _)| is_gone(name)).take(most);
+        gone.map(|(name, one)| {
+            one.replaced = true;
+            name.clone()
+        })
+        .collect()
+    }
+
+    fn can_afford(&mut self, now: Duration, most: u32) -> bool {
+        let can = self.debt_ends.saturating_sub(now) < COST * most;
+        if can {
+            self.debt_ends = self.debt_ends.max(now) + COST;
+        }
+        can
+    }
+}
+
+/// The identity that was heard last under each name.
+fn by_name(status: &Status) -> BTreeMap<&str, &StatusPeer> {
+    let mut newest: BTreeMap<&str, &StatusPeer> = BTreeMap::new();
+    for peer in &status.peers {
+        let known = newest.entry(&peer.name).or_insert(peer);
+        if peer.age() < known.age() {
+            *known = peer;
+        }
+    }
+    newest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::pause::StatusPause;
+    use crate::report::testing::{cluster, peer};
+
+    /// A machine that has seen the healthy cluster.
+    struct Watcher(History, Status);
+
+    impl Watcher {
+        fn of(status: Status) -> Self {
+            let mut watcher = Self(History::default(), status);
+            assert_eq!(watcher.after(|_| ()), [""; 0]);
+            watcher
+        }
+
+        fn after(&mut self, change: impl FnOnce(&mut Status)) -> Vec<String> {
+            change(&mut self.1);
+            let found = self.0.observe(Duration::ZERO, &self.1);
+            assert_eq!(self.0.observe(Duration::ZERO, &self.1), [], "an event is logged once");
+            found.into_iter().map(|decision| decision.detail).collect()
+        }
+    }
+
+    fn silence(at: usize, seconds: u64) -> impl FnOnce(&mut Status) {
+        move |status| (status.peers[at].live, status.peers[at].silent_seconds) = (false, Some(seconds))
+    }
+
+    #[test]
+    fn a_death_and_its_replacement_are_told_in_order() {
+        let mut watcher = Watcher::of(cluster());
+        assert!(watcher.after(silence(1, 5)).is_empty());
+        assert_eq!(watcher.after(silence(1, 25)), ["node3 stopped answering"]);
+        assert_eq!(
+            watcher.after(|status| _ = status.k3s.voters.remove("node3")),
+            ["node3 did not answer, and was removed from the servers"]
+        );
+        let promoted =
+            watcher.after(|status| (status.peers[2].role, status.wanted.spares) = (Role::Server, 0));
+        assert_eq!(promoted, ["node4 replaced node3 as a server; no spare is left"]);
+        assert_eq!(
+            watcher.after(|status| status.peers[1] = peer("node3", "agent")),
+            ["node3 came back as an agent"]
+        );
+    }
+
+    #[test]
+    fn a_server_that_was_off_before_the_start_is_named_at_its_replacement() {
+        let mut status = cluster();
+        silence(1, 60)(&mut status);
+        let mut watcher = Watcher::of(status);
+        assert_eq!(watcher.after(|status| _ = status.k3s.voters.remove("node3")).len(), 1);
+        assert!(
+            watcher.after(|status| status.peers[2].role = Role::Server)[0]
+                .starts_with("node4 replaced node3")
+        );
+    }
+
+    #[test]
+    fn an_agent_names_the_replaced_server_without_a_list_of_voters_and_only_once() {
+        let mut status = cluster();
+        status.k3s.voters.clear();
+        silence(1, 60)(&mut status);
+        let promote = |status: &mut Status| status.peers[2].role = Role::Server;
+        assert!(Watcher::of(status.clone()).after(promote)[0].starts_with("node4 replaced node3"));
+        status.peers.push(peer("node5", "server"));
+        assert_eq!(Watcher::of(status).after(promote), ["node4 became a server"]);
+    }
+
+    #[test]
+    fn a_machine_that_is_only_heard_late_has_not_joined() {
+        let mut watcher = Watcher::of(cluster());
+        assert!(watcher.after(|status| status.peers.push(peer("node5", "agent"))).is_empty());
+        watcher.after(|status| {
+            status.peers.push(StatusPeer { phase: Phase::Joining, ..peer("node6", "agent") })
+        });
+        assert_eq!(
+            watcher.after(|status| status.peers[4].phase = Phase::Serving),
+            ["node6 joined as an agent"]
+        );
+        assert_eq!(
+            watcher.after(|status| status.peers[4].why = "left-cluster".to_owned()),
+            ["node6 left the cluster"]
+        );
+        assert!(watcher.after(silence(4, 600)).is_empty());
+    }
+
+    #[test]
+    fn a_pause_is_an_event_unless_it_was_there_at_the_start() {
+        let pause = StatusPause { in_force: true, by: "node2".to_owned(), ..StatusPause::default() };
+        let mut watcher = Watcher::of(Status { pause: Some(pause.clone()), ..cluster() });
+        assert_eq!(watcher.after(|status| status.pause = None), ["the pause ended"]);
+        assert_eq!(watcher.after(|status| status.pause = Some(pause)), ["muster pause ran on node2"]);
+    }
+
+    #[test]
+    fn an_agent_that_flaps_leaves_room_for_the_servers() {
+        let mut watcher = Watcher::of(cluster());
+        let flap = |_| {
+            watcher.after(silence(2, 60)).len() + watcher.after(|status| status.peers[2].live = true).len()
+        };
+        assert_eq!((0..100).map(flap).sum::<usize>(), 40);
+        assert_eq!(watcher.after(silence(0, 60)), ["node2 stopped answering"]);
+    }
+
+    #[test]
+    fn the_status_ends_with_the_events_of_the_last_week() {
+        let mut status = Status { written_unix: 30 * 86_400, ..cluster() };
+        let event =
+            |days: i64, text: &str| StatusEvent { unix: days * 86_400 + 11_520, text: text.to_owned() };
+        status.history = vec![event(2, "old"), event(29, "node3 stopped\u{1b}answering")];
+        let text = crate::report::summary(&status, 80);
+        assert!(text.ends_with("muster log\n  Jan 30 03:12  node3 stopped answering\n"), "{text}");
+    }
+}
