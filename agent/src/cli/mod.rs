@@ -17,8 +17,10 @@ mod image;
 mod invite;
 mod kubeconfig;
 mod pause;
+mod reboot;
 mod recover;
 mod remove;
+mod retry;
 mod rollout;
 mod secrets;
 mod service;
@@ -167,6 +169,8 @@ pub fn main() -> ExitCode {
         Command::Remove(args) => remove::remove(ctx, &args),
         Command::Uninstall(args) => uninstall::uninstall(ctx, args),
         Command::Pause(args) => pause::pause(ctx, &args),
+        Command::Reboot(args) => reboot::reboot(ctx, &args),
+        Command::Retry(args) => retry::retry(ctx, args),
         Command::Resume => pause::resume(ctx),
         Command::Support(args) => support::support(ctx, args),
         Command::Log(args) => status::log::log(ctx, &args),

@@ -20,7 +20,7 @@ pub(crate) mod permission;
 mod recover;
 pub(crate) mod report;
 pub(crate) mod requests;
-mod restart;
+pub(crate) mod restart;
 mod secrets;
 pub mod start;
 pub mod state_files;
@@ -65,6 +65,8 @@ pub struct Real {
     rotation: token::rotation::Rotation,
     self_upgrade: upgrade::self_upgrade::SelfUpgrade,
     reboot_began: Option<Duration>,
+    /// Whether `muster reboot` names this machine, by the last reading of its Node.
+    reboot_ordered: bool,
     adoption_work: adopt::Work,
     view: watch::Receiver<Arc<PeerView>>,
     /// The last published claim.

@@ -113,6 +113,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         view,
         self_upgrade: SelfUpgrade::default(),
         reboot_began: None,
+        reboot_ordered: false,
         adoption_work: None,
         claim: None,
         supervisors: Supervisors::new(&http),

@@ -34,6 +34,8 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("upgrade", "Upgrade k3s or Muster on all machines"),
             ("pause", "Stop replacements, restarts and reboots for some time"),
             ("resume", "End a pause"),
+            ("reboot", "Reboot machines one at a time"),
+            ("retry", "Try again what this machine has given up"),
             ("backup", "Make, list and check backups"),
             ("secrets", "Replace the key that encrypts Secrets"),
             ("address", "Configure a load balancer for the API"),

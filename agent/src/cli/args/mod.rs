@@ -264,6 +264,14 @@ pub(super) enum Command {
     /// End a pause. Run it on a server, as root.
     #[command(after_help = "Example:\n  muster resume")]
     Resume,
+    /// Reboot machines one at a time, after their pods have moved away. Run it on a server, as root.
+    #[command(
+        after_help = "Examples:\n  muster reboot node2\n  muster reboot --all\n  muster reboot --cancel"
+    )]
+    Reboot(super::reboot::RebootArgs),
+    /// Try again what this machine has given up: settings that failed, or a reboot above the daily limit. Needs root.
+    #[command(after_help = "Examples:\n  muster retry\n  muster retry --skip-workloads")]
+    Retry(super::retry::RetryArgs),
     /// Simulate a failure, and measure what clients notice. Muster undoes it afterwards.
     #[command(subcommand)]
     Drill(DrillCommand),

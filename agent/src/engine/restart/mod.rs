@@ -1,7 +1,8 @@
 //! Planned restarts on this machine: what makes one due, and carrying it out.
 
-pub(super) mod recent_reboots;
-pub(super) mod trial;
+pub(crate) mod reboot_order;
+pub(crate) mod recent_reboots;
+pub(crate) mod trial;
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +31,10 @@ impl Real {
             |flag: &&str| fs::known_there(Path::new(flag)).assume_absent("nothing reboots").is_some();
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         let reboots = self.settings.healing.reboots;
-        let reboot = reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
+        if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes()) {
+            self.reboot_ordered = reboot_order::is_given(node);
+        }
+        let reboot = self.reboot_ordered || reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
         let release = self.k3s.running.clone();
         let next = upcoming(&release, record, peers);
         RestartSeen {

@@ -8,8 +8,8 @@ use crate::edge::fs::state::StateFile;
 pub(crate) const FILE: StateFile<Vec<i64>> =
     StateFile::json("reboots.json", "the reboots of the last day then count as none");
 
-pub(super) fn read(state_dir: &Path, now_unix: i64) -> PastReboots {
-    PastReboots { file: FILE.path(state_dir).display().to_string(), times: FILE.read(state_dir), now_unix }
+pub(crate) fn read(state_dir: &Path, now_unix: i64) -> PastReboots {
+    PastReboots { times: FILE.read(state_dir), now_unix }
 }
 
 pub(super) fn record(state_dir: &Path, now_unix: i64) -> anyhow::Result<()> {

@@ -20,7 +20,7 @@ use crate::writer::Writer;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "reboots",
-        "every machine needs a reboot: one at a time, cordoned, while a client writes; an operator's cordon stays",
+        "muster reboot and an update, after a pause: one machine at a time, cordoned, while a client writes; an operator's cordon stays",
         reboots,
     ),
     Scenario::new(
@@ -42,6 +42,22 @@ fn cordoned(hosts: &[Host]) -> Result<Vec<String>> {
     Ok(cordoned.filter_map(|node| Some(node["metadata"]["name"].as_str()?.to_owned())).collect())
 }
 
+/// The servers get their order from the command, and the agent from its system. Nothing begins in the pause.
+fn order_in_a_pause(ctx: &Context, hosts: &[Host], server: &Host) -> Result<()> {
+    let agent = hosts.iter().find(|host| role(host) == "agent").context("an agent")?;
+    let waits = |host: &Host| {
+        host.status().is_some_and(|status| status.why.iter().any(|why| why.rule == "reboot-due"))
+    };
+    server.shell("muster pause --for 1h --reason 'new disks' && muster reboot --all --yes")?;
+    ctx.until("every machine has its order", 90, || Ok(hosts.iter().all(waits).then_some(())))?;
+    server.shell(&format!("muster reboot --cancel {}", agent.name))?;
+    ctx.until("the agent's order is withdrawn", 90, || Ok((!waits(agent)).then_some(())))?;
+    agent.shell("touch /run/reboot-required")?;
+    ctx.until("the agent's system asks", 30, || Ok(waits(agent).then_some(())))?;
+    ensure!(cordoned(hosts)? == [server.name.clone()], "a reboot began in the pause");
+    server.shell("muster resume").map(drop)
+}
+
 fn reboots(ctx: &mut Context) -> Result<()> {
     let lab = ctx
         .cluster()
@@ -60,7 +76,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
     let client = Writer::start(&lab.net(), &server, SocketAddr::new(ADDRESS.parse()?, 6443))?;
     let (began, mut rebooted) = (Instant::now(), Vec::new());
     lab.hosts.iter().try_for_each(Host::stay_off_after_reboot)?;
-    lab.hosts.iter().try_for_each(|host| host.shell("touch /run/reboot-required").map(drop))?;
+    order_in_a_pause(ctx, &lab.hosts, &server)?;
     for _ in &lab.hosts {
         let host = ctx.until("the next machine goes down", 120, || {
             Ok(lab.hosts.iter().find(|host| host.running().is_none()))

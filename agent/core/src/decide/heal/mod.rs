@@ -43,7 +43,7 @@ pub(super) use nodeless::{NODELESS_ALONE, registers};
 pub(super) use own::tests;
 pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
-pub use reboot::{RebootHeld, RebootOrder, asks_for_reboot};
+pub use reboot::{RebootHeld, RebootOrder, asks_for_reboot, daily_limit, too_few_servers};
 pub use remedy::Remedy;
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
 pub(super) use restart::{RENEW_NOW, in_turn, waits_for_turn};

@@ -100,11 +100,10 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if let Some(inhibitor) = &seen.heal.restart.inhibitor {
         return Some(format!("waits while {inhibitor}").into());
     }
-    if let Some(limit) = seen.heal.restart.past_reboots.as_ref().and_then(limit) {
+    if let Some(limit) = seen.heal.restart.past_reboots.as_ref().and_then(daily_limit) {
         return Some(limit.into());
     }
-    if role == Role::Server && voters(seen.own_members()).count() < 3 {
-        let by_hand = "reboot it yourself: with fewer than three servers, the API is down meanwhile";
+    if let Some(by_hand) = too_few_servers(role, voters(seen.own_members()).count()) {
         return server_is_missing(seen).or(Some(by_hand.into()));
     }
     if seen.heal.restart.release.replaced {
@@ -113,22 +112,29 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     is_barred(seen)
 }
 
+/// The advice for a machine that Muster does not reboot in a cluster of this size.
+pub fn too_few_servers(role: Role, servers: usize) -> Option<&'static str> {
+    (role == Role::Server && servers < 3)
+        .then_some("reboot it yourself: with fewer than three servers, the API is down meanwhile")
+}
+
 /// Why the daily limit forbids another reboot. An unreadable list may be a full one.
-fn limit(past: &PastReboots) -> Option<String> {
-    let file = &past.file;
+pub fn daily_limit(past: &PastReboots) -> Option<String> {
     match past.within_a_day() {
         Ok(recent) if recent.len() < MOST_IN_A_DAY => None,
         Ok(_) => Some(format!(
-            "waits while this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: rm {file}"
+            "waits while this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: muster retry"
         )),
-        Err(unread) => Some(format!("waits, because Muster {unread}. To allow the reboot, run: rm {file}")),
+        Err(unread) => {
+            Some(format!("waits, because Muster {unread}. To allow the reboot, run: muster retry"))
+        }
     }
 }
 
 pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
     seen.heal.restart.reboot.then(|| Due {
         rule: Rule::RebootDue,
-        detail: "the system of this machine needs a reboot".to_owned(),
+        detail: "this machine needs a reboot".to_owned(),
         cure: "its pods were moved away, and it reboots now",
         hold: objection(seen, role).or(match seen.heal.since.reboot {
             RebootOrder::Since(_) => None,

@@ -197,7 +197,7 @@ pub struct RestartSeen {
     pub hazards: Vec<crate::k3s::StartHazard>,
     /// When k3s's binary or files last changed; none if that was long ago.
     pub ready_since: Option<Duration>,
-    /// Whether the system needs a reboot, and the configuration leaves that to Muster.
+    /// Whether `muster reboot` asks for a reboot, or the system does and the configuration leaves that to Muster.
     pub reboot: bool,
     /// Whether it reboots even if pods cannot move.
     pub forced: bool,
@@ -221,8 +221,6 @@ pub struct RestartSeen {
 /// The reboots that Muster has begun on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PastReboots {
-    /// The file that lists them.
-    pub file: String,
     /// Their times, in seconds since 1970.
     pub times: Known<Vec<i64>>,
     pub now_unix: i64,

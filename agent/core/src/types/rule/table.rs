@@ -177,7 +177,7 @@ rules! {
         K3sSettingsFailed "k3s-settings-failed" Person:
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
-            | "correct or undo the change, and restart Muster. See [after a restart](operations.md#after-a-restart)";
+            | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](operations.md#after-a-restart)";
         K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
@@ -689,7 +689,7 @@ rules! {
             | "cannot keep that machine from restarting k3s, or from replacing a server"
             | "stop Muster there until the pause ends: `systemctl stop muster`";
         RebootDue "reboot-due" Either:
-            "the system needs a reboot, and `host.reboots` leaves that to Muster"
+            "`muster reboot` names this machine, or its system needs a reboot and `host.reboots` leaves that to Muster"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
             | "in a cluster that is meant to have one or two servers: reboot the servers yourself";
         RebootHeld "reboot-held" Either:

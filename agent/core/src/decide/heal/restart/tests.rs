@@ -130,7 +130,7 @@ fn reboot_waits(times: Known<Vec<i64>>, now_unix: i64) -> Option<String> {
     let mut seen = in_its_turn();
     heal_of(&mut seen).restart.reboot = true;
     heal_of(&mut seen).since.reboot = RebootOrder::Since(seen.now);
-    let past = PastReboots { file: "reboots.json".into(), times, now_unix };
+    let past = PastReboots { times, now_unix };
     heal_of(&mut seen).restart.past_reboots = Some(past);
     let plan = decide(&seen, &settings(&[]));
     let next = plan.why.iter().find(|why| why.rule == Rule::RebootDue).unwrap().next.to_string();
@@ -149,7 +149,7 @@ fn the_sixth_reboot_of_a_day_waits_for_the_next_day() {
 #[test]
 fn an_unreadable_list_of_reboots_holds_the_reboot_and_is_named() {
     let next = reboot_waits(Known::unknown("reboots.json", "it is damaged"), 600).unwrap();
-    assert!(next.contains("it is damaged") && next.ends_with("rm reboots.json"), "{next}");
+    assert!(next.contains("it is damaged") && next.ends_with("muster retry"), "{next}");
 }
 
 fn next_to_reboot(seen: &Observed) -> Option<(String, bool)> {

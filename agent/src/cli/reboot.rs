@@ -1,0 +1,247 @@
+//! `muster reboot`: asks machines to reboot in turn. They follow the same rules as after an update of their
+//! system.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::json;
+
+use super::recover::destroyed::ready_api;
+use super::rollout::ServingServer;
+use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
+use super::terminal::screen;
+use super::{DONE, FAILED, Invocation, runtime};
+use crate::decide::heal::too_few_servers;
+use crate::edge::clock;
+use crate::edge::http::Http;
+use crate::engine::restart::reboot_order::{ANNOTATION, is_open};
+use crate::gossip::Role;
+use crate::k3s::kube::NodeInfo;
+use crate::report::pause::takes_orders;
+use crate::report::{Status, StatusPeer, listed};
+use crate::types::labels::{CORDONED, ORDER};
+use crate::types::{Rule, brief};
+
+/// How often the Nodes are listed while the command waits.
+const LIST_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct RebootArgs {
+    /// The machines, as muster status names them.
+    #[arg(value_name = "NAME", required_unless_present_any = ["all", "cancel"])]
+    names: Vec<String>,
+    /// Reboot every machine, the servers first.
+    #[arg(long, conflicts_with = "names")]
+    all: bool,
+    /// Withdraw the reboots that have not begun: of the named machines, or of all.
+    #[arg(long)]
+    cancel: bool,
+    /// Do it without asking.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> {
+    let ServingServer { status, .. } = ServingServer::here(ctx, "muster reboot")?;
+    let (http, runtime) = (Http::new(), runtime()?);
+    let api = runtime
+        .block_on(ready_api(ctx, &http))
+        .context("the API of this server takes no requests. Nothing was changed. See: muster why")?;
+    let mut nodes = runtime.block_on(api.nodes(""))?;
+    let annotate = |node: &NodeInfo, boot: Option<&str>| {
+        let fields = json!({ "metadata": { "annotations": { ANNOTATION: boot } } });
+        runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
+    };
+    let named = named(&nodes, &args.names)?;
+    if args.cancel {
+        let open: Vec<NodeInfo> = named.into_iter().filter(is_open).collect();
+        open.iter().try_for_each(|node| annotate(node, None))?;
+        match &*open {
+            [] => println!("No machine waits for a reboot from muster reboot."),
+            _ => paragraph!("The reboot of {} is cancelled, unless it has begun.", names(&open)),
+        }
+        return Ok(DONE);
+    }
+    let (ordered, left_out) =
+        choose(&status, named, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
+    left_out.iter().chain(&announcement(&status, &ordered)).for_each(|line| screen::paragraph(line));
+    if !screen::is_confirmed(args.yes) {
+        return Ok(FAILED);
+    }
+    ordered.iter().try_for_each(|node| annotate(node, Some(&node.boot_id)))?;
+    if !args.wait.is_wanted() {
+        println!("To see the progress: muster status. To stop: muster reboot --cancel");
+        return Ok(DONE);
+    }
+    let mut listed_at = None;
+    follow(ctx, |status| {
+        let now = clock::since_boot();
+        if listed_at.is_none_or(|at| now.saturating_sub(at) >= LIST_INTERVAL)
+            && let Ok(fresh) = runtime.block_on(api.nodes(""))
+        {
+            (nodes, listed_at) = (fresh, Some(now));
+        }
+        progress(status, &ordered, listed_at.map(|_| &*nodes))
+    })
+}
+
+fn names(nodes: &[NodeInfo]) -> String {
+    listed(&nodes.iter().map(|node| &*node.name).collect::<Vec<_>>())
+}
+
+/// The Nodes with these names; all of them without a name.
+fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> {
+    if let Some(name) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
+        bail!("there is no Node {}. Nothing was changed. To see the names: muster status", brief(name));
+    }
+    Ok(nodes.iter().filter(|node| names.is_empty() || names.contains(&node.name)).cloned().collect())
+}
+
+/// The machines that get the order, and with `all` why the others do not.
+fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
+    ensure!(status.wanted.heals, "With healing.mode = \"off\", no server gives the machines their turns");
+    let machines = status.machines();
+    let (mut ordered, mut left_out) = (Vec::new(), Vec::new());
+    for node in nodes {
+        match obstacle(&machines, &node) {
+            Some(cause) => left_out.push(format!("Muster cannot reboot {}: {cause}.", node.name)),
+            None => ordered.push(node),
+        }
+    }
+    ensure!(!ordered.is_empty() && (all || left_out.is_empty()), "{}", left_out.join(" "));
+    ordered.sort_by_key(|node| !node.is_server());
+    Ok((ordered, left_out))
+}
+
+/// Why an order to this machine would never be carried out.
+fn obstacle(machines: &[StatusPeer], node: &NodeInfo) -> Option<&'static str> {
+    let servers = machines.iter().filter(|one| one.role == Role::Server).count();
+    match machines.iter().filter(|one| one.live && one.name == node.name).collect::<Vec<_>>()[..] {
+        [] => Some("Muster does not answer there"),
+        [_, _, ..] => Some("several machines have this name"),
+        [one] if !one.runs_k3s() => Some("it is not a member"),
+        [one] if !takes_orders(one.version.as_deref()) => Some("its Muster is older than 0.3.0"),
+        [_] if node.boot_id.is_empty() => Some("its kubelet has not reported yet"),
+        [one] => too_few_servers(one.role, servers),
+    }
+}
+
+fn announcement(status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
+    let what = match ordered {
+        [one] => format!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
+        _ => format!(
+            "{} reboot one at a time, while all servers are healthy. Their pods move away first.",
+            names(ordered)
+        ),
+    };
+    let own = ordered.iter().any(|node| node.name == status.node.name);
+    let own = own.then(|| "The reboot of this machine ends this command, and nothing else.".to_owned());
+    [what].into_iter().chain(own).chain(pause_note(status)).collect()
+}
+
+fn pause_note(status: &Status) -> Option<String> {
+    let length = status.paused()?.length();
+    Some(format!("The cluster is paused {length}, so no reboot begins. To end the pause: muster resume"))
+}
+
+/// `ordered` are the Nodes as they were before the order, and `nodes` as they are.
+fn progress(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Progress {
+    let (machines, mut cancelled) = (status.machines(), Vec::new());
+    let mut step = |before: &NodeInfo| {
+        let Some(nodes) = nodes else { return Step::new(false, &before.name, "the Nodes cannot be listed") };
+        let node = nodes.iter().find(|node| node.name == before.name);
+        let machine = machines.iter().find(|one| one.live && one.name == before.name);
+        let has = |label: &str| node.is_some_and(|node| node.labels.contains_key(label));
+        let has_booted = node.is_some_and(|node| node.boot_id != before.boot_id);
+        let is_done = has_booted && machine.is_some_and(StatusPeer::serves) && !has(ORDER);
+        let (stage, note) = match () {
+            () if is_done => (Stage::Done, "done"),
+            () if has_booted => (Stage::Running, "k3s is starting"),
+            () if has(ORDER) => (Stage::Running, "reboots"),
+            () if !node.is_some_and(is_open) => {
+                cancelled.push(before.clone());
+                (Stage::Pending, "cancelled")
+            }
+            () if has(CORDONED) => (Stage::Running, "its pods move away"),
+            () if machine.is_none() => (Stage::Pending, "does not answer"),
+            () => (Stage::Pending, "waits for its turn"),
+        };
+        Step { stage, name: before.name.clone(), note: note.to_owned() }
+    };
+    let steps: Vec<Step> = ordered.iter().map(&mut step).collect();
+    let left = steps.iter().filter(|step| step.stage != Stage::Done).count();
+    let ending = match left {
+        0 => Some(Ending::new(DONE, format!("Done: {} rebooted.", names(ordered)))),
+        _ if left == cancelled.len() => {
+            Some(Ending::new(FAILED, format!("the reboot of {} was cancelled", names(&cancelled))))
+        }
+        _ => {
+            ordered.iter().find_map(|node| Ending::if_refused(status, &[Rule::RebootHeld], Some(&node.name)))
+        }
+    };
+    let is_idle = steps.iter().all(|step| step.stage != Stage::Running);
+    let hint =
+        || is_idle.then(|| "If this lasts, run muster why on that machine and on the servers.".to_owned());
+    Progress { steps, notes: pause_note(status).or_else(hint).into_iter().collect(), ending }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing;
+
+    fn cluster() -> Status {
+        let mut status = Status { version: "0.3.0".to_owned(), ..testing::cluster() };
+        status.peers.iter_mut().for_each(|peer| peer.version = Some("0.3.0".to_owned()));
+        status
+    }
+
+    fn node(number: u8, boot: &str, labels: &[&str]) -> NodeInfo {
+        let labels: serde_json::Map<_, _> =
+            labels.iter().map(|label| ((*label).to_owned(), json!("x"))).collect();
+        let metadata = json!({ "name": format!("node{number}"), "labels": labels, "annotations": { ANNOTATION: "old" } });
+        let object = json!({ "metadata": metadata, "status": { "nodeInfo": { "bootID": boot } } });
+        serde_json::from_value(object).unwrap()
+    }
+
+    #[test]
+    fn a_machine_that_would_never_reboot_is_refused_or_left_out() {
+        type Change = fn(&mut Status);
+        let changes: [(Change, &str); 4] = [
+            (|status| status.peers[0].live = false, "does not answer"),
+            (|status| status.peers[0].version = Some("0.2.0".to_owned()), "older"),
+            (|status| status.peers.push(testing::peer("node2", "agent")), "several machines"),
+            (|status| drop(status.peers.remove(1)), "fewer than three servers"),
+        ];
+        let nodes = || vec![node(2, "old", &[]), node(4, "old", &[])];
+        assert_eq!(choose(&cluster(), nodes(), false).unwrap().0, nodes());
+        for (change, cause) in changes {
+            let mut status = cluster();
+            change(&mut status);
+            assert!(choose(&status, nodes(), false).unwrap_err().to_string().contains(cause), "{cause}");
+            let (ordered, left_out) = choose(&status, nodes(), true).unwrap();
+            assert!(names(&ordered) == "node4" && left_out[0].contains(cause), "{cause}");
+        }
+        assert!(named(&nodes(), &["node9".to_owned()]).is_err());
+    }
+
+    #[test]
+    fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
+        let code = |now: Option<NodeInfo>| {
+            let nodes = now.map(|node| [node]);
+            progress(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..]))
+                .ending
+                .map(|end| end.code)
+        };
+        assert_eq!(code(None), None);
+        assert_eq!(code(Some(node(2, "old", &[]))), None);
+        assert_eq!(code(Some(node(2, "new", &[ORDER]))), None);
+        assert_eq!(code(Some(node(2, "new", &[]))), Some(DONE));
+        assert_eq!(
+            code(Some(NodeInfo { annotations: Default::default(), ..node(2, "old", &[]) })),
+            Some(FAILED)
+        );
+    }
+}

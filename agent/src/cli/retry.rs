@@ -1,0 +1,82 @@
+//! `muster retry`: makes this machine forget a failure that it would not try again by itself. The agent then
+//! decides as before the failure, and waits for its turn.
+
+use std::path::Path;
+
+use super::terminal::screen;
+use super::{DONE, Invocation, require_root};
+use crate::decide::heal::daily_limit;
+use crate::edge::{clock, fs};
+use crate::engine::restart::{recent_reboots, trial};
+use crate::k3s::config::last_good;
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct RetryArgs {
+    /// Stop waiting for the workloads that have not run since k3s restarted here. Other machines may then restart.
+    #[arg(long)]
+    skip_workloads: bool,
+}
+
+pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
+    require_root("muster retry changes this machine")?;
+    let done = forget(&ctx.state_dir(), args, clock::wall_seconds())?;
+    if done.is_empty() {
+        paragraph!(
+            "This machine has nothing to retry. To see what it waits for: muster why. To repeat an upgrade, give its command again."
+        );
+    }
+    done.into_iter().for_each(screen::paragraph);
+    Ok(DONE)
+}
+
+/// Deletes the records that hold something back, and returns what follows from each.
+fn forget(state: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'static str>> {
+    let records = [
+        (
+            true,
+            last_good::FAILED.path(state),
+            "k3s restarts with the settings that failed, in this machine's turn.",
+        ),
+        (
+            daily_limit(&recent_reboots::read(state, now_unix)).is_some(),
+            recent_reboots::FILE.path(state),
+            "This machine's earlier reboots no longer count against the daily limit.",
+        ),
+        (
+            args.skip_workloads,
+            trial::WORKING.path(state),
+            "This machine no longer waits for the workloads that ran before.",
+        ),
+    ];
+    let mut done = Vec::new();
+    for (holds, path, effect) in records {
+        if holds && !fs::known_there(&path).is_absent() {
+            fs::remove(&path)?;
+            done.push(effect);
+        }
+    }
+    Ok(done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_records_that_hold_something_back_are_forgotten() {
+        let state = tempfile::tempdir().unwrap();
+        let state = state.path();
+        let forgotten = |skip_workloads| forget(state, RetryArgs { skip_workloads }, 600).unwrap().len();
+        assert_eq!(forgotten(true), 0);
+        trial::WORKING.write(state, &["coredns".to_owned()].into()).unwrap();
+        recent_reboots::FILE.write(state, &vec![0; 4]).unwrap();
+        assert_eq!(forgotten(false), 0);
+
+        recent_reboots::FILE.write(state, &vec![0; 5]).unwrap();
+        fs::write_atomic(&last_good::FAILED.path(state), b"{", 0o600).unwrap();
+        assert_eq!(forgotten(false), 2);
+        assert!(last_good::FAILED.read(state).is_absent() && recent_reboots::FILE.read(state).is_absent());
+        assert!(trial::WORKING.read(state).yes().is_some());
+        assert_eq!((forgotten(true), forgotten(true)), (1, 0));
+    }
+}
