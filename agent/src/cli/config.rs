@@ -175,7 +175,17 @@ fn without_effect(settings: &Settings) -> Vec<String> {
         ignored.extend(kept.contradicted(&paths).map(|hazard| hazard.why()));
         ignored.extend(held::hold(kept.flags(), &mut k3s, role, &paths));
     }
-    ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).collect()
+    ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).chain(misspelt_flags(&paths)).collect()
+}
+
+/// Misspelt flags in the operator's `config.yaml`. A file that cannot be read is a problem of its own.
+fn misspelt_flags(paths: &Paths) -> Vec<String> {
+    let Known::Yes((path, text)) = crate::k3s::config::own::users_file(paths) else { return Vec::new() };
+    let keys = crate::k3s::config::config_file::read_mapping(&text);
+    let remark = |(key, meant)| {
+        format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", path.display())
+    };
+    keys.iter().flat_map(crate::config::misspelt_k3s_keys).map(remark).collect()
 }
 
 /// Prints a token that can create a cluster for the given number of days.
@@ -204,4 +214,21 @@ pub(super) fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
 pub(super) fn print_token(ctx: &Invocation, token: &str) -> anyhow::Result<u8> {
     ctx.print(&serde_json::json!({ "token": token }), || format!("{token}\n"))?;
     Ok(DONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::fs;
+
+    #[test]
+    fn a_misspelt_flag_in_the_operators_file_gets_a_suggestion() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        assert!(misspelt_flags(&paths).is_empty());
+        fs::create_directory(fs::directory_of(&paths.config()), 0o700).unwrap();
+        fs::write_atomic(&paths.config(), b"secret-encryption: true\ndebug: true\n", 0o600).unwrap();
+        let found = misspelt_flags(&paths);
+        assert!(found.len() == 1 && found[0].ends_with("Did you mean secrets-encryption?"), "{found:?}");
+    }
 }

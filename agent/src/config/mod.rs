@@ -44,7 +44,9 @@ use muster_core::config::{discovery, k3s_changes, k3s_flags, next_token, setting
 pub use changes::ConfigWatcher;
 #[cfg(any(test, fuzzing))]
 pub(crate) use check::k3s_keys::can_be_flag;
-pub(crate) use check::k3s_keys::{argument_name, deciding_argument, refused as refused_k3s_keys};
+pub(crate) use check::k3s_keys::{
+    argument_name, deciding_argument, misspelt as misspelt_k3s_keys, refused as refused_k3s_keys,
+};
 #[cfg(any(test, fuzzing))]
 pub(crate) use check::names::is_flag;
 pub(crate) use check::names::{k3s_version, node_name};
