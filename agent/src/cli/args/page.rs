@@ -44,6 +44,9 @@ fn grammar() -> String {
             let names = [short, long].into_iter().flatten().collect::<Vec<_>>();
             let _ = write!(text, " {}", if names.is_empty() { "VALUE".to_owned() } else { names.join(" ") });
         }
+        for flag in command.get_subcommands().filter_map(Command::get_long_flag) {
+            let _ = write!(text, " --{flag}");
+        }
         text.push('\n');
     }
     text
