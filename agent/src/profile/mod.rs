@@ -357,7 +357,7 @@ impl Check {
             }
             Check::Port(Protocol::Tcp, port) => format!("TCP {port} free while k3s does not run"),
             Check::Port(Protocol::Udp, port) => format!("UDP {port} free while k3s does not run"),
-            Check::GossipPort => "the configured UDP port free while the agent does not hold it".into(),
+            Check::GossipPort => "the configured UDP port free while Muster does not hold it".into(),
             Check::RouterAdvertisements => {
                 "`accept_ra` of the interface of an advertised default route".into()
             }
@@ -375,18 +375,18 @@ impl Check {
             Check::HardwareAddress => "`/sys/class/net/*/address` of the node's interface".into(),
             Check::Configuration => "doctor: every source of the configuration".into(),
             Check::OddServers => {
-                "doctor: the voters that a running agent knows; else `servers`, `founders`".into()
+                "doctor: the voters that a running Muster knows; else `servers`, `founders`".into()
             }
-            Check::DiskLatency => "doctor, agent: see below; `host.max-fsync-ms`".into(),
+            Check::DiskLatency => "doctor, service: see below; `host.max-fsync-ms`".into(),
             Check::Discarded => "doctor: `k3s-discarded-*` beside `k3s.data-dir`, and the like in it".into(),
             Check::DiskFree => {
-                "doctor, agent: free MiB below `k3s.data-dir`; `host.min-disk-free-mib`".into()
+                "doctor, service: free MiB below `k3s.data-dir`; `host.min-disk-free-mib`".into()
             }
             Check::TimeSync => "doctor: adjtimex says that the clock is synchronised".into(),
-            Check::TimeOffset => "doctor, agent: adjtimex; `host.max-clock-offset-ms`".into(),
+            Check::TimeOffset => "doctor, service: adjtimex; `host.max-clock-offset-ms`".into(),
             Check::Certificates => "doctor: `*.crt` below `k3s.data-dir`, against the wall clock".into(),
             Check::PathMtu => {
-                "agent, with live peers; doctor, with `--peer` or peers remembered: datagrams to UDP 33434 that are not cut in pieces"
+                "service, with live peers; doctor, with `--peer` or peers remembered: datagrams to UDP 33434 that are not cut in pieces"
                     .into()
             }
             Check::Peers(Some(port)) => format!("doctor `--peer`: TCP {port} answers or refuses within 2 s"),

@@ -344,7 +344,7 @@ pub const ROWS: &[Row] = &[
         "machine-id",
         check(MachineId),
         Muster,
-        "the agent recognises a copied disk by it; an image that contains one gives it to every machine made from it",
+        "Muster recognises a copied disk by it; an image that contains one gives it to every machine made from it",
     ),
     wished(
         "product-uuid",
@@ -407,7 +407,7 @@ pub const ROWS: &[Row] = &[
         check(Configuration),
         Muster,
         Everything,
-        "the agent does nothing while the configuration has an error",
+        "Muster does nothing while the configuration has an error",
     ),
     wished(
         "servers.odd",

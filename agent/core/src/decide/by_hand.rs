@@ -30,7 +30,7 @@ pub(super) fn data_replaced(seen: &Observed) -> Option<Why> {
     let detail =
         "k3s's data directory was replaced or deleted while k3s ran, and k3s writes to the old files";
     let next = "do not restart k3s and do not reboot: the newest data would be lost. Run muster backup now, then see \
-                docs/operations.md#stop-k3s-for-maintenance";
+                docs/maintenance.md#stop-k3s-for-maintenance";
     seen.k3s.data_replaced.then(|| Why::new(Rule::DataReplaced, detail, next))
 }
 

@@ -133,7 +133,7 @@ keys! {
     TokenFile "token-file" Text None,
         "File with the cluster token, or with the [worker token](create.md#workers-without-the-cluster-token) of a machine with `role = \"agent\"`. It contains only the token, on one line.";
     PreviousTokenFile "previous-token-file" Text None,
-        "File with the other token while you [change the token](operations.md#change-the-token).";
+        "File with the other token while you [change the token](secrets.md#change-the-token).";
     NodeName "node-name" Text None,
         "Kubernetes name of this node: a-z, 0-9, `-` and `.`, up to 63 characters.",
         "the host name";
@@ -153,7 +153,7 @@ keys! {
     RunDir "run-dir" Text text("/run/muster"),
         "Directory of the status file.";
     K3sVersion "k3s.version" Text text("v1.36.3+k3s1"),
-        "Version of k3s, such as `v1.36.3` or `v1.36.3+k3s1`; channels are not supported. Without this key a cluster keeps its k3s until you [upgrade it](operations.md#upgrade-k3s), and a new cluster takes the release in `k3s.sources`, else the default.";
+        "Version of k3s, such as `v1.36.3` or `v1.36.3+k3s1`; channels are not supported. Without this key a cluster keeps its k3s until you [upgrade it](upgrades.md#upgrade-k3s), and a new cluster takes the release in `k3s.sources`, else the default.";
     K3sSources "k3s.sources" List list(&["/opt/muster/k3s", "https://github.com/k3s-io/k3s/releases/download"]),
         "Where k3s comes from, tried in order. Each is a directory with `k3s` (`k3s-arm64`, `k3s-armhf`) and its checksum file, the binary itself, or a URL to which `/<version>/k3s` is added.";
     K3sChecksums "k3s.checksums" Text None,
@@ -193,7 +193,7 @@ keys! {
     DatastoreDatabase "k3s.datastore.database" Text text("k3s"),
         "Name of the database. It must be empty when the cluster is created. Nothing else can use it.";
     DatastoreUser "k3s.datastore.user" Text text("k3s"),
-        "The user who signs in.";
+        "Name of the database user.";
     DatastorePasswordFile "k3s.datastore.password-file" Text None,
         "File with that user's password, on one line.";
     DatastoreTls "k3s.datastore.tls" ["on", "off"] Text text("on"),
@@ -220,7 +220,7 @@ keys! {
     HostPackages "host.packages" ["iscsi", "nfs"] List list(&[]),
         "Packages to install with the distribution's package manager: `iscsi`, `nfs`.";
     HostReboots "host.reboots" ["by-hand", "in-turn", "forced"] Text text("by-hand"),
-        "Who [reboots](operations.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
+        "Who [reboots](maintenance.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
     HostFirewall "host.firewall" ["report", "open"] Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
     HostMaxFsyncMs "host.max-fsync-ms" Whole whole(Limits::default().max_fsync_ms),

@@ -95,7 +95,7 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<Says> {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
         let next = "correct or undo the change on every machine, and restart Muster there. Planned restarts of other \
-                    machines wait until then. See docs/operations.md#after-a-restart";
+                    machines wait until then. See docs/maintenance.md#after-a-restart";
         return Says::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
     let lasts = case.seen.age(settings.tried.filter(|_| wellness.unwell.is_some())?).as_secs();

@@ -203,7 +203,7 @@ pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
     const MOST_REPORTED: usize = 7;
     let lasting = unwell(seen).filter(|(_, unwell)| unwell.lasts).take(MOST_REPORTED);
     let faults = lasting.map(|(name, unwell)| {
-        let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/operations.md#after-a-restart";
+        let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/maintenance.md#after-a-restart";
         Why::new(Rule::MachineUnwell, format!("{name} is not well: {}", brief(&unwell.cause)), next)
     });
     let halted =

@@ -15,7 +15,7 @@ rules! {
             | "reads the files again when they change"
             | "correct the lines that are named";
         ConfigurationChanged "configuration-changed" Either:
-            "the settings were changed after the agent started, or now have an error. The agent still uses the old ones"
+            "the settings were changed after Muster started, or now have an error. Muster still uses the old ones"
             | "checks again every few seconds"
             | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
         ClusterKeeps "cluster-keeps" Either:
@@ -169,7 +169,7 @@ rules! {
         MachineUnwell "machine-unwell" Either:
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
-            | "see [after a restart](operations.md#after-a-restart)";
+            | "see [after a restart](maintenance.md#after-a-restart)";
         WorkloadDown "workload-down" Person:
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"
@@ -177,7 +177,7 @@ rules! {
         K3sSettingsFailed "k3s-settings-failed" Person:
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
-            | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](operations.md#after-a-restart)";
+            | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
         K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
@@ -336,7 +336,7 @@ rules! {
             | "waits"
             | "put the settings back that `muster why` names";
         BallotsUsedUp "ballots-used-up" Either:
-            "a machine sent the highest ballot number that exists. No correct agent does that"
+            "a machine sent the highest ballot number that exists. Muster itself never does that"
             | "parks"
             | "find out which machine holds the token and is not yours; then [annul the \
                cluster](recovery.md#the-founder-is-gone)";
@@ -507,7 +507,7 @@ rules! {
         DiscardFailed "discard-failed" Either:
             "data could not be moved aside"
             | "retries, with a back-off of up to 2 minutes"
-            | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or the agent has no access";
+            | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or Muster has no access";
     }
     "Joining" STEPS {
         FounderSilent "founder-silent" Either:
@@ -707,7 +707,7 @@ rules! {
         SecretsKeysDiffer "secrets-keys-differ" Person:
             "servers have different keys for Secrets, so one cannot read what another writes"
             | "restarts and replaces no server"
-            | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](operations.md#servers-with-different-keys)";
+            | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](secrets.md#servers-with-different-keys)";
         MusterUpgrade "muster-upgrade" Muster:
             "somebody ran `muster upgrade muster`"
             | "fetches the new program and tries it: one server at a time, then the agents"
@@ -763,7 +763,7 @@ rules! {
         DataReplaced "data-replaced" Person:
             "k3s's data directory was replaced or deleted while k3s ran. k3s writes to files that are gone at its next start"
             | "plans no restart and no reboot here"
-            | "do not restart k3s. Run `muster backup now`, then [save the data](operations.md#stop-k3s-for-maintenance)";
+            | "do not restart k3s. Run `muster backup now`, then [save the data](maintenance.md#stop-k3s-for-maintenance)";
         MountMissing "mount-missing" Either:
             "k3s's data belongs on a file system that is not mounted"
             | "waits, and starts k3s when it is there. For a disk that has never held the data, it waits for two minutes"
@@ -915,7 +915,7 @@ rules! {
         PodsByOtherInterface "pods-by-other-interface" Muster:
             "pods reach each other over another network card than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
-            | "nothing, unless you want to [change it](operations.md#upgrade-muster)";
+            | "nothing, unless you want to [change it](upgrades.md#upgrade-muster)";
         K3sServiceForeign "k3s-service-foreign" Person:
             "another tool, such as k3s's installer, has put a k3s service on this member. It is either of the other role, or it replaced Muster's and had flags"
             | "leaves a service of the other role alone and ignores it; writes its own service again and keeps a copy of the other"
@@ -931,7 +931,7 @@ rules! {
             | "changes nothing; the request expires after 5 minutes"
             | "`muster why` names the cause";
         RecoveryWaitsForGossip "recovery-waits-for-gossip" Muster:
-            "the agent has just started, and does not know yet who is silent"
+            "Muster has just started, and does not know yet who is silent"
             | "continues after 15 s"
             | "";
         Recovering "recovering" Muster:
