@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::gossip::TokenClaim;
 use crate::identity::{successor, token};
 use crate::types::{NodeId, Secret};
 
@@ -76,6 +77,12 @@ impl NextToken {
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::own(configured) == successor::own(&self.token)
+    }
+
+    /// The part of the claim about it. `id` gives a token's public id.
+    pub fn claim(&self, id: impl Fn(&Secret) -> String) -> TokenClaim {
+        let knows = (self.stage != Stage::Done).then(|| id(&self.token));
+        TokenClaim { uses: Some(id(&self.tokens().0)), knows, ..TokenClaim::default() }
     }
 
     /// The token to send with, and another one to accept.

@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::config::Settings;
+use crate::decide::heal::muster_trial::{MusterTrial, TrialStatus};
 use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::stored;
@@ -19,9 +20,6 @@ use crate::k3s::program;
 use crate::report::file::status_path;
 use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 
-/// How long the new program must serve without a break.
-const SOAK_PERIOD: Duration = Duration::from_secs(20);
-const DEADLINE: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,31 +60,25 @@ async fn attempt(
     let had_peers = hears_peers(&read(&status));
     fs::remove(&status)?;
     let mut child = start(candidate)?;
-    let (began, mut serves_since) = (clock::since_boot(), None);
+    let mut trial = MusterTrial::new(clock::since_boot(), had_peers);
     let result = loop {
         alive();
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (now, status) = (clock::since_boot(), read(&status));
-        let serves = status["phase"] == Phase::Serving.word() && (hears_peers(&status) || !had_peers);
-        serves_since = serves.then(|| serves_since.unwrap_or((now, status["written_unix"].as_i64())));
+        let mut status = read(&status);
         match child.try_wait()? {
             // An agent exits by itself when its token or its settings change.
-            Some(exit) if exit.success() => (child, serves_since) = (start(candidate)?, None),
+            Some(exit) if exit.success() => (child, status) = (start(candidate)?, Value::Null),
             Some(exit) => bail!("it ended with {exit}"),
             None => {}
         }
-        // A program that hangs leaves its last status behind.
-        if serves_since.is_some_and(|(at, written)| {
-            now - at >= SOAK_PERIOD && written != status["written_unix"].as_i64()
-        }) {
-            break Ok(());
-        }
-        if now - began >= DEADLINE {
-            let rule = status["why"][0]["rule"].as_str().unwrap_or("nothing");
-            break Err(anyhow::anyhow!(
-                "it did not serve with its peers within {} s, and reported {rule}",
-                DEADLINE.as_secs()
-            ));
+        let status = TrialStatus {
+            serves: status["phase"] == Phase::Serving.word(),
+            hears_peers: hears_peers(&status),
+            written_unix: status["written_unix"].as_i64(),
+            rule: status["why"][0]["rule"].as_str(),
+        };
+        if let Some(verdict) = trial.observe(clock::since_boot(), status) {
+            break verdict.map_err(anyhow::Error::msg);
         }
     };
     stop(child).await?;

@@ -21,7 +21,8 @@ impl Real {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
         let working = || WORKING.read(&self.settings.state_dir);
         let check = self.check.poll().map(|check| (check, working()));
-        let (untried, settings_version) = (self.k3s.last_good.untried(), self.k3s.last_good.version);
+        let (untried, settings_version) =
+            (self.k3s.last_good.untried(), self.k3s.last_good.written.version());
         TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
     }
 

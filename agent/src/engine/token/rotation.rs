@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::handover::{Handover, TokenClient};
 use crate::config::token::next_token_file;
-use crate::config::{NextToken, Settings, Stage};
+use crate::config::{NextToken, Settings};
 use crate::decide::TokenStep;
 use crate::decide::heal::{TokenChange, TokenSeen};
 use crate::edge::http::Http;
@@ -169,10 +169,8 @@ impl Rotation {
     /// The part of the claim about the token.
     pub(crate) fn claim(&self) -> TokenClaim {
         let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
-        let next = self.next.as_ref();
-        let uses = next.map_or_else(|| began.clone(), |next| next.tokens().0);
-        let knows = next.filter(|next| next.stage != Stage::Done).map(|next| self.id(&next.token));
-        TokenClaim { uses: Some(self.id(&uses)), knows, ..TokenClaim::default() }
+        let unchanged = || TokenClaim { uses: Some(self.id(began)), ..TokenClaim::default() };
+        self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
     }
 
     /// Whether this agent must restart.

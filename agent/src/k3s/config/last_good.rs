@@ -10,6 +10,7 @@ use super::spec::K3sSpec;
 use super::started::{NOT_SETTINGS, Started};
 use super::{held, permanent, unreadable};
 use crate::config::is_for_operators;
+use crate::decide::heal::last_good::{self, WrittenFlags};
 use crate::decide::heal::{SettingsSeen, SettingsVerdict, Untried};
 use crate::edge::fs;
 use crate::edge::fs::state::StateFile;
@@ -47,7 +48,9 @@ impl Flags {
         keys.retain(|key, _| can_go_back(key));
         Self { role: spec.role.word().to_owned(), keys }
     }
+}
 
+impl last_good::Flags for Flags {
     /// A change that needed a procedure cannot be taken back by a restart either.
     fn can_replace(&self, other: &Self) -> bool {
         self.role == other.role && !held::differ(&self.keys, &other.keys)
@@ -69,17 +72,12 @@ fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
 
 pub struct LastGood {
     paths: Paths,
-    /// The flags in `config.yaml`, once this agent has written or confirmed them.
-    written: Option<Flags>,
-    /// Counts the changes of `written`. Each begins a new trial.
-    pub version: u64,
-    failed: Option<String>,
-    runs_failed: bool,
+    pub(crate) written: WrittenFlags<Flags>,
 }
 
 impl LastGood {
     pub fn load(paths: &Paths) -> Self {
-        Self { paths: paths.clone(), written: None, version: 0, failed: None, runs_failed: false }
+        Self { paths: paths.clone(), written: WrittenFlags::default() }
     }
 
     /// The first damaged one of the files by which a change of the settings is judged.
@@ -108,16 +106,13 @@ impl LastGood {
     fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let (flags, mut spec) = (Flags::of(wanted), wanted.clone());
         let failed = FAILED.read(&self.paths.state_dir).assume_absent("`choose` has looked for damage");
-        let (has_failed, good) = (failed.is_some(), self.good().filter(|good| good.can_replace(&flags)));
-        self.failed = None;
-        if let Some((failed, good)) = failed.filter(|failed| failed.flags == flags).zip(good) {
+        let (has_failed, good) = (failed.is_some(), self.good());
+        if let Some(good) = self.written.instead_of(&flags, good, failed.map(|one| (one.flags, one.cause))) {
             spec.keys.retain(|key, _| !can_go_back(key));
             spec.keys.extend(good.keys);
-            self.failed = Some(failed.cause);
         } else if has_failed && let Err(error) = fs::remove(&FAILED.path(&self.paths.state_dir)) {
             tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
         }
-        self.runs_failed &= self.failed.is_some();
         spec
     }
 
@@ -127,10 +122,7 @@ impl LastGood {
 
     /// Records that this configuration is in k3s's files.
     pub fn note_written(&mut self, spec: &K3sSpec) {
-        let flags = Some(Flags::of(spec));
-        if flags != self.written {
-            (self.written, self.version) = (flags, self.version + 1);
-        }
+        self.written.note_written(Flags::of(spec));
     }
 
     /// Whether k3s was started with the files as they are.
@@ -139,24 +131,24 @@ impl LastGood {
     }
 
     pub fn untried(&self) -> Option<Untried> {
-        let good = self.good();
-        let written = self.written.as_ref().filter(|_| self.written != good && self.runs_written())?;
-        let has_way_back = good.is_some_and(|good| good.can_replace(written));
-        Some(if has_way_back { Untried::Changed } else { Untried::First })
+        self.written.untried(self.good().as_ref(), || self.runs_written())
     }
 
     /// The state of the settings, without their trial, which the core times.
     pub fn read(&mut self) -> SettingsSeen {
-        self.runs_failed = self.runs_failed && !(self.written == self.good() && self.runs_written());
+        let mut written = std::mem::take(&mut self.written);
+        let seen = written.read(|| self.good(), || self.runs_written());
+        self.written = written;
         // A restart that changes no setting needs none of the damaged files.
         let unjudged = || self.damaged().filter(|_| !self.runs_written());
         let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(unjudged);
-        SettingsSeen { tried: None, unreadable, failed: self.failed.clone(), runs_failed: self.runs_failed }
+        SettingsSeen { unreadable, ..seen }
     }
 
     /// Saves a verdict. After a failed write, the next observation gives it again.
     pub fn save(&mut self, verdict: Option<SettingsVerdict>) {
-        let Some((verdict, flags)) = verdict.and_then(|verdict| Some((verdict, self.written.clone()?)))
+        let Some((verdict, flags)) =
+            verdict.and_then(|verdict| Some((verdict, self.written.flags()?.clone())))
         else {
             return;
         };
@@ -164,7 +156,9 @@ impl LastGood {
         match verdict {
             SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),
             SettingsVerdict::Failed(cause) => {
-                self.runs_failed |= FAILED.try_write(state, &Failed { flags, cause })
+                if FAILED.try_write(state, &Failed { flags, cause }) {
+                    self.written.note_failure();
+                }
             }
         }
     }

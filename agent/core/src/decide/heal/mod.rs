@@ -15,6 +15,8 @@ mod due;
 pub mod guard;
 mod healer;
 mod hold;
+pub mod last_good;
+pub mod muster_trial;
 mod nodeless;
 pub mod notice;
 mod own;
