@@ -184,11 +184,25 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
             let hold = held(seen, role).or_else(|| heal::waits_for_turn(seen, role, case.certificate));
             let Some(hold) = hold else { return goes_to(case, adoption, Switching(Switch::Service)) };
             plan.wake = WAITING_TICK;
-            Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", hold)
+            let next = match missing_server(seen) {
+                Some(name) => {
+                    format!("{hold}. Only if {name} was reset or destroyed: kubectl delete node {name}")
+                        .into()
+                }
+                None => hold,
+            };
+            Why::new(Rule::Adopting, "Muster is about to take k3s over on this machine", next)
         }
     };
     plan.why.push(why);
     plan
+}
+
+/// A member without a live server. The take-over waits for it, and nothing heals before the take-over.
+fn missing_server(seen: &Observed) -> Option<&str> {
+    let is_missing =
+        |name: &&str| *name != seen.node.name && seen.other_servers().all(|claim| claim.name != *name);
+    seen.own_members().iter().map(|member| &*member.node).find(is_missing)
 }
 
 fn is_down(case: &Case<'_>) -> Why {

@@ -101,7 +101,9 @@ fn has_left(case: &Case<'_>) -> Option<Says> {
         seen.k3s.members.yes()?
     } else {
         seen.target(case.certificate)?;
-        seen.members.yes().filter(|members| quorum::voters(members).next().is_some())?
+        // An older list may be from before this server joined.
+        let listed = seen.members.yes().filter(|_| seen.members_are_fresh);
+        listed.filter(|members| quorum::voters(members).next().is_some())?
     };
     if quorum::lists(members, &seen.node.name) {
         return None;

@@ -142,7 +142,10 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         installed: here.installed,
         place,
         servers: &servers,
-        untold: (place == DataRole::Follows).then(|| untold(here.listed, peers)).flatten(),
+        // A new server cannot wait: its etcd must not be older than the cluster's.
+        untold: (place == DataRole::Follows && !record.is_joining_server())
+            .then(|| untold(here.listed, peers))
+            .flatten(),
         wanted: record.wanted().map(|wanted| &*wanted.release),
         // An old failure of another release must not hide a new one.
         halted: own

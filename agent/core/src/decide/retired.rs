@@ -4,6 +4,7 @@
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
+use crate::gossip::Claim;
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
@@ -18,7 +19,9 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     if record.certificate.is_some() {
         return None;
     }
-    let heard = seen.peers.retired || seen.live().any(|claim| claim.token.retired);
+    // Servers pass on the claims of machines that have another token than this one.
+    let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
+    let heard = seen.peers.retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
     if !heard && record.retired_token.is_none() {
         return None;
     }
@@ -48,7 +51,7 @@ mod tests {
     use super::super::decide;
     use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
-    use crate::gossip::{Claim, TokenClaim};
+    use crate::gossip::TokenClaim;
 
     #[test]
     fn a_machine_with_a_retired_token_creates_no_cluster_for_ever() {
@@ -74,9 +77,13 @@ mod tests {
     fn one_that_was_told_stops_the_others_with_the_same_token() {
         let ours = settings(&[]);
         let mut seen = alone(&ours);
-        let token = TokenClaim { retired: true, ..TokenClaim::default() };
-        hears(&mut seen, Claim { token, ..claim(2, &ours) }, &ours);
-        assert_eq!(rule(&decide(&seen, &ours)), "token-retired");
+        for (uses, parks) in
+            [(None, true), (Some(ours.token_id()), true), (Some("an older one".into()), false)]
+        {
+            let token = TokenClaim { retired: true, uses, ..TokenClaim::default() };
+            hears(&mut seen, Claim { token, ..claim(2, &ours) }, &ours);
+            assert_eq!(rule(&decide(&seen, &ours)) == "token-retired", parks);
+        }
     }
 
     #[test]

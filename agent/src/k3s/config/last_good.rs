@@ -202,7 +202,7 @@ mod tests {
         let expected =
             json!({ "server": "new", "secrets-encryption": true, "kubelet-arg": ["max-pods=200"] });
         assert_eq!(json!(kept.instead_of(&bad).keys), expected);
-        assert_eq!(kept.failed.as_deref(), Some("no DNS"));
+        assert_eq!(kept.read().failed.as_deref(), Some("no DNS"));
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
         let mut kept = LastGood::load(&paths);
         assert_ne!(kept.instead_of(&bad), bad);
         assert_eq!(kept.instead_of(&corrected), corrected);
-        assert_eq!(kept.failed, None);
+        assert_eq!(kept.read().failed, None);
         assert_eq!(kept.instead_of(&bad), bad, "it may be tried again");
     }
 

@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::Role;
-use crate::types::{NodeId, Rule, Upgrade};
+use crate::types::{Datastore, NodeId, Rule, Upgrade};
 
 /// A restart that is due.
 pub(super) struct Due {
@@ -75,6 +76,21 @@ pub(super) fn server_is_missing(seen: &Observed) -> Option<Cow<'static, str>> {
         )
         .into()
     })
+}
+
+/// How long a restart waits for a third server.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// With fewer than three voters, a restart stops the API. That is needless while a spare can still be promoted.
+pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
+    let members = seen.own_members();
+    let lacks_one = members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
+    if !lacks_one || seen.age(seen.heal.since.uneven) >= PROMOTION_TIMEOUT {
+        return None;
+    }
+    seen.live_in_own()
+        .any(|claim| claim.eligible && !lists(members, &claim.name))
+        .then(|| "waits up to 10 minutes for a third server, because the API would be down meanwhile".into())
 }
 
 /// How long a restart may take to become visible.

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use super::due::{
     Due, Patience, is_barred, just_restarted, leaves_it_to_a_person, outside_its_slot, place,
-    restarted_within, server_is_missing,
+    restarted_within, server_is_missing, third_server_is_coming,
 };
 use super::passwords::{holds_key_step, password_changed};
-use super::quorum::voters;
+use super::quorum::{lists, voters};
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
@@ -32,7 +32,7 @@ use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
 use crate::decide::{adoption, pause};
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why, brief};
 
@@ -163,6 +163,13 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
             return Some("waits until a majority votes without this server".into());
         }
         _ => {}
+    }
+    let leaves = |claim: &&Claim| claim.asks() == Some(Ask::Leaving) && lists(members, &claim.name);
+    if let Some(claim) = seen.other_servers().find(leaves).filter(|_| patience != Patience::Nobody) {
+        return Some(format!("waits for {}, which leaves the cluster", claim.name).into());
+    }
+    if let Some(hold) = third_server_is_coming(seen).filter(|_| patience == Patience::All) {
+        return Some(hold);
     }
     if goes_last(seen) {
         return Some("waits for the other servers: it leads etcd, and restarts last".into());

@@ -22,19 +22,24 @@ fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
     same.then_some(progress.stage)
 }
 
+fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
+    matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
+}
+
+/// A server for which the agents wait.
+fn unfinished<'a>(seen: &'a Observed, release: &MusterRelease) -> Option<&'a Claim> {
+    let is_gone = |claim: &Claim| seen.age(seen.silent_since(claim)) >= TRIAL_SILENCE_LIMIT;
+    seen.heard().find(|claim| claim.role == Role::Server && !is_gone(claim) && !has_finished(claim, release))
+}
+
 /// The release that this machine should install. A server accepts it from a voter. An agent cannot identify
 /// voters, so it accepts a release that all servers have finished.
 fn offered(seen: &Observed, role: Role) -> Option<&MusterRelease> {
     let offers =
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
-    let finished = |release| {
-        let is_over = |claim| matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped));
-        let is_gone = |claim: &Claim| seen.age(seen.silent_since(claim)) >= TRIAL_SILENCE_LIMIT;
-        seen.heard().filter(|claim| claim.role == Role::Server && !is_gone(claim)).all(is_over)
-    };
     let trusted = offers.filter(|&(claim, release)| match role {
         Role::Server => seen.is_voter(&claim.owner) == Some(true),
-        _ => finished(release),
+        _ => unfinished(seen, release).is_none(),
     });
     trusted.map(|(_, release)| release).max()
 }
@@ -52,6 +57,25 @@ pub(in crate::decide) fn fetches_muster(seen: &Observed, role: Role, plan: &mut 
         plan.acts.push(Act::FetchMuster { release: Box::new(release.clone()), from });
     }
     plan.why.extend(own.and_then(report));
+    plan.why
+        .extend((role == Role::Agent && wanted.is_none()).then(|| waits_for_silent_server(seen)).flatten());
+}
+
+/// No server reports a wait once all that are live have finished.
+fn waits_for_silent_server(seen: &Observed) -> Option<Why> {
+    let release = &seen.other_servers().find_map(|claim| claim.restart.muster.as_ref())?.release;
+    let is_new = seen.heal.restart.muster.as_ref().is_none_or(|own| own.release.number < release.number);
+    if !is_new || !seen.other_servers().all(|claim| has_finished(claim, release)) {
+        return None;
+    }
+    let name = &unfinished(seen, release)?.name;
+    let detail =
+        format!("the servers that answer have Muster {}, and {name} may still try it", release.version);
+    Some(Why::new(
+        Rule::MusterUpgrade,
+        detail,
+        format!("waits until {name} has it, or has been silent for 10 minutes"),
+    ))
 }
 
 /// How the running program got onto this machine, or why that does not matter for a release.

@@ -1,6 +1,7 @@
 //! The rules for a machine that is joining its cluster.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
@@ -37,6 +38,9 @@ const JOINING: &[Step] = &[
     waits_for_its_name,
     joins_a_proven_server,
 ];
+
+/// How long k3s must have made no progress before it is given the current settings.
+const REWRITE_AFTER: Duration = Duration::from_secs(60);
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     let (plan, _) = first(JOINING.iter().map(|rule| rule(case)));
@@ -92,8 +96,9 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
     Says::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
+/// The quorum may need a server that already votes. It becomes a member first, and leaves as one.
 fn was_asked_to_leave(case: &Case<'_>) -> Option<Says> {
-    case.seen.heal.requests.leave.as_ref()?;
+    case.seen.heal.requests.leave.as_ref().filter(|_| !case.seen.k3s.votes())?;
     Says::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
 }
 
@@ -129,7 +134,11 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
     if !case.runs() || !seen.k3s.trouble.is_empty() || is_left(case) {
         return None;
     }
-    let mut plan = starts(case, removed::asks(seen, certificate));
+    // k3s may exit again and again for a setting, with a message that Muster does not know.
+    let is_stalled = seen.age(seen.watch.stalled_since) >= REWRITE_AFTER;
+    let through = seen.k3s.configured_server.yes().filter(|_| is_stalled);
+    let rewrite = through.map(|server| configure(certificate, case.role, Some(*server)));
+    let mut plan = starts(case, rewrite.into_iter().chain(removed::asks(seen, certificate)));
     if seen.target(certificate).is_none() {
         plan.why.insert(0, server::no_server(seen, certificate));
     }

@@ -166,6 +166,20 @@ fn a_server_that_had_begun_to_join_starts_again_and_asks_nobody() {
     }
 }
 
+#[test]
+fn a_k3s_that_does_not_get_in_is_given_the_corrected_settings() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).data = Data::Joining { role: Role::Agent, cluster: born.cluster_id.clone() };
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Starting);
+    seen.k3s.configured_server = Known::Yes(address(2));
+    seen.watch.stalled_since = Some(seen.now);
+    let rewrite = crate::decide::plan::configure(&born, Role::Agent, Some(address(2)));
+    assert!(!decide(&seen, &ours).acts.contains(&rewrite));
+    seen.now += std::time::Duration::from_secs(60);
+    assert!(decide(&seen, &ours).acts.contains(&rewrite));
+}
+
 fn record_role(seen: &mut Observed, role: Role) {
     let cluster = certified(&settings(&[])).1.cluster_id.clone();
     record(seen).data = Data::Joining { role, cluster };

@@ -536,6 +536,12 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert!(!discards(&decide(&seen, &ours)));
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     assert!(discards(&decide(&seen, &ours)));
+    seen.members_are_fresh = false;
+    assert!(!discards(&decide(&seen, &ours)), "the list may be from before it joined");
+    // Its ledger does not show yet that it votes.
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    record(&mut seen).data = Data::Joining { role: Role::Server, cluster };
+    assert!(!discards(&decide(&seen, &ours)));
     // Another server is dead: two of three are live, and only one of two would be.
     let (mut seen, _) = healer(&ours);
     heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });

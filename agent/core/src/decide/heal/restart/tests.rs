@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::decide::heal::passwords::PasswordsSeen;
 use crate::decide::heal::tests::{healer, node};
 use crate::decide::heal::{
     HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, PastReboots, RebootHeld, RebootOrder, Remedy,
@@ -350,4 +351,100 @@ fn an_invented_server_installs_no_program() {
             }),
         ],
     );
+}
+
+#[test]
+fn an_agent_says_that_it_waits_for_a_server_that_fell_silent_in_an_upgrade_of_muster() {
+    let mut seen = in_its_turn();
+    let cluster = muster(&seen, MusterStage::Done).release.cluster;
+    record(&mut seen).data = Data::Member { role: Role::Agent, cluster };
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+    reaches(&mut seen, 2, MusterStage::Done);
+    SILENT.1(&mut seen);
+    let why = decide(&seen, &settings(&[])).why;
+    assert!(why.iter().any(|why| why.rule == Rule::MusterUpgrade && why.next.contains("node3")), "{why:?}");
+}
+
+/// Node 1 of two servers must restart for its new password. Node 3 is a spare.
+fn lacks_a_server() -> Observed {
+    let mut seen = in_its_turn();
+    seen.k3s.members = seen.k3s.members.clone().map(|members| members[..2].to_vec());
+    let spare = peer(&mut seen, 3);
+    (spare.role, spare.voter, spare.eligible) = (Role::Agent, None, true);
+    let (old, new) = (Some("old".to_owned()), Some("new".to_owned()));
+    heal_of(&mut seen).passwords =
+        Some(PasswordsSeen { configured: new, running: old, ..Default::default() });
+    heal_of(&mut seen).restart.servers = 3;
+    heal_of(&mut seen).since.uneven = Some(seen.now);
+    seen
+}
+
+#[test]
+fn one_of_two_servers_restarts_only_if_no_third_one_is_coming() {
+    let restarts = |seen: &Observed| acts(seen).contains(&Act::Restart { role: Role::Server, next: false });
+    assert!(!restarts(&lacks_a_server()));
+    let reasons: [Obstacle; 3] = [
+        ("there is no spare", |seen| peer(seen, 3).eligible = false),
+        ("no third one is wanted", |seen| heal_of(seen).restart.servers = 2),
+        ("the spare was not promoted in time", |seen| {
+            seen.now += Duration::from_secs(600);
+            let until = Some(seen.now + Duration::from_secs(5));
+            heal_of(seen).turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+        }),
+    ];
+    for (what, change) in reasons {
+        let mut seen = lacks_a_server();
+        change(&mut seen);
+        assert!(restarts(&seen), "although {what}");
+    }
+}
+
+#[test]
+fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
+    let mut seen = in_its_turn();
+    let step = crate::types::AdoptionStep::Watching;
+    record(&mut seen).adoption = Some(crate::types::Adoption { step, sqlite: false, order: 1, failed: None });
+    heal_of(&mut seen).adoption.obstacle = Known::Absent;
+    let advises = |seen: &Observed| {
+        decide(seen, &settings(&[])).why.iter().any(|why| why.next.ends_with("kubectl delete node node3"))
+    };
+    NO_TURN.1(&mut seen);
+    assert!(!advises(&seen));
+    SILENT.1(&mut seen);
+    assert!(advises(&seen));
+}
+
+#[test]
+fn no_server_restarts_while_another_one_leaves() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
+    let leaves: Obstacle = ("a server leaves", |seen| peer(seen, 3).asks = Some(crate::gossip::Ask::Leaving));
+    happens_unless(&seen, |act| matches!(act, Act::Restart { .. }), &[leaves]);
+}
+
+#[test]
+fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
+    use crate::decide::release::{Aim, OwnRelease, choose};
+    let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
+    let mut seen = in_its_turn();
+    for number in [2, 3] {
+        let server = peer(&mut seen, number);
+        server.k3s_version = Some(new.to_owned());
+        server.restart.unwell = Some(crate::gossip::Unwell { cause: "just started".into(), lasts: false });
+    }
+    let installed = Some(old);
+    let here = OwnRelease {
+        node: "node1",
+        version: old,
+        named: false,
+        installed,
+        runs: None,
+        listed: &[],
+        servers: 2,
+    };
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    for (role, takes_it) in [(Role::Server, true), (Role::Agent, false)] {
+        record(&mut seen).data = Data::Joining { role, cluster: cluster.clone() };
+        assert_eq!(choose(&here, &seen.record, &seen.peers) == Aim::Have(new.to_owned()), takes_it);
+    }
 }
