@@ -23,7 +23,7 @@ use super::passwords::{holds_key_step, password_changed};
 use super::quorum::{lists, voters};
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
-use super::self_upgrade::other_muster;
+use super::self_upgrade::{other_muster, waits_for_trial};
 use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
@@ -92,7 +92,10 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     let due: Vec<Due> = due(seen, role).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
     let for_servers = || waits_for(seen, certificate, patience.filter(|_| role == Role::Server)?);
-    let waits = is_barred(seen).or_else(for_servers).or_else(|| waits_for_unwell(seen, role, &due));
+    let waits = is_barred(seen)
+        .or_else(|| waits_for_trial(seen, patience?))
+        .or_else(for_servers)
+        .or_else(|| waits_for_unwell(seen, role, &due));
     if patience.is_some() && waits.is_none() {
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());

@@ -131,6 +131,12 @@ pub(super) fn other_muster(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
+/// The new program must serve to pass, so a k3s that is down would count against it.
+pub(super) fn waits_for_trial(seen: &Observed, patience: Patience) -> Option<Cow<'static, str>> {
+    let is_tried = seen.heal.restart.muster.as_ref().is_some_and(|own| own.stage == MusterStage::Trial);
+    (is_tried && patience == Patience::All).then(|| "waits until the new Muster has passed its trial".into())
+}
+
 fn waits_for_others(seen: &Observed, role: Role, release: &MusterRelease) -> Option<Cow<'static, str>> {
     // A worker must not be able to hold the servers up.
     let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);

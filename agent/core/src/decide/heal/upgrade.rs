@@ -115,12 +115,14 @@ fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
 }
 
 /// Whether a release is on trial here: k3s has never been both ready and healthy with it. No release can pass
-/// while most of the servers are off.
+/// while most of the servers are off. Changed settings are suspected first, so its time begins after their trial.
 pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };
     let other = restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let has_new_settings = restart.settings.tried.is_some() || restart.settings.runs_failed;
     record.served
+        && !has_new_settings
         && other
         && (!seen.is_ready(role) || restart.wellness.unwell.is_some())
         && can_pass(seen, role)

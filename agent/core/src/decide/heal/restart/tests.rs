@@ -415,11 +415,14 @@ fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
 }
 
 #[test]
-fn no_server_restarts_while_another_one_leaves() {
+fn no_server_restarts_while_another_one_leaves_or_its_own_muster_is_on_trial() {
     let mut seen = in_its_turn();
     heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
     let leaves: Obstacle = ("a server leaves", |seen| peer(seen, 3).asks = Some(crate::gossip::Ask::Leaving));
-    happens_unless(&seen, |act| matches!(act, Act::Restart { .. }), &[leaves]);
+    let tries: Obstacle = ("it tries a new Muster", |seen| {
+        heal_of(seen).restart.muster = Some(muster(seen, MusterStage::Trial))
+    });
+    happens_unless(&seen, |act| matches!(act, Act::Restart { .. }), &[leaves, tries]);
 }
 
 #[test]

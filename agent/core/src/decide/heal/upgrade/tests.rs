@@ -215,3 +215,16 @@ fn a_server_that_is_not_well_is_reported_on_the_others() {
     other(&mut seen).restart.unwell = Some(no_dns());
     assert!(reports(&seen));
 }
+
+#[test]
+fn a_release_is_not_blamed_while_changed_settings_may_be_the_cause() {
+    let mut seen = all_ready(&settings(&[]));
+    (record(&mut seen).served, record(&mut seen).ran) = (true, Some(OLD.into()));
+    let mut restart = RestartSeen { release: release(NEW, None), ..RestartSeen::default() };
+    restart.wellness.unwell = Some(no_dns());
+    assert!(is_tried(&seen, &restart));
+    restart.settings.tried = Some(seen.now);
+    assert!(!is_tried(&seen, &restart));
+    (restart.settings.tried, restart.settings.runs_failed) = (None, true);
+    assert!(!is_tried(&seen, &restart));
+}
