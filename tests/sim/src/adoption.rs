@@ -11,7 +11,7 @@ use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateFacts;
 use muster_core::types::AdoptionStep::{self, Done, Reverting, Switching, Trying, Watching};
-use muster_core::types::{Known, Switch};
+use muster_core::types::{CaHash, Known, Switch};
 
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
@@ -33,7 +33,7 @@ enum Files {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Store {
+pub enum Store {
     Sqlite,
     /// etcd has a log, and lacks some keys.
     Copying,
@@ -138,35 +138,44 @@ impl World {
     }
 
     /// Leaves a running cluster in which every machine has a new ledger, and the request to watch it.
-    fn forget_muster(&mut self, store: Store) {
+    pub fn forget_muster(&mut self, store: Store) {
+        let cluster = self.current();
         self.truth.forget_clusters();
         self.packets.clear();
-        self.etcds[0].kube.nodes.values_mut().for_each(|node| node.identity = None);
+        self.etcds[cluster].kube.nodes.values_mut().for_each(|node| node.identity = None);
         let first = self.voters()[0];
         for number in 1..=self.machines.len() as u8 {
-            self.stop(number, Crash::Agent);
-            let (bare, voter, ca) = (self.bare(number), self.truth.new_voter(None), self.etcds[0].ca.clone());
-            let machine = self.machine(number);
-            let role =
-                if matches!(machine.disk.data, Data::Server { .. }) { Role::Server } else { Role::Agent };
-            (machine.disk.identity, machine.voter, machine.record) =
-                (bare.identity, voter, Arc::clone(&bare.record));
-            (machine.disk.record, machine.ears) = (bare.record, Default::default());
-            machine.installed = Some(Installed {
-                files: Files::Unguarded,
-                store,
-                moves: false,
-                request: AdoptRequest::Watch {
-                    role,
-                    ca,
-                    first: number == first,
-                    sqlite: store == Store::Sqlite,
-                },
-                work: None,
-                differs: false,
-                away: false,
-            });
+            self.invite(number, self.etcds[cluster].ca.clone(), store, number == first);
         }
+    }
+
+    fn invite(&mut self, number: u8, ca: CaHash, store: Store, first: bool) {
+        self.stop(number, Crash::Agent);
+        let (bare, voter) = (self.bare(number), self.truth.new_voter(None));
+        let machine = self.machine(number);
+        let role = if matches!(machine.disk.data, Data::Server { .. }) { Role::Server } else { Role::Agent };
+        (machine.disk.identity, machine.voter, machine.record) =
+            (bare.identity, voter, Arc::clone(&bare.record));
+        (machine.disk.record, machine.ears) = (bare.record, Default::default());
+        machine.installed = Some(Installed {
+            files: Files::Unguarded,
+            store,
+            moves: false,
+            request: AdoptRequest::Watch { role, ca, first, sqlite: store == Store::Sqlite },
+            work: None,
+            differs: false,
+            away: false,
+        });
+    }
+
+    /// `muster adopt --undo`: k3s keeps running without Muster, until the machine is invited again.
+    pub fn undo_adoption(&mut self, number: u8) {
+        self.invite(number, self.etcds[self.current()].ca.clone(), Store::Etcd, false);
+        let invited = self.now + Duration::from_secs(120);
+        let machine = self.machine(number);
+        (machine.agent_again, machine.healer.leave, machine.words) =
+            (Some(invited), None, Default::default());
+        (machine.maintenance.program, machine.maintenance.keys_request) = Default::default();
     }
 
     /// Lets k3s finish its copy, and does what `muster why` asks of the operator at the first server.
@@ -197,6 +206,29 @@ impl World {
                 }
             }
         }
+    }
+
+    /// In an overlap, a machine that was taken over becomes an ordinary one.
+    pub fn follow_adoption(&mut self) {
+        for machine in &mut self.machines {
+            let is_done = machine.record.adoption.as_ref().is_some_and(|adoption| adoption.step == Done);
+            machine.installed.take_if(|_| is_done || machine.gone);
+        }
+    }
+
+    /// Runs `muster adopt --take-over`, again after a failure. Returns whether every machine was taken over.
+    pub fn pursue_take_over(&mut self) -> bool {
+        let all = self.machines.iter().filter_map(|one| one.record.adoption.as_ref());
+        let order = all.map(|one| one.order).max().unwrap_or(0);
+        let mut has_ended = true;
+        for machine in &mut self.machines {
+            let Some(installed) = &mut machine.installed else { continue };
+            has_ended = false;
+            if machine.record.adoption.as_ref().is_some_and(|own| own.order == 0 || own.failed.is_some()) {
+                installed.request = AdoptRequest::TakeOver { order: order + 1 };
+            }
+        }
+        has_ended
     }
 
     /// The answer to a start of k3s, if its unit is not simply Muster's.
@@ -236,6 +268,10 @@ impl World {
         if !voters.contains(&number) {
             return;
         }
+        // No spare is promoted before the servers are taken over, so the operator accepts this outage.
+        if voters.len() < 3 {
+            self.note_fault();
+        }
         let is_away =
             |other: &&u8| self.installed(**other).is_some_and(|k3s| k3s.away) && self.api(**other).is_none();
         if let Some(other) = voters.iter().filter(|other| **other != number).find(is_away) {
@@ -267,6 +303,8 @@ impl One<'_> {
         }
         if step == Switching(Switch::Service) {
             self.configure(wanted);
+        } else {
+            self.world.machine(self.number).maintenance.settings.revert();
         }
         let Some(installed) = &mut self.world.machine(self.number).installed else { return Outcome::Done };
         installed.files = if step == Switching(Switch::Service) { Files::Musters } else { Files::Theirs };

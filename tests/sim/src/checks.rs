@@ -315,6 +315,7 @@ impl World {
                 broken = Some("a cluster that was not chosen was joined".to_owned());
             }
         }
+        self.check_outcome();
         if self.heals.is_some() {
             broken = broken.or_else(|| self.two_healers()).or_else(|| self.wrong_holder());
         }

@@ -313,6 +313,7 @@ impl World {
             Some(own) if own.survivor == *me => {
                 recovers.decided.push((own.number, own.survivor.clone()));
                 if !own.keeps
+                    && own.restores.is_none()
                     && let Some(other) = self.newer(number, &recovers)
                 {
                     broken = Some(format!("{name} survives, and {other}, which lives, has newer data"));
@@ -327,6 +328,7 @@ impl World {
             && gives_up
             && lasts(&recovers.serves, &cluster, self.now) > NOTICE_GRACE
             && !machine.words.folds()
+            && news.is_none_or(|recovery| recovery.restores.is_none())
         {
             let voters = || self.etcds[cluster].members.iter().filter(|one| !one.learner);
             let stay = voters().filter(|one| one.id != member && self.keeps(cluster, one)).count();

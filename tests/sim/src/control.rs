@@ -59,6 +59,8 @@ pub enum Control {
     NoSignature,
     /// Recovery: the survivor waits for nobody, and nobody gives its data up.
     NoFence,
+    /// Overlaps: a server restarts without waiting for a vacancy to be filled.
+    HastyRestart,
 }
 
 impl Control {
@@ -106,6 +108,8 @@ impl Control {
             Kind::Restoring
         } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {
             Kind::Upgrading
+        } else if self == Control::HastyRestart {
+            Kind::Overlapping
         } else {
             Kind::Founding
         }

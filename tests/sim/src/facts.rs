@@ -28,6 +28,9 @@ impl One<'_> {
                 }
             }
         }
+        if let Some(fact) = self.world.hidden_fact(self.number) {
+            fact.hide_from_guard(&mut facts);
+        }
         facts.heals = seen.heal.is_still_mine(&seen.heal.lease, self.world.clock(self.number));
         facts
     }

@@ -151,6 +151,9 @@ impl World {
         if !self.hears(from, to) || (weather.loss > 0 && self.dice.chance(weather.loss)) {
             return false;
         }
+        if self.overlap.is_some() && !self.opens(from, to) {
+            return false;
+        }
         let late = weather.delay > 0 && self.dice.chance(weather.delay);
         let again = weather.twice > 0 && self.dice.chance(weather.twice);
         if late || again {

@@ -100,6 +100,17 @@ impl One<'_> {
         }
         self.world.look_at_release(number, seen);
         self.world.look_at_adoption(number, seen);
+        if self.world.overlap.is_some() {
+            if control == Control::HastyRestart {
+                seen.heal.restart.servers = 0;
+            }
+            self.world.observe_pause(number, seen);
+            seen.heal.token = Some(self.world.observe_token(number));
+            if let Some(fact) = self.world.hidden_fact(number) {
+                fact.hide(seen);
+            }
+            self.world.observe_settings(number, seen);
+        }
     }
 
     /// Passes the observation on to the simulated background tasks.

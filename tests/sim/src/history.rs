@@ -19,6 +19,8 @@ use crate::faults::Budget;
 use crate::machine::{Crash, address};
 use crate::world::World;
 
+pub const CLUSTER: &str = "sim";
+
 /// The subject of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -34,6 +36,8 @@ pub enum Kind {
     Upgrading,
     /// The adoption of a cluster that another tool has installed.
     Adopting,
+    /// Two procedures at once.
+    Overlapping,
 }
 
 /// The parameters of a history.
@@ -132,6 +136,7 @@ pub fn run(script: Script) -> History {
         Kind::Healing => return crate::healing::run(script),
         Kind::Recovery => return crate::recovery::run(script),
         Kind::Upgrading => return crate::release::run(script),
+        Kind::Overlapping => return crate::overlap::run(script),
         Kind::Adopting => return crate::adoption::run(script),
     }
     let mut dice = Dice::new(script.seed.wrapping_mul(0x5851_f42d_4c95_7f2d));
@@ -388,7 +393,7 @@ pub fn settings(at: usize, founders: usize, dice: &mut Dice) -> Settings {
     let role = if at >= founders && dice.chance(100) { WantedRole::Agent } else { WantedRole::Auto };
     let defaults = muster_core::config::testing::settings(&[]);
     Settings {
-        cluster: "sim".to_owned(),
+        cluster: CLUSTER.to_owned(),
         servers: if founders > 3 { 5 } else { 3 },
         founders,
         role,

@@ -306,6 +306,7 @@ impl World {
         let hangs = self.heals.is_some() && self.dice.below(50) == 0;
         let takes = if hangs {
             self.coverage.fault("deletion-hangs");
+            self.note_fault();
             STUCK_DELETION_TIME
         } else {
             Duration::from_millis(200 + self.dice.below(6_000))

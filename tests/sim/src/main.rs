@@ -30,6 +30,7 @@ mod machine;
 mod maintenance;
 mod one;
 mod operator;
+mod overlap;
 mod passwords;
 mod person;
 mod power;
@@ -40,11 +41,14 @@ mod report;
 mod routine;
 mod run;
 mod scene;
+mod self_upgrade;
+mod settings;
 mod store;
 mod suite;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod token;
 mod workers;
 mod world;
 
@@ -120,6 +124,10 @@ struct Cli {
     /// Histories of adoptions instead: another tool's cluster is taken over while machines fail.
     #[arg(long, conflicts_with_all = ["healing", "recovery", "upgrading"])]
     adopting: bool,
+    /// Histories of two procedures at once instead: so many passes over all pairs, each with another fact unknown.
+    #[arg(long, value_name = "PASSES", num_args = 0..=1, default_missing_value = "1",
+          conflicts_with_all = ["histories", "healing", "recovery", "upgrading", "adopting", "restoring"])]
+    overlapping: Option<usize>,
     /// Histories of founding in which a lost cluster comes back from a backup, in groups that are larger than `founders` allows.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     restoring: bool,
@@ -166,6 +174,7 @@ impl Cli {
             _ if self.restoring => Kind::Restoring,
             _ if self.upgrading => Kind::Upgrading,
             _ if self.adopting => Kind::Adopting,
+            _ if self.overlapping.is_some() => Kind::Overlapping,
             kind => kind,
         }
     }
@@ -183,6 +192,9 @@ impl Cli {
 
 fn main() -> ExitCode {
     let mut cli = Cli::parse();
+    if let Some(passes) = cli.overlapping {
+        cli.histories = passes * overlap::PAIRS;
+    }
     if cli.fresh {
         match fresh_seed() {
             Ok(seed) => cli.seed = seed,
@@ -233,7 +245,7 @@ fn controls(cli: &Cli, threads: usize) -> ExitCode {
         Kind::Founding | Kind::Restoring => !cli.healing && !cli.recovery,
         Kind::Healing => !cli.recovery,
         Kind::Recovery => !cli.healing,
-        Kind::Upgrading | Kind::Adopting => !cli.healing && !cli.recovery,
+        Kind::Upgrading | Kind::Adopting | Kind::Overlapping => !cli.healing && !cli.recovery,
     };
     let mut all = true;
     println!("{:<20} {:>10} {:>7} {:>6}  first", "broken on purpose", "histories", "caught", "stuck");

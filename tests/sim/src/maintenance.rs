@@ -20,8 +20,12 @@ pub const STEPS: u32 = 3;
 pub struct Maintenance {
     pub needs_reboot: bool,
     pub passwords: crate::passwords::Passwords,
+    pub settings: crate::settings::SettingsFiles,
+    pub tokens: crate::token::Tokens,
+    pub program: crate::self_upgrade::Program,
+    pub pause: Option<muster_core::types::Pause>,
     pub keys_request: Option<KeysRequest>,
-    keys_on_disk: u32,
+    pub keys_on_disk: u32,
     keys_at_start: u32,
     pub keys_loaded: u32,
 }
@@ -37,6 +41,7 @@ impl World {
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);
         let own = &mut machine.maintenance;
+        heal.restart.muster.clone_from(&own.program.progress);
         (heal.restart.reboot, heal.restart.servers) = (own.needs_reboot, servers);
         if !matches!(machine.disk.data, Data::Server { .. }) {
             own.keys_request = None;
@@ -109,13 +114,16 @@ impl World {
     }
 
     pub fn has_new_key(&self) -> bool {
-        self.machines.iter().all(|machine| machine.maintenance.keys_request.is_none())
+        self.machines.iter().all(|machine| machine.gone || machine.maintenance.keys_request.is_none())
             && self.etcds.iter().any(|etcd| etcd.kube.keys == STEPS)
     }
 
     pub fn reboot(&mut self, number: u8) {
-        let nodes = || self.etcds.iter().flat_map(|etcd| etcd.kube.nodes.values());
-        let other = nodes().find(|node| node.number != number && node.order == Some(Order::Reboot));
+        let other = self.etcds[self.current()]
+            .kube
+            .nodes
+            .values()
+            .find(|node| node.number != number && node.order == Some(Order::Reboot));
         if let Some(other) = other.map(|node| node.number) {
             self.broken(|| format!("node{number} reboots in the turn of node{other}"));
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
 use muster_core::decide::{
-    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings,
+    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings, TokenStep,
 };
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
@@ -74,6 +74,7 @@ impl One<'_> {
             K3sWanted::InCluster { role: Role::Agent, ca, .. } => Token::Pinned(ca.clone(), "node"),
             K3sWanted::InCluster { ca, .. } => Token::Pinned(ca.clone(), "server"),
         };
+        self.world.machine(self.number).maintenance.settings.configure(wanted.role());
         let same_password = !self.world.configure_password(self.number);
         let disk = &self.world.machine(self.number).disk;
         if same_password && disk.token.as_ref() == Some(&token) && disk.config.as_ref() == Some(&wanted) {
@@ -228,6 +229,7 @@ impl Door for One<'_> {
             self.steer_healing(seen);
         }
         self.world.choose_password(self.number, seen);
+        self.world.save_settings(self.number);
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -250,6 +252,9 @@ impl Door for One<'_> {
         self.world.check_decision(number, &record);
         self.world.check_last_copy(number, &record);
         self.world.check_routine_commit(number, &record);
+        if record.halted > self.world.machine(number).record.halted {
+            self.world.blames(number, "k3s");
+        }
         let machine = self.world.machine(number);
         record.generation = record.generation.max(machine.record.generation);
         record.ballot_counter = record.ballot_counter.max(machine.record.ballot_counter);
@@ -296,7 +301,8 @@ impl Door for One<'_> {
 
     fn own_facts(&mut self, _role: Role) -> OwnFacts {
         let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
-        OwnFacts { k3s_version, ..OwnFacts::default() }
+        let token = self.world.machine(self.number).maintenance.tokens.claim.clone();
+        OwnFacts { k3s_version, token, ..OwnFacts::default() }
     }
 
     async fn publish(&mut self, mut claim: Claim) {
@@ -345,6 +351,7 @@ impl Door for One<'_> {
             self.world.hold_address(number, false);
         }
         self.world.check_routine_act(number, &act);
+        self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
             Act::Backup { .. } => Outcome::Begun,
@@ -419,9 +426,21 @@ impl Door for One<'_> {
                 Outcome::Done
             }
             Act::ChangeKeys { step } => self.world.change_keys(number, step),
-            Act::ChangeToken { step } => self.world.change_passwords(number, &step),
-            Act::FetchMuster { .. } | Act::TryMuster => {
-                unreachable!("every machine has the same Muster here")
+            Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
+                self.world.change_passwords(number, &step)
+            }
+            Act::ChangeToken { step } => {
+                self.world.change_token(number, step);
+                Outcome::Begun
+            }
+            Act::FetchMuster { release, from } => {
+                self.world.fetch_muster(number, *release, !from.is_empty());
+                Outcome::Begun
+            }
+            Act::TryMuster => {
+                self.world.try_muster(number);
+                self.crashed = true;
+                Outcome::Done
             }
             Act::Adopt { wanted } => self.adopt(wanted),
             Act::StopForDrill { .. } => Outcome::Refused("there are no drills here".to_owned()),

@@ -16,7 +16,7 @@ const NEW: &str = "new";
 /// The passwords of one machine. `false` stands for the old password.
 #[derive(Debug, Default)]
 pub struct Passwords {
-    knows_new: bool,
+    pub knows_new: bool,
     /// The password for the next configuration.
     chosen: bool,
     configured: bool,
@@ -56,7 +56,11 @@ impl World {
 
     pub fn observe_passwords(&mut self, number: u8, heal: &mut HealReadings) {
         let live = self.api(number).map(|cluster| self.etcds[cluster].kube.entries);
-        if !self.machines.iter().any(|machine| machine.maintenance.passwords.knows_new) {
+        // Only an overlap hands the token from machine to machine.
+        let knows = |machine: &crate::machine::Machine| {
+            machine.maintenance.passwords.knows_new && (self.overlap.is_none() || machine.number == number)
+        };
+        if !self.machines.iter().any(knows) {
             return;
         }
         let machine = self.machine(number);

@@ -65,6 +65,10 @@ impl World {
         machine.healer.restart();
         machine.next = now;
         machine.crash_in = None;
+        machine.maintenance.settings.restart_agent();
+        if self.overlap.is_some() {
+            self.load_token(number);
+        }
         self.durable(number);
     }
 

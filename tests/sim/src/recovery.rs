@@ -371,7 +371,7 @@ impl World {
 
     /// Whether one cluster serves with all its servers, no machine reports another cluster, and every waiting
     /// machine gives a reason that the simulated operators cannot fix.
-    fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         let one = self.recovers.as_ref().is_some_and(|recovers| recovers.serving().count() == 1);
         let leads_on = |rule: &str| {
             matches!(does(rule), Some(Does::Runs | Does::Renews | Does::Renames | Does::Removes))

@@ -67,9 +67,15 @@ pub struct Releases {
     /// By cluster: the newest etcd that all its members have run. An older etcd cannot open its data.
     etcd: Vec<usize>,
     flaw: Flaw,
+    /// The place of the newest release that an operator has asked for, in an overlap.
+    asked: usize,
 }
 
 impl Releases {
+    pub fn without_flaw() -> Self {
+        Self { flaw: Flaw::Repaired, ..Self::default() }
+    }
+
     fn of(&mut self, number: u8) -> &mut K3s {
         let new = K3s {
             named: None,
@@ -112,7 +118,9 @@ impl World {
         self.observe_maintenance(number, heal);
         self.observe_passwords(number, heal);
         let machine = &self.machines[usize::from(number) - 1];
-        let running = machine.k3s.is_some();
+        // A k3s that exits for its settings still runs its release.
+        let running =
+            machine.k3s.is_some() || machine.k3s_again.is_some() && machine.maintenance.settings.started.bad;
         let leads = self.voters().into_iter().find(|voter| self.api(*voter).is_some()) == Some(number);
         let listed: Vec<_> = match machine.disk.data {
             Data::Agent { cluster } => {
@@ -167,7 +175,8 @@ impl World {
         let Some(mut releases) = self.releases.take() else { return ready };
         self.load_keys(number);
         self.start_with_password(number);
-        let served = self.machines[usize::from(number) - 1].record.served;
+        let record = &self.machines[usize::from(number) - 1].record;
+        let served = record.served && (self.overlap.is_none() || record.is_member_server());
         let k3s = releases.of(number);
         let early = place(k3s.installed) > place(k3s.runs) && !k3s.away && k3s.named.is_none();
         let server = matches!(self.machines[usize::from(number) - 1].disk.data, Data::Server { .. });
@@ -197,6 +206,10 @@ impl World {
         let flaw = releases.flaw;
         self.releases = Some(releases);
         self.say(number, || format!("k3s {runs}"));
+        if !self.machine(number).maintenance.settings.start_k3s() {
+            self.machine(number).k3s_dies = Some(self.now + Duration::from_secs(10));
+            return NEVER;
+        }
         if runs == BAD && flaw == Flaw::NeverReady { NEVER } else { ready }
     }
 
@@ -250,6 +263,42 @@ impl World {
         let Some(number) = self.voters().into_iter().find(|number| self.api(*number).is_some()) else {
             return;
         };
+        self.ask_for_release(number, release, outage);
+    }
+
+    /// Asks for the release after the last one, once this server runs that.
+    pub fn ask_for_next_release(&mut self, number: u8) -> Option<()> {
+        let releases = self.releases.as_mut()?;
+        if place(releases.of(number).runs) != releases.asked {
+            return None;
+        }
+        releases.asked += 1;
+        let release = RELEASES[releases.asked];
+        self.ask_for_release(number, release, false);
+        Some(())
+    }
+
+    /// Asks again if the request was lost or the upgrade has stopped. Returns whether every machine has the release.
+    pub fn pursue_release(&mut self) -> bool {
+        let Some(releases) = &self.releases else { return false };
+        let release = RELEASES[releases.asked];
+        let all = || self.machines.iter().zip(&releases.machines).filter(|(machine, _)| !machine.gone);
+        let asked = all().filter(|(machine, _)| machine.record.is_member_server());
+        let newest =
+            asked.flat_map(|(machine, k3s)| [machine.record.wanted(), k3s.word.as_ref()]).flatten().max();
+        let is_open = newest.is_some_and(|newest| {
+            let has_stopped = |halted: &Upgrade| halted.number >= newest.number;
+            newest.release == release
+                && !all().any(|(one, _)| one.record.halted.as_ref().is_some_and(has_stopped))
+        });
+        let has_ended = all().all(|(_, k3s)| k3s.runs == release);
+        if !is_open && !has_ended {
+            self.say_release(release, false);
+        }
+        has_ended
+    }
+
+    fn ask_for_release(&mut self, number: u8, release: &'static str, outage: bool) {
         let record = self.machine(number).record.clone();
         let Some(certificate) = &record.certificate else { return };
         let next = record.wanted().map_or(0, |wanted| wanted.number) + 1;

@@ -198,6 +198,9 @@ impl World {
         let voters = |etcd: &crate::k3s::Etcd| {
             etcd.members.iter().filter(|m| !m.learner).map(|m| m.number).collect::<Vec<u8>>()
         };
+        if self.overlap.is_some() {
+            return self.etcds.get(self.current()).map(voters).unwrap_or_default();
+        }
         self.etcds.iter().map(voters).max_by_key(Vec::len).unwrap_or_default()
     }
 
@@ -223,7 +226,7 @@ impl World {
     }
 
     /// Whether the living voters without this one are still a majority of all.
-    fn spares(&self, number: u8) -> bool {
+    pub fn spares(&self, number: u8) -> bool {
         let voters = self.voters();
         let kept = voters.iter().filter(|n| {
             let machine = &self.machines[usize::from(**n) - 1];
@@ -437,7 +440,7 @@ impl World {
     }
 
     /// Configures all machines with another number of servers, and restarts their agents.
-    fn resize(&mut self) {
+    pub fn resize(&mut self) {
         let servers = if self.wanted() == Some(3) { 5 } else { 3 };
         for settings in &mut self.settings {
             let mut other = (**settings).clone();

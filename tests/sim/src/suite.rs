@@ -23,6 +23,7 @@ impl Suite {
             Kind::Healing => HEALING,
             Kind::Recovery => RECOVERY,
             Kind::Upgrading => UPGRADING,
+            Kind::Overlapping => Self { name: "pairs", command: "cargo sim --overlapping", ..UPGRADING },
             Kind::Adopting => {
                 Self { name: "adoptions", command: "cargo sim --adopting", failed_once: &[], ..FOUNDING }
             }

@@ -81,6 +81,8 @@ pub struct World {
     pub recovers: Option<Recovers>,
     /// The releases of k3s; none where they are all the same.
     pub releases: Option<crate::release::Releases>,
+    /// The state for two procedures at once.
+    pub overlap: Option<crate::overlap::Overlap>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
     /// The member that lies, if any.
@@ -121,6 +123,7 @@ impl World {
             heals: None,
             recovers: None,
             releases: None,
+            overlap: None,
             store: None,
             liar: None,
             prompt: prompt(seed).filter(|_| control == Control::None),
@@ -353,7 +356,10 @@ impl World {
             self.say(number, || format!("{}: {text}", plan.phase));
         }
         self.check_invariants();
-        self.obey(number);
+        // In an overlap, each procedure has its own operator.
+        if self.overlap.is_none() {
+            self.obey(number);
+        }
     }
 }
 
