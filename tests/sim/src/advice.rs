@@ -65,6 +65,9 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::K3sUpgradeHalted, Runs),
     (Rule::K3sImagesMissing, FILES),
     (Rule::MachineUnwell, Looks),
+    (Rule::WorkloadDown, Outside("every workload runs in the simulator")),
+    (Rule::Paused, Looks),
+    (Rule::PauseIgnored, FILES),
     (Rule::K3sVersionOverruled, Runs),
     (Rule::K3sSettingsChanged, FILES),
     (Rule::K3sSettingsFailed, FILES),
@@ -290,6 +293,8 @@ pub fn commands(next: &str) -> Vec<Command> {
         .filter(|words| !shows.iter().any(|show| words.starts_with(show)))
         // Where a reset is the whole advice, it is followed by rule: see [`Does::Renews`].
         .filter(|words| !words.starts_with("reset"))
+        // The scenes decide which machines come.
+        .filter(|words| !words.starts_with("invite"))
         .map(|words| match words {
             _ if words.starts_with("founding annul") => Command::Annul,
             _ if words.starts_with("founding open") => Command::Open,
