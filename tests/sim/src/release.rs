@@ -206,6 +206,9 @@ impl World {
         let flaw = releases.flaw;
         self.releases = Some(releases);
         self.say(number, || format!("k3s {runs}"));
+        if self.machine(number).maintenance.settings.started.bad {
+            self.machine(number).k3s_dies = None;
+        }
         if !self.machine(number).maintenance.settings.start_k3s() {
             self.machine(number).k3s_dies = Some(self.now + Duration::from_secs(10));
             return NEVER;

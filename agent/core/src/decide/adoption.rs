@@ -64,6 +64,21 @@ pub struct AdoptionSeen {
     pub since: Duration,
 }
 
+/// Whether the ledger allows `muster adopt --undo`, which deletes it.
+pub fn may_undo(record: &Record) -> Result<(), &'static str> {
+    match record.adoption.as_ref().map(|adoption| adoption.step) {
+        None if record.role().is_some() => Err("this machine has joined again since its adoption"),
+        // Adopted again, it would take its data for that from before the recovery, and give it up.
+        Some(Done) if record.is_member_server() && record.recovery.is_some() => {
+            Err("the cluster was recovered or restored since this server's adoption")
+        }
+        None | Some(Watching | Done) => Ok(()),
+        Some(Switching(_) | Trying(_) | Stopping(_) | Reverting(_) | Resuming) => {
+            Err("k3s is being switched over on this machine. Wait until muster why no longer says adopting")
+        }
+    }
+}
+
 /// `None` on a machine that follows the ordinary rules.
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let Some(adoption) = &seen.record.adoption else { return begins(seen, settings) };

@@ -16,6 +16,7 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
+use crate::decide::adoption;
 use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
@@ -120,14 +121,9 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
 /// The old files must still fit: k3s starts from them next.
 async fn guard(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
     let Some(record) = crate::ledger::peek(&ctx.state_dir())? else { return Ok(()) };
-    match record.adoption.as_ref().map(|adoption| adoption.step) {
-        None if record.role().is_none() => return Ok(()),
-        Some(AdoptionStep::Watching) => return Ok(()),
-        Some(AdoptionStep::Done) => {}
-        None => bail!("this machine has joined again since its adoption"),
-        Some(_) => {
-            bail!("k3s is being switched over on this machine. Wait until muster why no longer says adopting")
-        }
+    adoption::may_undo(&record).map_err(anyhow::Error::msg)?;
+    if record.adoption.as_ref().is_none_or(|adoption| adoption.step == AdoptionStep::Watching) {
+        return Ok(());
     }
     let role = record.role().and_then(K3sRole::of).context("this machine is no member now")?;
     let saved = Originals::read(paths).required("the copies of k3s's old files are gone")?;

@@ -69,9 +69,10 @@ impl World {
     pub(super) fn check_silence(&mut self, is_under_way: bool) {
         let explains =
             |machine: &Machine| machine.agent && machine.why.iter().any(|why| why.rule != Rule::Serving);
-        // A deletion that hangs is a fault of Kubernetes, which shows it.
+        // A deletion that hangs is a fault of Kubernetes, which shows it. Every status shows a pause.
         let hangs = self.etcds[self.current()].kube.nodes.values().any(|node| node.deleting.is_some());
-        let (now, is_explained) = (self.now, !is_under_way || hangs || self.machines.iter().any(explains));
+        let (now, is_explained) =
+            (self.now, !is_under_way || hangs || self.is_paused() || self.machines.iter().any(explains));
         let Some(overlap) = &mut self.overlap else { return };
         if is_explained {
             overlap.outcome.explained = now;

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use muster_core::decide::adoption;
 use muster_core::decide::recover::RecoverRequest;
 use muster_core::types::recovery::number as number_of;
-use muster_core::types::{AdoptionStep, MusterRelease, MusterStage, Phase, Rule, Secret};
+use muster_core::types::{MusterRelease, MusterStage, Phase, Rule, Secret};
 
 use crate::machine::{Crash, Machine};
 use crate::settings::Edits;
@@ -175,10 +176,12 @@ impl World {
             Procedure::Adopt => {}
             Procedure::Undo => {
                 run.target = self.any_of(|world, machine| {
-                    let step = machine.record.adoption.as_ref().map(|adoption| adoption.step);
                     let has_old_flags = machine.maintenance.settings.started == Edits::default();
-                    let is_settled = matches!(step, Some(AdoptionStep::Watching | AdoptionStep::Done));
-                    is_settled && has_old_flags && world.api(machine.number).is_some()
+                    let may =
+                        machine.record.adoption.is_some() && adoption::may_undo(&machine.record).is_ok();
+                    may && has_old_flags
+                        && machine.healer.leave.is_none()
+                        && world.api(machine.number).is_some()
                 })?;
                 self.undo_adoption(run.target);
             }

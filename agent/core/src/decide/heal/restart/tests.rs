@@ -451,3 +451,25 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
         assert_eq!(choose(&here, &seen.record, &seen.peers) == Aim::Have(new.to_owned()), takes_it);
     }
 }
+
+#[test]
+fn the_survivor_of_a_recovery_keeps_its_ledger() {
+    use crate::decide::adoption::may_undo;
+    use crate::types::{Adoption, AdoptionStep, Recovery};
+    let mut seen = in_its_turn();
+    let ledger = record(&mut seen);
+    assert!(may_undo(ledger).is_err(), "it was never adopted");
+    ledger.adoption = Some(Adoption { step: AdoptionStep::Done, sqlite: false, order: 1, failed: None });
+    assert_eq!(may_undo(ledger), Ok(()));
+    ledger.recovery = Some(Recovery {
+        number: 1,
+        cluster: ledger.certificate.as_ref().unwrap().cluster_id.clone(),
+        survivor: id(1),
+        name: "node1".into(),
+        reason: String::new(),
+        keeps: false,
+        restores: None,
+        signature: String::new(),
+    });
+    assert!(may_undo(ledger).is_err());
+}
