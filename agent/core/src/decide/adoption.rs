@@ -69,7 +69,7 @@ pub fn may_undo(record: &Record) -> Result<(), &'static str> {
     match record.adoption.as_ref().map(|adoption| adoption.step) {
         None if record.role().is_some() => Err("this machine has joined again since its adoption"),
         // Adopted again, it would take its data for that from before the recovery, and give it up.
-        Some(Done) if record.is_member_server() && record.recovery.is_some() => {
+        Some(Done) if record.role() != Some(Role::Agent) && record.recovery.is_some() => {
             Err("the cluster was recovered or restored since this server's adoption")
         }
         None | Some(Watching | Done) => Ok(()),

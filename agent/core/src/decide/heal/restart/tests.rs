@@ -472,4 +472,8 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
         signature: String::new(),
     });
     assert!(may_undo(ledger).is_err());
+    let cluster = ledger.certificate.as_ref().unwrap().cluster_id.clone();
+    let step = crate::ledger::RecoveryStep::Starting;
+    ledger.data = Data::Recovering { cluster, number: 1, attempt: 1, step };
+    assert!(may_undo(ledger).is_err(), "the recovery is under way");
 }
