@@ -31,3 +31,6 @@ pub mod report;
 
 pub use muster_core::{decide, founding, identity, types};
 pub use muster_gossip as gossip;
+
+/// The commit that this program was built from, where that is known.
+pub const COMMIT: Option<&str> = option_env!("MUSTER_COMMIT");

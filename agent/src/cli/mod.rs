@@ -240,7 +240,9 @@ fn with_advice(error: String, is_root: bool) -> String {
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {
     let version = env!("CARGO_PKG_VERSION");
-    ctx.print(&serde_json::json!({ "version": version }), || format!("muster {version}\n"))?;
+    let commit = crate::COMMIT.map(|commit| format!(" (commit {commit})")).unwrap_or_default();
+    let json = serde_json::json!({ "version": version, "commit": crate::COMMIT });
+    ctx.print(&json, || format!("muster {version}{commit}\n"))?;
     Ok(DONE)
 }
 

@@ -30,6 +30,9 @@ use muster_core::config::{FoundingMode, HealingMode, Settings};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Status {
     pub version: String,
+    /// The commit that the service was built from, where that is known.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     pub cluster: String,
     /// Wall clock of the last change, seconds since 1970: for people.
     pub written_unix: i64,
@@ -548,6 +551,7 @@ fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
 pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
     Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: crate::COMMIT.map(str::to_owned),
         cluster: cluster.to_owned(),
         written_unix: wall_seconds,
         node: StatusNode { name: name.to_owned(), ..StatusNode::default() },

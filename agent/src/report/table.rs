@@ -57,6 +57,9 @@ pub fn status_table(status: &Status) -> String {
     let machines = status.machines();
     text.push_str(&versions("k3s", &machines, |one| one.k3s_version.as_deref().filter(|_| one.runs_k3s())));
     text.push_str(&versions("Muster", &machines, |one| one.version.as_deref()));
+    if let Some(commit) = &status.commit {
+        let _ = writeln!(text, "commit of Muster on this machine: {}", brief(commit));
+    }
     if let Some(certificate) = &status.certificate {
         let _ = writeln!(
             text,

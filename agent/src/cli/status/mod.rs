@@ -205,6 +205,7 @@ mod tests {
         value["node"]["address"] = "10.0.0.3".into();
         value["node"]["role"] = role.into();
         value["version"] = "0.2.0".into();
+        value["commit"] = serde_json::Value::Null;
         value["k3s"]["version"] = "v1.36.3+k3s1".into();
         value["phase"] = phase.into();
         value["since_seconds"] = 754.2.into();
@@ -273,7 +274,7 @@ mod tests {
             ),
             0,
         );
-        parked.version = "0.2.0".to_owned();
+        (parked.version, parked.commit) = ("0.2.0".to_owned(), Some("372f1c9".to_owned()));
         let healthy = status("server", "serving", whole());
         vec![
             ("healthy", show(&healthy)),
