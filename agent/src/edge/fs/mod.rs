@@ -272,10 +272,15 @@ pub fn remove_tree(path: &Path) -> Result<(), FsError> {
     if_found(std::fs::remove_dir_all(path)).map(drop).map_err(FsError::changing(path, "delete"))
 }
 
-/// Makes a directory and its missing parents with this mode. Existing ones keep their mode.
+/// Makes a directory and its missing parents with this mode, and syncs their names. Existing ones keep their
+/// mode.
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
-    let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.map_err(FsError::changing(path, "make the directory"))
+    let fail = FsError::changing(path, "make the directory");
+    let missing = path.ancestors().take_while(|at| known_there(at).is_absent()).count();
+    std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
+    // The last parent of a relative path is empty.
+    let mut parents = path.ancestors().skip(1).take(missing).filter(|at| !at.as_os_str().is_empty());
+    parents.try_for_each(sync_directory).map_err(fail)
 }
 
 /// Removes a file. It is no error if there is none.
@@ -382,6 +387,12 @@ pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
 /// Makes a file's name durable. If this fails, the new content is already in place.
 pub fn sync_directory_of(path: &Path) -> Result<(), FsError> {
     sync_directory(directory_of(path)).map_err(FsError::changing(path, "sync the directory of"))
+}
+
+/// Makes the content, the mode and the name of an existing file or directory durable.
+pub fn sync_file(path: &Path) -> Result<(), FsError> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(FsError::changing(path, "sync"))?;
+    sync_directory_of(path)
 }
 
 /// Removes a file and syncs its directory. It is no error if there is none.

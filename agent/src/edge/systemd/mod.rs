@@ -26,6 +26,16 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the init system may take to accept a command. Muster does not wait for the work itself.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The links to the services that systemd starts at boot.
+const WANTS: &str = "/etc/systemd/system/multi-user.target.wants";
+
+/// Makes the choice of services for the next boot survive a power cut. Neither init system syncs it.
+fn sync_links(directory: impl AsRef<Path>) {
+    if let Err(error) = fs::sync_file(directory.as_ref()) {
+        tracing::warn!(error = %crate::types::chain(&error), "a power cut may undo what starts at boot");
+    }
+}
+
 /// The init system that runs this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitKind {
@@ -242,11 +252,11 @@ impl Init for Systemd {
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await
+        self.order("enable", &["enable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
-        self.order("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await
+        self.order("disable", &["disable", &unit(service)], COMMAND_TIMEOUT).await.map(|()| sync_links(WANTS))
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {

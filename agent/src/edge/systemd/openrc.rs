@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState};
+use super::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState, sync_links};
 use crate::edge::{exec, fs};
 use crate::types::{Known, try_yes};
 
@@ -120,14 +120,18 @@ impl Init for OpenRc {
     }
 
     async fn enable(&self, service: &str) -> Result<(), InitError> {
-        self.order("enable", "rc-update", &["add", service, "default"], COMMAND_TIMEOUT).await
+        self.order("enable", "rc-update", &["add", service, "default"], COMMAND_TIMEOUT).await?;
+        sync_links(&self.runlevel);
+        Ok(())
     }
 
     async fn disable(&self, service: &str) -> Result<(), InitError> {
         if fs::known_there(&self.runlevel.join(service)).is_absent() {
             return Ok(());
         }
-        self.order("disable", "rc-update", &["del", service, "default"], COMMAND_TIMEOUT).await
+        self.order("disable", "rc-update", &["del", service, "default"], COMMAND_TIMEOUT).await?;
+        sync_links(&self.runlevel);
+        Ok(())
     }
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {

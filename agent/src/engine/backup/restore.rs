@@ -183,7 +183,7 @@ impl RestoreJob {
         snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)?;
         let server = self.paths.data_dir.join("server");
         fs::remove_tree(&server)?;
-        fs::remove(&self.files.log)?;
+        fs::remove_synced(&self.files.log)?;
         fs::create_directory(&server, 0o700)?;
         if self.encrypts {
             crate::k3s::secrets::key_file::before_restore(&self.paths, &target)?;

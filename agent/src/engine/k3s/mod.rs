@@ -5,6 +5,7 @@ mod passwords;
 mod permanent;
 mod seen;
 pub(super) mod supervisors;
+mod sync;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::host::pods;
+use super::tasks;
 use super::upgrade::fetch::Fetch;
 use super::upgrade::images::Images;
 use crate::config::{K3sSettings, Settings};
@@ -66,6 +68,7 @@ pub(super) struct K3s {
     probe: Probe,
     fetch: Fetch,
     pub(super) images: Images,
+    file_sync: tasks::Probe<sync::FileSync>,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     /// How long the last plan waited.
@@ -125,6 +128,7 @@ impl K3s {
             probe,
             fetch: Fetch::new(Arc::clone(wake)),
             images: Images::new(Arc::clone(wake)),
+            file_sync: tasks::Probe::new(wake),
             facts: None,
             tick: Duration::ZERO,
             certificates: None,
@@ -179,6 +183,7 @@ impl K3s {
         let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
         self.missing_mount = missing_mount.filter(|_| facts.running().yes().is_none());
+        self.file_sync.run_if(!facts.running().is_absent(), || sync::FileSync::new(&self.paths));
         self.mounts_unrecorded = facts.node_ready() == Known::Yes(true);
         if facts.binary.is_absent() {
             self.fetch.gone();

@@ -194,7 +194,8 @@ async fn attempt(
     let verified = verify(&path, &place, &sha256, wanted, any, ask).await;
     // Do not resume from bytes that failed verification.
     let version = verified.inspect_err(|_| _ = fs::remove(&path))?;
-    fs::rename(&path, wanted.target).map_err(|error| write_error(wanted.target, error.io()))?;
+    let placed = fs::sync_file(&path).and_then(|()| fs::rename(&path, wanted.target));
+    placed.map_err(|error| write_error(wanted.target, error.io()))?;
     ask.relabel(wanted.target).await;
     sweep(wanted.target);
     Ok(Installed::Done { sha256, version, source: place })
@@ -233,7 +234,7 @@ pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptEr
     sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
 }
 
-pub(crate) async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
+pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
     let place = candidate.sums.to_string();
     Ok(match &candidate.sums {
         Location::File(path) => match fs::read_text(path) {

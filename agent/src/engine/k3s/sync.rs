@@ -1,0 +1,36 @@
+//! Syncs k3s's keys and programs in the background, soon after k3s has written them.
+
+use std::time::Duration;
+
+use crate::engine::tasks::{Output, Sensor};
+use crate::k3s::Paths;
+use crate::k3s::data::unsynced::Synced;
+
+/// The interval after a change. It doubles while nothing changes.
+const SHORTEST: Duration = Duration::from_millis(250);
+const LONGEST: Duration = Duration::from_secs(8);
+
+pub(super) struct FileSync {
+    paths: Paths,
+    synced: Synced,
+    interval: Duration,
+}
+
+impl FileSync {
+    pub(super) fn new(paths: &Paths) -> Self {
+        Self { paths: paths.clone(), synced: Synced::default(), interval: SHORTEST }
+    }
+}
+
+impl Sensor for FileSync {
+    type Reading = ();
+
+    async fn read(&mut self, _: &Output<()>) -> Duration {
+        let (paths, mut synced) = (self.paths.clone(), std::mem::take(&mut self.synced));
+        let pass = tokio::task::spawn_blocking(move || (synced.catch_up(&paths), synced));
+        let (changed, synced) = pass.await.unwrap_or_default();
+        self.synced = synced;
+        self.interval = if changed > 0 { SHORTEST } else { LONGEST.min(self.interval * 2) };
+        self.interval
+    }
+}
