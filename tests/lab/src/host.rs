@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
+use crate::disk::Disk;
 use crate::net::{self, Net};
 use crate::paths;
 use crate::process::{self, Process};
@@ -25,9 +26,23 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(100);
 /// Directories of a host with a real k3s that are outside its overlay, because containerd's overlays cannot
 /// be on another overlay.
 const BESIDE: [(&str, &str); 3] =
-    [("rancher", "var/lib/rancher"), ("kubelet", "var/lib/kubelet"), ("disk", "srv/disk")];
+    [("rancher", "var/lib/rancher"), ("kubelet", "var/lib/kubelet"), (DATA_DISK, "srv/disk")];
 /// The parts of a host's disk on this machine.
-const DISK: [&str; 5] = ["upper", "work", "rancher", "kubelet", "disk"];
+const DISK: [&str; 5] = ["upper", "work", "rancher", "kubelet", DATA_DISK];
+/// The part that may be a second disk.
+const DATA_DISK: &str = "disk";
+
+/// Where a host's files are, and what a power cut does to them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Storage {
+    /// On this machine's file system. A power cut loses nothing, because the page cache survives it.
+    #[default]
+    Shared,
+    /// The same, and syncs are ignored, which saves processor time.
+    Volatile,
+    /// On a [`Disk`] of its own. A power cut loses what was not synced.
+    Own,
+}
 
 /// One host of a lab. Cheap to copy; it holds names, not processes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -42,9 +57,8 @@ pub struct Host {
     pub layers: Vec<PathBuf>,
     /// Whether k3s is a real one, which needs more from its host.
     pub real: bool,
-    /// Whether its disk ignores syncs. A power cut here loses no written data either way.
     #[serde(default)]
-    pub volatile: bool,
+    pub storage: Storage,
 }
 
 /// A host that runs.
@@ -64,6 +78,25 @@ impl Host {
 
     fn dir(&self) -> PathBuf {
         paths::work_dir(&self.lab).join(format!("h{}", self.index))
+    }
+
+    fn system_disk(&self) -> Disk {
+        Disk(self.dir().join("system"))
+    }
+
+    /// The place for a second disk. A host with a real k3s has it at `/srv/disk`.
+    pub fn data_disk(&self) -> Disk {
+        Disk(self.dir().join(DATA_DISK))
+    }
+
+    fn disks(&self) -> Vec<Disk> {
+        [self.system_disk(), self.data_disk()].into_iter().filter(Disk::exists).collect()
+    }
+
+    /// Where a part of [`DISK`] is on this machine.
+    fn part(&self, name: &str) -> PathBuf {
+        let is_on_system_disk = self.storage == Storage::Own && name != DATA_DISK;
+        if is_on_system_disk { self.system_disk().0 } else { self.dir() }.join(name)
     }
 
     /// Where the host's root is mounted on this machine, whether it runs or not.
@@ -143,9 +176,10 @@ impl Host {
     /// # Errors
     /// The overlay cannot be mounted.
     pub fn create_disk(&self) -> Result<()> {
-        let dir = self.dir();
-        for sub in DISK.into_iter().chain(["root"]) {
-            let sub = dir.join(sub);
+        if self.storage == Storage::Own && !self.system_disk().exists() {
+            self.system_disk().create()?;
+        }
+        for sub in DISK.into_iter().map(|sub| self.part(sub)).chain([self.root()]) {
             fs::create_dir_all(&sub).with_context(|| format!("make {}", sub.display()))?;
         }
         self.mount()?;
@@ -154,25 +188,35 @@ impl Host {
     }
 
     fn mount(&self) -> Result<()> {
-        let (dir, root) = (self.dir(), self.root());
+        let root = self.root();
         if is_mount(&root) {
             return Ok(());
         }
         // A volatile overlay leaves a mark that forbids the next mount.
-        drop(fs::remove_dir_all(dir.join("work/work/incompat")));
+        drop(fs::remove_dir_all(self.part("work").join("work/incompat")));
         let lower: Vec<_> = self.layers.iter().map(|layer| layer.display().to_string()).collect();
         let options = format!(
             "{}lowerdir={},upperdir={},workdir={}",
-            if self.volatile { "volatile," } else { "" },
+            if self.storage == Storage::Volatile { "volatile," } else { "" },
             lower.join(":"),
-            dir.join("upper").display(),
-            dir.join("work").display()
+            self.part("upper").display(),
+            self.part("work").display()
         );
-        Run::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(&root).ok().map(drop)
+        Run::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(&root).ok()?;
+        if self.storage == Storage::Own {
+            // The last lines before a power cut explain a failure, so the journal is kept off the disk.
+            let journal = self.dir().join("journal");
+            fs::create_dir_all(&journal).context("make the journal's directory")?;
+            Run::new("mount").arg("--bind").arg(journal).arg(root.join("var/log/journal")).ok()?;
+        }
+        Ok(())
     }
 
     fn unmount(&self) -> Result<()> {
-        if is_mount(&self.root()) {
+        if self.storage == Storage::Own {
+            // Another thread may be reading a file. The disk is not mounted again, only a copy of it.
+            Run::new("umount").arg("--lazy").arg(self.root()).ok()?;
+        } else if is_mount(&self.root()) {
             Run::new("umount").arg(self.root()).ok()?;
         }
         Ok(())
@@ -203,6 +247,10 @@ impl Host {
         command
             .env("HOST_NAMESPACE", self.net().host(self.index))
             .env("STAYS_OFF_FILE", self.stays_off_file());
+        command.env(
+            "DISKS",
+            Vec::from_iter(self.disks().iter().map(|disk| disk.0.display().to_string())).join(" "),
+        );
         command.env("CLEARS_NETWORK", if self.real { "yes" } else { "" });
         command.env("BOOT_CGROUP", self.cgroup().of_boot().unwrap_or_default());
         command.args(["sh", "-c", POWER_SUPPLY, "sh"]).args(self.cgroup().create()?);
@@ -223,7 +271,7 @@ impl Host {
         }
         if self.real {
             for (sub, inside) in BESIDE {
-                command.arg(format!("--bind={}:/{inside}", self.dir().join(sub).display()));
+                command.arg(format!("--bind={}:/{inside}", self.part(sub).display()));
             }
         }
         command.stdin(Stdio::null()).stdout(log.try_clone().context("share the console")?).stderr(log);
@@ -303,10 +351,19 @@ impl Host {
         if self.real {
             self.net().unplug(self.index)?;
         }
+        // Before the processes end, because the end of a container syncs its file system.
+        let disks = self.disks();
+        disks.iter().try_for_each(Disk::cut_power)?;
         // A frozen process takes no signal.
         drop(self.cgroup().freeze(false));
         running.leader.kill();
-        self.ended(running, Duration::from_secs(20))
+        self.ended(running, Duration::from_secs(20))?;
+        if !disks.is_empty() {
+            self.unmount()?;
+            disks.iter().try_for_each(Disk::restore_power)?;
+            self.mount()?;
+        }
+        Ok(())
     }
 
     /// Shuts the host down cleanly.
@@ -378,8 +435,9 @@ impl Host {
             self.power_cut()?;
         }
         self.unmount()?;
+        self.disks().iter().try_for_each(Disk::remove)?;
         for sub in DISK {
-            let sub = self.dir().join(sub);
+            let sub = self.part(sub);
             if sub.exists() {
                 fs::remove_dir_all(&sub).with_context(|| format!("remove {}", sub.display()))?;
             }
@@ -399,7 +457,7 @@ impl Host {
         self.wipe()?;
         self.unmount()?;
         for sub in DISK.into_iter().filter(|sub| *sub != "work") {
-            let (source, target) = (from.dir().join(sub).join("."), self.dir().join(sub));
+            let (source, target) = (from.part(sub).join("."), self.part(sub));
             let copy = Run::new("cp").arg("-a").arg(source).arg(target).within(Duration::from_secs(300));
             copy.ok().context("copy the disk")?;
         }
@@ -413,7 +471,7 @@ impl Host {
         let beside = BESIDE.iter().filter(|_| self.real);
         for (sub, inside) in beside {
             if let Some(rest) = relative.strip_prefix(inside) {
-                return self.dir().join(sub).join(rest.trim_start_matches('/'));
+                return self.part(sub).join(rest.trim_start_matches('/'));
             }
         }
         if relative.starts_with("run/") || relative.starts_with("tmp/") {
@@ -426,8 +484,8 @@ impl Host {
     /// The directories of this machine that hold what the host has written to its disk, and nothing of its
     /// image.
     pub fn written(&self) -> Vec<PathBuf> {
-        let beside = BESIDE.iter().filter(|_| self.real).map(|(sub, _)| self.dir().join(sub));
-        std::iter::once(self.dir().join("upper")).chain(beside).collect()
+        let beside = BESIDE.iter().filter(|_| self.real).map(|(sub, _)| self.part(sub));
+        std::iter::once(self.part("upper")).chain(beside).collect()
     }
 
     /// Removes all that the host leaves on this machine but its namespace; see [`crate::sweep`] for the
@@ -440,6 +498,7 @@ impl Host {
             self.power_cut()?;
         }
         self.unmount()?;
+        self.disks().iter().try_for_each(Disk::remove)?;
         self.cgroup().remove()?;
         let dir = self.dir();
         fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::host::Host;
+use crate::host::{Host, Storage};
 use crate::run::{Done, Run};
 use crate::status::{Certificate, Status};
 
@@ -79,7 +79,13 @@ impl Host {
         let part = dir.join(".part");
         fs::write(&part, content).with_context(|| format!("write {}", part.display()))?;
         fs::set_permissions(&part, fs::Permissions::from_mode(mode))?;
-        fs::rename(&part, &file).with_context(|| format!("write {}", file.display()))
+        // A power cut must not take back what the scenario has arranged.
+        let sync = |path: &Path| match self.storage {
+            Storage::Own => fs::File::open(path)?.sync_all(),
+            Storage::Shared | Storage::Volatile => Ok(()),
+        };
+        let written = sync(&part).and_then(|()| fs::rename(&part, &file)).and_then(|()| sync(dir));
+        written.with_context(|| format!("write {}", file.display()))
     }
 
     /// Removes a file of the host, if it is there.

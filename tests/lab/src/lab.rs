@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::conf::Conf;
 use crate::faults::{self, Fault};
-use crate::host::Host;
+use crate::host::{Host, Storage};
 use crate::kernel::{self, Kernel};
 use crate::net::{self, Net};
 use crate::process::Process;
@@ -17,7 +17,7 @@ use crate::run::Run;
 use crate::setup::binaries::Binaries;
 use crate::setup::layer::Layer;
 use crate::setup::libc;
-use crate::{cgroup, paths, sweep};
+use crate::{add_ons, cgroup, paths, sweep};
 
 /// The parameters of a lab.
 #[derive(Debug, Clone)]
@@ -35,8 +35,9 @@ pub struct Spec {
     pub owned: bool,
     /// Whether the stand-in checks learners more often than k3s does. Not for measurements.
     pub hurried: bool,
-    /// Whether the hosts' disks ignore syncs, which saves processor time.
-    pub volatile: bool,
+    pub storage: Storage,
+    /// The archives with the images of k3s's add-ons; none if they are off.
+    pub images: Vec<PathBuf>,
 }
 
 /// A lab that exists on this machine. Kept as `lab.json` for later commands.
@@ -53,7 +54,7 @@ pub struct Lab {
     owner: Option<Process>,
     layers: Vec<PathBuf>,
     #[serde(default)]
-    volatile: bool,
+    storage: Storage,
 }
 
 impl Spec {
@@ -72,8 +73,8 @@ impl Spec {
         };
         if binaries.real {
             // No image can be pulled in the lab; nodes are Ready without these.
-            let packaged = ["coredns", "traefik", "servicelb", "local-storage", "metrics-server"];
-            conf.disable = packaged.map(str::to_owned).to_vec();
+            conf.disable =
+                add_ons::WITH_IMAGES.into_iter().chain(add_ons::NEVER).map(str::to_owned).collect();
         }
         // The agent refuses such a machine as the kubelet does, even with the stand-in.
         if cgroup::mode() == cgroup::Mode::V1 && minor.is_some_and(|minor| minor >= 35) {
@@ -87,8 +88,19 @@ impl Spec {
             bare_k3s: false,
             owned: false,
             hurried: false,
-            volatile: false,
+            storage: Storage::Shared,
+            images: Vec::new(),
         }
+    }
+
+    /// Switches k3s's add-ons on, if there are images for them.
+    #[must_use]
+    pub fn with_add_ons(mut self, binaries: &Binaries) -> Self {
+        if !binaries.images.is_empty() {
+            self.images.clone_from(&binaries.images);
+            self.conf.disable = add_ons::NEVER.map(str::to_owned).to_vec();
+        }
+        self
     }
 }
 
@@ -131,6 +143,7 @@ impl Lab {
             enabled: spec.enabled,
             bare_k3s: spec.bare_k3s,
             hurried: spec.hurried,
+            images: &spec.images,
         };
         let layer = layer.build(rootfs)?;
         libc::add_to_layer(&layer)?;
@@ -142,7 +155,7 @@ impl Lab {
             hosts: Vec::new(),
             owner: if spec.owned { Process::current() } else { None },
             layers: vec![layer, rootfs.to_owned()],
-            volatile: spec.volatile,
+            storage: spec.storage,
         };
         lab.net().create()?;
         for index in 1..=spec.hosts {
@@ -192,7 +205,7 @@ impl Lab {
             name: name.to_owned(),
             layers: self.layers.clone(),
             real: self.real,
-            volatile: self.volatile,
+            storage: self.storage,
         };
         self.net().add_host(index)?;
         self.net().unplug(index)?;

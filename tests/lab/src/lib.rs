@@ -3,6 +3,7 @@
 //! `cargo lab up` makes hosts out of nothing, gives all of them one configuration and shows a cluster form;
 //! `cargo lab scenario` runs the product's acceptance tests on hosts of their own.
 
+pub mod add_ons;
 pub mod bench;
 pub mod browser;
 pub mod bucket;
@@ -11,6 +12,7 @@ pub mod check;
 pub mod cli;
 pub mod conf;
 pub mod database;
+pub mod disk;
 pub mod faults;
 pub mod host;
 pub mod inside;

@@ -29,6 +29,8 @@ clear_network() {
 
 while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do
   if [ -n "$CLEARS_NETWORK" ]; then clear_network; fi
+  # A shutdown syncs, and so does the making of an image. In a container, systemd leaves that out.
+  for disk in $DISKS; do sync --file-system "$disk"; done
   { [ -z "$BOOT_CGROUP" ] || renew_cgroup; } && boot "$@"
   code=$?
   ip -n "$SWITCH_NAMESPACE" link set "$PORT" down

@@ -7,9 +7,9 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 
 use super::source::{K3s, Source};
+use crate::add_ons;
 use crate::scenarios::life::schedule::{Kind, Schedule};
 use crate::scenarios::{Context, life, runner};
-use crate::setup::packages;
 
 #[derive(Debug, Args)]
 pub(super) struct LifeArgs {
@@ -39,7 +39,9 @@ impl LifeArgs {
         ensure!(binaries.real, NEEDS_PODS);
         let can_upgrade = binaries.next.is_some();
         ensure!(can_upgrade || !self.only.contains(&Kind::Upgrade), "an upgrade needs --next-k3s PATH");
-        packages::also(&[("e2fsprogs", "mkfs.ext4")], &tell)?;
+        if binaries.images.is_empty() {
+            tell(&format!("{} Names, volumes and metrics are not checked.", add_ons::OFF_NOTICE));
+        }
         let seed = self.seed.unwrap_or_else(|| rand::random::<u32>().into());
         let upgrade = binaries.next.as_ref().map_or("none, without --next-k3s", |next| &next.version);
         tell(&format!(

@@ -11,7 +11,7 @@ use muster::types::Sha256;
 use crate::paths;
 use crate::setup::binaries::{self, Binaries, Profile, Release};
 use crate::setup::download::{self, Downloaded};
-use crate::setup::{Tell, packages, rootfs};
+use crate::setup::{Tell, images, packages, rootfs};
 
 /// The value of `--k3s` that asks for the stand-in.
 const STAND_IN: &str = "stand-in";
@@ -32,6 +32,10 @@ pub(super) struct Source {
     /// A later release of a real k3s, for upgrades.
     #[arg(long, env = "MUSTER_LAB_NEXT_K3S", value_name = "PATH")]
     next_k3s: Option<PathBuf>,
+    /// A directory with image archives of CoreDNS, local-path and metrics-server, for `up` and `life`. Without it,
+    /// the archive of the release is used: it is downloaded, or lies next to the program.
+    #[arg(long, env = "MUSTER_LAB_IMAGES", value_name = "DIR")]
+    images: Option<PathBuf>,
     /// A `muster` binary instead of the one that is built here.
     #[arg(long, value_name = "PATH")]
     muster: Option<PathBuf>,
@@ -85,6 +89,11 @@ impl Source {
                 }
             });
             let downloaded = download::fetch(&settings, Path::new(paths::CACHE));
+            if let (Ok(Downloaded::Program(program)), None) = (&downloaded, &self.images)
+                && let Err(error) = download::fetch_images(&settings, program)
+            {
+                tell(&format!("k3s: its images could not be downloaded: {error:#}"));
+            }
             drop(finished);
             downloaded
         });
@@ -113,7 +122,22 @@ impl Source {
             );
             binaries.next = Some(next);
         }
+        if binaries.real {
+            binaries.images = self.images_for(&binaries)?;
+        }
         Ok((binaries, rootfs))
+    }
+
+    /// The archives for the add-ons. Each release names other images, so each needs its archive.
+    fn images_for(&self, binaries: &Binaries) -> Result<Vec<PathBuf>> {
+        if let Some(directory) = &self.images {
+            let archives = images::in_directory(directory)?;
+            ensure!(!archives.is_empty(), "{} has no image archive, such as images.tar", directory.display());
+            return Ok(archives);
+        }
+        let programs = binaries.next.iter().map(|next| &next.program).chain([&binaries.k3s]);
+        let each = programs.map(|program| images::next_to(program)).collect::<Result<Vec<_>>>()?;
+        Ok(if each.iter().any(Vec::is_empty) { Vec::new() } else { each.concat() })
     }
 }
 

@@ -12,12 +12,13 @@ use serde_json::{Map, Value, json};
 
 use super::Output;
 use super::source::{K3s, Source};
+use crate::host::Host;
 use crate::lab::{Lab, Spec};
 use crate::progress::Progress;
 use crate::setup::binaries::Release;
 use crate::view::{self, Row};
 use crate::wait;
-use crate::{picture, pods};
+use crate::{add_ons, picture, pods};
 
 /// Seconds that a formation may take with the stand-in; a real k3s gets four times as many.
 const LIMIT: u64 = 120;
@@ -63,7 +64,12 @@ impl Up {
             K3s::Unavailable(why) => tell(&format!("{STAND_IN_NOTICE} k3s could not be downloaded: {why}")),
         }
         let (binaries, rootfs) = self.source.prepare_with(k3s.program(), &tell)?;
-        let lab = Lab::create(&Spec::new(name, self.hosts, self.servers, &binaries), &binaries, &rootfs)?;
+        let spec = Spec::new(name, self.hosts, self.servers, &binaries).with_add_ons(&binaries);
+        let has_add_ons = !spec.images.is_empty();
+        if binaries.real && !has_add_ons {
+            tell(add_ons::OFF_NOTICE);
+        }
+        let lab = Lab::create(&spec, &binaries, &rootfs)?;
         let kind = if binaries.real { "k3s" } else { "the stand-in for k3s" };
         tell(&format!(
             "{} hosts, each with the same image, configuration and token; {kind} {}",
@@ -80,6 +86,10 @@ impl Up {
                 .say(&format!("one cluster: {servers} voters, {} agents, all Ready", rows.len() - servers));
             let seconds = progress.seconds();
             let web = if lab.real { serve_web(&lab, &rows, &mut progress, limit)? } else { BTreeSet::new() };
+            if has_add_ons {
+                add_ons::work(first_server(&lab, &rows)?, limit)?;
+                progress.say("CoreDNS, local-path and metrics-server run, and a pod resolves a cluster name");
+            }
             Ok((rows, seconds, web))
         });
         let (rows, seconds, web) = match formed {
@@ -103,6 +113,7 @@ impl Up {
         if json {
             let mut report = self.report(&lab, &rows, seconds);
             report["stand_in"] = json!(!lab.real);
+            report["add_ons"] = json!(has_add_ons);
             report["web_hosts"] = json!(web);
             println!("{report}");
         } else {
@@ -118,7 +129,7 @@ impl Up {
 
     fn report(&self, lab: &Lab, rows: &[Row], seconds: f64) -> Value {
         let mut report = view::to_json(rows);
-        let phases = |host: &crate::host::Host| -> Map<String, Value> {
+        let phases = |host: &Host| -> Map<String, Value> {
             let status = host.status().unwrap_or_default();
             status.phases().into_iter().map(|(phase, seconds)| (phase, json!(seconds))).collect()
         };
@@ -139,9 +150,13 @@ impl Up {
     }
 }
 
+fn first_server<'a>(lab: &'a Lab, rows: &[Row]) -> Result<&'a Host> {
+    lab.host(&rows.iter().find(|row| row.role == "server").context("no server")?.name)
+}
+
 /// Starts the web service, and waits until its pods on all hosts have answered through one host.
 fn serve_web(lab: &Lab, rows: &[Row], progress: &mut Progress, within: Duration) -> Result<BTreeSet<String>> {
-    let server = lab.host(&rows.iter().find(|row| row.role == "server").context("no server")?.name)?;
+    let server = first_server(lab, rows)?;
     pods::start_web(lab, server)?;
     progress.say("starting a web service with a pod on every host");
     let hosts = pods::web_answers(lab, server, lab.hosts.len(), within);

@@ -6,7 +6,7 @@ use super::Context;
 use super::heal::{quick, role};
 use crate::check::Checker;
 use crate::conf::{self, Conf};
-use crate::host::Host;
+use crate::host::{Host, Storage};
 use crate::lab::{Lab, Spec};
 
 type Change<'a> = Box<dyn Fn(&Host) -> Result<()> + 'a>;
@@ -20,6 +20,8 @@ pub(crate) struct Cluster<'a> {
     enabled: bool,
     bare_k3s: bool,
     watched: bool,
+    add_ons: bool,
+    loses_unsynced: bool,
     configure: Box<dyn Fn(&mut Conf) + 'a>,
     changes: Vec<Change<'a>>,
 }
@@ -35,6 +37,8 @@ impl Context {
             enabled: true,
             bare_k3s: false,
             watched: true,
+            add_ons: false,
+            loses_unsynced: false,
             configure: Box::new(|_| ()),
             changes: Vec::new(),
         }
@@ -71,6 +75,16 @@ impl<'a> Cluster<'a> {
         Self { bare_k3s: true, ..self }
     }
 
+    /// Runs k3s's add-ons, if the lab has their images.
+    pub fn with_add_ons(self) -> Self {
+        Self { add_ons: true, ..self }
+    }
+
+    /// Gives each host a disk on which a power cut loses what was not synced.
+    pub fn losing_unsynced_data(self) -> Self {
+        Self { loses_unsynced: true, ..self }
+    }
+
     /// For hosts that are meant to become several clusters, or to share an identity.
     pub fn unwatched(self) -> Self {
         Self { watched: false, ..self }
@@ -91,7 +105,10 @@ impl<'a> Cluster<'a> {
     pub fn off(&mut self) -> Result<Lab> {
         let Self { enabled, bare_k3s, servers, agents, ref mut ctx, .. } = *self;
         let usual = Spec::new(&ctx.name, servers + agents, servers, &ctx.binaries);
-        let mut spec = Spec { enabled, bare_k3s, volatile: !ctx.syncs, owned: true, hurried: true, ..usual };
+        let usual = if self.add_ons { usual.with_add_ons(&ctx.binaries) } else { usual };
+        let shared = if ctx.syncs { Storage::Shared } else { Storage::Volatile };
+        let storage = if self.loses_unsynced { Storage::Own } else { shared };
+        let mut spec = Spec { enabled, bare_k3s, storage, owned: true, hurried: true, ..usual };
         (self.configure)(&mut spec.conf);
         let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
         ctx.checker = self.watched.then(|| Checker::start(&lab.hosts));

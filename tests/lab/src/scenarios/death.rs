@@ -57,7 +57,7 @@ pub(super) fn before_choice(ctx: &mut Context) -> Result<()> {
 /// Kills the founder at some moment before the certificate is chosen, lets the rest form a cluster, and
 /// brings it back.
 fn before(ctx: &mut Context, moment: impl Fn(&Host) -> bool) -> Result<Host> {
-    let lab = ctx.cluster().servers(3).agents(2).default_waits().start()?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().losing_unsynced_data().start()?;
     let began = Instant::now();
     let dead = ctx.until_every(CLOSELY, "a host is founding and no certificate exists", 60, || {
         ensure!(
@@ -92,7 +92,7 @@ fn before(ctx: &mut Context, moment: impl Fn(&Host) -> bool) -> Result<Host> {
 }
 
 pub(super) fn after_choice(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(2).default_waits().start()?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().losing_unsynced_data().start()?;
     let certificate = ctx.until_every(CLOSELY, "a certificate appears anywhere", 90, || {
         Ok(lab.hosts.iter().find_map(Host::certificate))
     })?;
@@ -161,7 +161,7 @@ fn joins(ctx: &Context, host: &Host, seconds: u64, never_founds: bool) -> Result
 }
 
 pub(super) fn power_cut(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(2).default_waits().up()?;
+    let lab = ctx.cluster().servers(3).agents(2).default_waits().losing_unsynced_data().up()?;
     let before = ctx.certificate(&lab.hosts)?;
     crate::lab::all(&lab.hosts, Host::power_cut)?;
     let mut order = lab.hosts.clone();

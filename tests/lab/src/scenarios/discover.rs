@@ -276,7 +276,7 @@ pub(super) fn exec(ctx: &mut Context) -> Result<()> {
 
 /// Every configured source is dead, and the peers in the ledger are enough.
 pub(super) fn remembered(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(1).agents(1).default_waits().up()?;
+    let lab = ctx.cluster().servers(1).agents(1).default_waits().losing_unsynced_data().up()?;
     for host in &lab.hosts {
         ctx.until(&format!("{} remembers", host.name), 30, || {
             Ok((!discovered(host, "remembered")?.is_empty()).then_some(()))

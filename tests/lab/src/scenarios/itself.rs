@@ -19,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const MARK: &str = "/root/mark";
 
 pub(super) fn itself(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).default_waits().without_muster().off()?;
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().losing_unsynced_data().off()?;
     lab.start(&lab.hosts)?;
     lab.booted(&lab.hosts, Duration::from_secs(60))?;
     network(ctx, &lab)?;
@@ -123,10 +123,13 @@ fn disks(lab: &Lab) -> Result<()> {
     let id = |host: &Host| host.read("/etc/machine-id");
     one.write(MARK, "kept")?;
     let first = id(one);
+    one.shell("sync /etc/machine-id; echo line | tee /root/synced >/root/unsynced; sync /root/synced")?;
     one.power_cut()?;
     one.start()?;
     one.booted(Duration::from_secs(30))?;
-    ensure!(one.read(MARK).is_some() && id(one) == first, "a power cut changed the disk");
+    let has_line = |file: &str| one.read(file).is_some_and(|text| text == b"line\n");
+    ensure!(has_line("/root/synced") && id(one) == first, "a power cut has lost synced data");
+    ensure!(!has_line("/root/unsynced"), "a power cut has kept unsynced data");
     three.power_off()?;
     three.clone_disk(one)?;
     three.start()?;

@@ -20,6 +20,8 @@ use crate::lab::Lab;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation),
+    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)),
+    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)),
     Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long(),
     Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long(),
     Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long(),
@@ -38,7 +40,8 @@ struct Release {
 }
 
 /// The latest release, which mixed groups use.
-const LATEST: Release =
+const LATEST: Release = Release { commit: "372f1c9", unit: THIRD.unit };
+const THIRD: Release =
     Release { commit: "3784cd8", unit: include_str!("../../released/3784cd8/muster.service") };
 const SECOND: Release = Release {
     commit: "659c1a1",
@@ -220,13 +223,11 @@ fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Vers
 pub(super) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) -> Result<()> {
     let files = || server.shell("sha256sum /etc/rancher/k3s/muster-*-token");
     let before = files()?;
-    // Its unit is the same.
-    let with_passwords = Release { commit: "372f1c9", unit: LATEST.unit };
     for (release, parks) in [
         (&FIRST, Some("ledger-unreadable")),
         (&SECOND, Some("ledger-newer")),
-        (&LATEST, Some("ledger-newer")),
-        (&with_passwords, None),
+        (&THIRD, Some("ledger-newer")),
+        (&LATEST, None),
     ] {
         let Some([old, new]) = versions(ctx, release)? else { return Ok(()) };
         let serves = |ctx: &Context| {

@@ -10,6 +10,7 @@ mod bad_input;
 mod clouds;
 mod cluster;
 mod context;
+mod cuts;
 mod database;
 mod death;
 mod discover;
@@ -86,7 +87,7 @@ const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the la
 /// When a scenario runs, unless it is selected by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// By `tests/run`.
+    /// By `.ci/run`, and also by `tests/run` if it is in [`QUICK`].
     Always,
     /// At night: it takes minutes, or it is a variant of one that always runs.
     Long,
@@ -95,7 +96,7 @@ pub enum When {
 }
 
 impl Scenario {
-    /// A scenario that `tests/run` runs.
+    /// A scenario that `.ci/run` runs.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
         Self {
             name,
@@ -189,6 +190,7 @@ const FILES: &[&[Scenario]] = &[
     large::SCENARIOS,
     host::SCENARIOS,
     death::SCENARIOS,
+    cuts::SCENARIOS,
     liar::SCENARIOS,
     manual::SCENARIOS,
     adopt::SCENARIOS,
@@ -209,18 +211,56 @@ const FILES: &[&[Scenario]] = &[
     bad_host::SCENARIOS,
 ];
 
+/// The scenarios of `tests/run`: one for each feature, and those that reuse a cluster before others.
+const QUICK: &[&str] = &[
+    "formation",
+    "manual",
+    "partition-before-founding",
+    "founder-dies-after-choice",
+    "power-cut",
+    "wrong-token",
+    "only-remembered",
+    "heal-leave",
+    "heal-power-off",
+    "heal-notice",
+    "heal-quorum-lost",
+    "heal-data-lost",
+    "heal-without-spare",
+    "heal-split",
+    "backup-copies",
+    "restore-living",
+    "address-moves",
+    "upgrade",
+    "upgrade-muster",
+    "reboots",
+    "secrets-encrypt",
+    "token-rotate",
+    "database-password",
+    "adopt-sqlite",
+    "mixed-formation",
+    "cloud-init",
+    "golden-image",
+    "health-cluster",
+    "drill-quorum",
+    "host-hardened",
+    "bad-token",
+    "unit-watchdog",
+];
+
 pub fn every() -> impl Iterator<Item = Scenario> {
     FILES.iter().flat_map(|file| file.iter().copied())
 }
 
-/// Selects scenarios by a comma-separated list. Each word is `all`, `long`, `nightly`, a name, or a prefix
-/// followed by `*`.
+/// Selects scenarios by a comma-separated list. Each word is `quick`, `rest`, `all` for both, `long`,
+/// `nightly`, a name, or a prefix followed by `*`.
 ///
 /// # Errors
 /// A word matches no scenario.
 pub fn select(words: &str) -> Result<Vec<Scenario>> {
     let means = |word: &str, s: &Scenario| match word {
         "all" => s.when == When::Always,
+        "quick" => QUICK.contains(&s.name),
+        "rest" => s.when == When::Always && !QUICK.contains(&s.name),
         "long" => s.when == When::Long,
         "nightly" => s.when == When::Nightly,
         _ => s.name == word || word.strip_suffix('*').is_some_and(|start| s.name.starts_with(start)),
@@ -277,7 +317,8 @@ mod tests {
 
     #[test]
     fn a_word_means_one_some_or_all() {
-        let runs = ["all", "long", "nightly"].map(|word| select(word).unwrap().len());
+        let runs = ["quick", "rest", "long", "nightly"].map(|word| select(word).unwrap().len());
+        assert_eq!((runs[0], runs[0] + runs[1]), (QUICK.len(), select("all").unwrap().len()));
         assert_eq!(runs.iter().sum::<usize>(), every().count());
         assert_eq!(select("heal-rolling").unwrap().len(), 1);
         assert_eq!(select("formation").unwrap().len(), 1);
@@ -297,7 +338,8 @@ mod tests {
     #[test]
     fn a_scenario_names_the_k3s_that_it_needs() {
         let (path, version) = (std::path::PathBuf::new, String::new());
-        let stand_in = Binaries { muster: path(), k3s: path(), version, real: false, next: None };
+        let stand_in =
+            Binaries { muster: path(), k3s: path(), version, real: false, next: None, images: Vec::new() };
         let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
         assert_eq!(skipped.map(|scenario| scenario.name).collect::<Vec<_>>(), ["token-new-cas"]);
         let real = Binaries { real: true, ..stand_in };

@@ -23,6 +23,8 @@ pub struct Binaries {
     pub real: bool,
     /// A later release of a real k3s, to upgrade to.
     pub next: Option<Release>,
+    /// The archives with the images of its add-ons.
+    pub images: Vec<PathBuf>,
 }
 
 /// A program of k3s, or its stand-in.
@@ -103,7 +105,7 @@ pub fn build(
         }
     };
     let Release { program: k3s, version, real } = Release::of(k3s)?;
-    Ok(Binaries { muster, k3s, version, real, next: None })
+    Ok(Binaries { muster, k3s, version, real, next: None, images: Vec::new() })
 }
 
 /// Builds `muster` alone.

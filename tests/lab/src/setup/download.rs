@@ -1,11 +1,15 @@
 //! Gets Muster's default release of k3s with Muster's own download code, and keeps it for the next lab.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use muster::config::{BinarySource, Env, Flags, K3sSettings, load_without_token};
-use muster::k3s::release::Arch;
 use muster::k3s::release::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
+use muster::k3s::release::{Arch, archive, candidate};
+
+use super::images;
+use super::layer::sha256;
 
 /// The result of a download that did not fail on this machine or on its content.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,6 +35,32 @@ pub fn settings(mirror: Option<&str>, sha256: Option<&str>) -> Result<K3sSetting
     }
     k3s.sha256 = sha256.map(str::to_owned);
     Ok(k3s)
+}
+
+/// Downloads the archive with the release's images into the directory of its `program`, unless one is there.
+/// The checksum comes from the same place as the archive: the lab trusts a mirror for its images.
+///
+/// # Errors
+/// The source has no archive, or it differs from its checksum.
+pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
+    if !images::next_to(program)?.is_empty() {
+        return Ok(());
+    }
+    let arch = Arch::here().context("k3s has no release for this processor")?;
+    let directory = program.parent().context("the program's directory")?;
+    // Muster stages an archive in a data directory of k3s.
+    let (staged, sums) = (directory.join("agent/images"), directory.join("checksums.txt"));
+    let source = candidate(settings.sources.first().context("no source")?, false, settings, arch)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    fs::create_dir_all(&staged)?;
+    fs::write(&sums, runtime.block_on(fetch::checksum_file(&source))?)?;
+    let settings = K3sSettings { checksums: Some(BinarySource::Path(sums)), ..settings.clone() };
+    runtime.block_on(archive::stage(&settings, arch, &sha256(program)?, directory, &settings.version))?;
+    archive::names(directory)
+        .assume_absent("the archive is then downloaded again")
+        .unwrap_or_default()
+        .iter()
+        .try_for_each(|name| Ok(fs::rename(staged.join(name), directory.join(name))?))
 }
 
 /// The program from `cache`. It is downloaded if it is missing there or has another checksum.
@@ -68,7 +98,7 @@ mod tests {
 
     use super::*;
     use crate::run::Run;
-    use crate::setup::layer::{k3s_names, sha256};
+    use crate::setup::layer::k3s_names;
     use crate::shelf::{Files, Shelf};
 
     fn mirror(files: Files) -> Shelf {
@@ -82,7 +112,13 @@ mod tests {
         let source = format!("#include <stdio.h>\nint main() {{ puts(\"k3s version {version} (0)\"); }}\n");
         Run::new("cc").args(["-x", "c", "-", "-o"]).arg(&program).input(source).ok().unwrap();
         let sum = sha256(&program).unwrap();
-        (mirror(Files::from([(format!("/{version}/{}", k3s_names().0), program)])), sum)
+        let (archive, sums) = (directory.path().join("archive"), directory.path().join("sums"));
+        let archive_name = format!("k3s-airgap-images-{}.tar.zst", Arch::here().unwrap());
+        fs::write(&archive, "images").unwrap();
+        let (name, sums_name) = k3s_names();
+        fs::write(&sums, format!("{sum}  {name}\n{}  {archive_name}\n", sha256(&archive).unwrap())).unwrap();
+        let files = [(name, program), (sums_name, sums), (&archive_name, archive)];
+        (mirror(files.into_iter().map(|(name, file)| (format!("/{version}/{name}"), file)).collect()), sum)
     }
 
     #[test]
@@ -97,6 +133,27 @@ mod tests {
             assert_eq!(sha256(&program).unwrap(), sum);
         }
         assert_eq!(mirror.asked().len(), 1);
+    }
+
+    #[test]
+    fn the_images_of_a_release_are_checked_and_downloaded_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mirror, sum) = mirror_with_release(&directory);
+        let settings = settings(Some(&mirror.url), Some(&sum)).unwrap();
+        let Downloaded::Program(program) = fetch(&settings, directory.path()).unwrap() else {
+            panic!("the mirror has the release")
+        };
+        fs::write(directory.path().join("archive"), "others").unwrap();
+        assert!(fetch_images(&settings, &program).unwrap_err().to_string().contains("SHA-256"));
+        assert_eq!(images::next_to(&program).unwrap(), Vec::<PathBuf>::new());
+
+        fs::write(directory.path().join("archive"), "images").unwrap();
+        fetch_images(&settings, &program).unwrap();
+        let asked = mirror.asked().len();
+        fetch_images(&settings, &program).unwrap();
+        assert_eq!(mirror.asked().len(), asked);
+        let archives = images::next_to(&program).unwrap();
+        assert_eq!(Vec::from_iter(archives.iter().map(|file| fs::read(file).unwrap())), [b"images"]);
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub struct Layer<'a> {
     /// Whether the stand-in checks learners every 2 seconds and its Leases change hands after 25. Otherwise
     /// it uses k3s's 15 and 45.
     pub hurried: bool,
+    /// The archives with the images of the add-ons that run.
+    pub images: &'a [PathBuf],
 }
 
 impl Layer<'_> {
@@ -89,7 +91,7 @@ impl Layer<'_> {
             put("etc/systemd/system.conf.d/50-lab.conf", 0o644, text.as_bytes())?;
         }
         if self.binaries.real {
-            super::images::add_to_layer(&root, rootfs)?;
+            super::images::add_to_layer(&root, rootfs, self.images)?;
         } else {
             lighten_boot(&root, rootfs)?;
         }

@@ -10,7 +10,7 @@ use super::{Tell, libc, rootfs};
 use crate::run::Run;
 
 /// Each package, with a program or a file that shows that it is installed.
-const NEEDED: [(&str, &str); 11] = [
+const NEEDED: [(&str, &str); 12] = [
     ("mmdebstrap", "mmdebstrap"),
     ("debian-archive-keyring", rootfs::KEYRING),
     ("systemd-container", "systemd-nspawn"),
@@ -19,6 +19,7 @@ const NEEDED: [(&str, &str); 11] = [
     ("iproute2", "ip"),
     ("util-linux", "nsenter"),
     ("procps", "sysctl"),
+    ("e2fsprogs", "mkfs.ext4"),
     ("curl", "curl"),
     ("dnsmasq-base", "dnsmasq"),
     ("haproxy", "haproxy"),

@@ -10,7 +10,9 @@ use muster::edge::http::{ClientCertificate, Credentials, Http, HttpRequest, Http
 use muster::types::{Secret, lock};
 use serde_json::{Value, json};
 
-use super::verdict::{Listing, Observation, ServerView, Writes};
+use super::verdict::{AddOns, Listing, Observation, ServerView, Writes};
+use super::volumes::Volumes;
+use crate::add_ons::RESOLVES;
 use crate::host::Host;
 use crate::net::Net;
 use crate::pods::{self, POD_PORT};
@@ -36,6 +38,7 @@ chmod +x /www/cgi-bin/reach"#;
 /// A pod that has an address.
 #[derive(Debug)]
 pub(super) struct Pod {
+    pub name: String,
     pub node: String,
     address: String,
 }
@@ -57,7 +60,10 @@ pub(super) fn budget(min_available: usize) -> Value {
 
 /// Web pods that start slowly, their budget, and a pod on every machine that probes the network.
 pub(super) fn workload() -> [Value; 3] {
-    let mut probe = pods::web_pod("probe", REACH_PAGE);
+    let resolve_page = format!(
+        "printf '#!/bin/sh\\necho\\n%s && echo resolved\\n' '{RESOLVES}' > /www/cgi-bin/resolve\nchmod +x /www/cgi-bin/resolve"
+    );
+    let mut probe = pods::web_pod("probe", &format!("{REACH_PAGE}\n{resolve_page}"));
     probe["spec"]["tolerations"] = json!([{ "operator": "Exists" }]);
     probe["spec"]["priorityClassName"] = json!("system-node-critical");
     let probes = json!({
@@ -164,13 +170,17 @@ impl Client {
         let list = self.get_from_any(servers, &format!("{NAMESPACE}/pods?{query}"))?;
         let pod = |pod: &Value| {
             let (node, address) = (pod["spec"]["nodeName"].as_str()?, pod["status"]["podIP"].as_str()?);
-            Some(Pod { node: node.to_owned(), address: address.to_owned() })
+            Some(Pod {
+                name: pod["metadata"]["name"].as_str()?.to_owned(),
+                node: node.to_owned(),
+                address: address.to_owned(),
+            })
         };
         Some(items(&list).filter_map(pod).collect())
     }
 
     /// A page of a pod, asked from the pod's own machine.
-    fn page(&self, machines: &[Host], pod: &Pod, path: &str) -> Option<String> {
+    pub fn page(&self, machines: &[Host], pod: &Pod, path: &str) -> Option<String> {
         let host = machines.iter().find(|host| host.name == pod.node && host.running().is_some())?;
         let url = format!("http://{}:{POD_PORT}{path}", pod.address);
         String::from_utf8(wire::get(&self.net, Some(host.index), &url, POD_TIMEOUT).ok()?).ok()
@@ -201,6 +211,26 @@ impl Client {
         in_parallel(machines, from_one).concat()
     }
 
+    fn add_ons(&self, servers: &[Host], machines: &[Host], volumes: &Volumes) -> AddOns {
+        let probes = self.pods(servers, "probe").unwrap_or_default();
+        let resolves = |host: &Host| {
+            let pod = probes.iter().find(|pod| pod.node == host.name);
+            let page = pod.and_then(|pod| self.page(machines, pod, "/cgi-bin/resolve"));
+            page.is_some_and(|page| page.trim() == "resolved")
+        };
+        let metrics = self.get_from_any(servers, "/apis/metrics.k8s.io/v1beta1/nodes").unwrap_or_default();
+        let is_measured = |name: &String| items(&metrics).any(|node| node["metadata"]["name"] == *name);
+        AddOns {
+            without_names: in_parallel(machines, |host| (!resolves(host)).then(|| host.name.clone())),
+            without_metrics: machines
+                .iter()
+                .map(|host| host.name.clone())
+                .filter(|name| !is_measured(name))
+                .collect(),
+            volumes: volumes.observe(self, servers, machines),
+        }
+    }
+
     /// A machine's answers as a server; `None` if it has no etcd that answers.
     fn server_view(&self, host: &Host) -> Option<ServerView> {
         let voters: BTreeSet<String> = probe::members(host).ok()?.voting_nodes().into_iter().collect();
@@ -214,7 +244,7 @@ impl Client {
     }
 
     /// Asks everything that the checks need. `acknowledged` was read before.
-    pub fn observe(&self, machines: &[Host], acknowledged: Writes) -> Observation {
+    pub fn observe(&self, machines: &[Host], acknowledged: Writes, volumes: Option<&Volumes>) -> Observation {
         let views = in_parallel(machines, |host| self.server_view(host));
         let answers =
             |host: &&Host| views.iter().any(|view| view.name == host.name && view.config_maps.is_ok());
@@ -231,6 +261,7 @@ impl Client {
             unreached: self.unreached(&servers, machines),
             missing_web_pods: WEB_PODS
                 .saturating_sub(self.answering_web_pods(&servers, machines).unwrap_or(0)),
+            add_ons: volumes.map(|volumes| self.add_ons(&servers, machines, volumes)).unwrap_or_default(),
             servers: views,
         }
     }

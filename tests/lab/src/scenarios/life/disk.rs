@@ -1,43 +1,26 @@
 //! A disk of its own for a host's k3s data, so that it can fill up or mount late.
 
 use std::fs;
-use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
+use crate::disk::SIZE_BYTES;
 use crate::host::Host;
-use crate::paths;
 use crate::run::Run;
 
-/// The disk is a sparse file. Muster wants 4 GiB free on it.
-const SIZE_BYTES: u64 = 12 << 30;
 /// Where the host sees the whole disk.
 const DISK: &str = "/srv/disk";
 const FILLER: &str = "/srv/disk/filler";
 const MOUNT_UNIT: &str = "var-lib-rancher-k3s.mount";
 
-fn image(host: &Host) -> PathBuf {
-    paths::work_dir(&host.lab).join(format!("disk{}.img", host.index))
-}
-
 /// Gives an empty disk to a host that is off.
 pub(super) fn attach(host: &Host) -> Result<()> {
-    let image = image(host);
-    fs::File::create(&image)?.set_len(SIZE_BYTES).context("make the disk's file")?;
-    // No blocks are reserved for root, or k3s could still write to a full disk.
-    Run::new("mkfs.ext4").args(["-q", "-m", "0", "-O", "^has_journal"]).arg(&image).ok()?;
-    Run::new("mount").args(["-o", "loop,nobarrier,noinit_itable"]).arg(&image).arg(host.path(DISK)).ok()?;
+    host.data_disk().create()?;
     fs::create_dir(host.path(DISK).join("k3s"))?;
     set_mount_delay(host, 0)?;
     let wants = host.path("/etc/systemd/system/local-fs.target.wants");
     fs::create_dir_all(&wants)?;
     std::os::unix::fs::symlink(format!("../{MOUNT_UNIT}"), wants.join(MOUNT_UNIT)).context("enable the mount")
-}
-
-/// Takes the disk from a host that is off, with its data.
-pub(super) fn discard(host: &Host) -> Result<()> {
-    Run::new("umount").arg(host.path(DISK)).ok()?;
-    fs::remove_file(image(host)).context("remove the disk's file")
 }
 
 /// From the next boot on, the disk appears after this time. The boot does not wait for a late disk, as with

@@ -7,6 +7,7 @@ mod disk;
 pub mod schedule;
 mod steps;
 mod verdict;
+mod volumes;
 mod watch;
 
 use std::sync::atomic::Ordering;
@@ -19,6 +20,7 @@ use serde_json::json;
 use self::client::Client;
 use self::schedule::{FIRST_MACHINES, GRACE_SECONDS, SERVERS, Schedule};
 use self::verdict::{Honesty, Writes};
+use self::volumes::Volumes;
 use self::watch::{Look, Shared};
 use super::Context;
 use super::address::ADDRESS;
@@ -123,15 +125,21 @@ impl Life<'_> {
 pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> {
     let began = Instant::now();
     let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
-    let lab = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits().off()?;
+    let plan = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits();
+    let lab = plan.with_add_ons().losing_unsynced_data().off()?;
     lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, SERVERS.into(), 90)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
     pods::apply(&servers[0], &client::workload())?;
+    let volumes = (!ctx.binaries.images.is_empty()).then(Volumes::default);
+    if volumes.is_some() {
+        pods::apply(&servers[0], &[volumes::stateful_set()])?;
+    }
     let client = Client::new(lab.net(), &servers[0])?;
     let cluster = client.cluster(&servers[0])?;
-    let shared = Shared { machines: lab.hosts.clone().into(), servers: servers.into(), ..Shared::default() };
+    let shared =
+        Shared { machines: lab.hosts.clone().into(), servers: servers.into(), volumes, ..Shared::default() };
     let mut life = Life {
         ctx,
         lab,
@@ -148,12 +156,16 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> 
     let result = std::thread::scope(|scope| {
         scope.spawn(|| watch::keep_writing(&client, &shared));
         scope.spawn(|| watch::keep_counting_pods(&client, &shared));
+        scope.spawn(|| watch::keep_appending(&client, &shared));
         let _end = EndOfLife(&shared);
         life.live(schedule, time)
     });
     let writes = lock(&client.acknowledged).clone();
     life.ctx.fact("steps", life.played.len());
     life.ctx.fact("writes", writes.config_maps.len() + writes.secrets.len());
+    if let Some(volumes) = &shared.volumes {
+        life.ctx.fact("synced_lines", volumes.acknowledged_lines());
+    }
     result.map_err(|error| {
         anyhow!(
             "{error:#}\n  last look:{}\n  schedule:\n    {}\n ",

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::client::{WEB_PODS, budget};
 use super::schedule::{Kind, Step};
+use super::volumes::replace_command;
 use super::{DRAIN_SECONDS, Life, disk};
 use crate::host::Host;
 use crate::run::last_lines;
@@ -102,9 +103,22 @@ impl Life<'_> {
         self.until(&format!("{} has left", host.name), ROLLOUT_TIMEOUT, has_left)?;
         host.power_off()?;
         let delete = format!("k3s kubectl delete node {} --ignore-not-found --wait=false", host.name);
-        self.until("its Node is deleted", ROLLOUT_TIMEOUT, |life| {
-            life.servers().iter().any(|server| server.shell(&delete).is_ok())
+        self.on_any_server("its Node is deleted", &delete)?;
+        self.replace_volumes_of(host)
+    }
+
+    fn on_any_server(&mut self, what: &str, line: &str) -> Result<()> {
+        self.until(what, ROLLOUT_TIMEOUT, |life| {
+            life.servers().iter().any(|server| server.shell(line).is_ok())
         })
+    }
+
+    /// Gives new volumes to the pods that had theirs on a disk that is gone.
+    fn replace_volumes_of(&mut self, host: &Host) -> Result<()> {
+        let Some(volumes) = &self.shared.volumes else { return Ok(()) };
+        let pods = volumes.pods_on(host);
+        pods.iter().for_each(|pod| volumes.forget(pod));
+        pods.iter().try_for_each(|pod| self.on_any_server("its volume is given up", &replace_command(pod)))
     }
 
     fn change_setting(&mut self) -> Result<()> {
@@ -223,9 +237,8 @@ impl Life<'_> {
     }
 
     fn reimage(&mut self, host: &Host) -> Result<()> {
-        host.power_cut()?;
-        disk::discard(host)?;
         host.wipe()?;
+        self.replace_volumes_of(host)?;
         self.image.install(host, &self.machines())?;
         host.start().map(drop)
     }

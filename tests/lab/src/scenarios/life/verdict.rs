@@ -31,6 +31,26 @@ pub(super) struct Writes {
     pub secrets: Vec<String>,
 }
 
+/// The answer of one pod with a local volume.
+#[derive(Debug, Clone)]
+pub(super) struct VolumeView {
+    pub pod: String,
+    /// The lines that it had synced before it was asked.
+    pub acknowledged: Vec<String>,
+    /// The lines on its volume; `None` if it does not answer.
+    pub lines: Option<BTreeSet<String>>,
+}
+
+/// What k3s's add-ons deliver.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AddOns {
+    /// Machines whose pod resolves no cluster name.
+    pub without_names: Vec<String>,
+    /// Machines that metrics-server does not list.
+    pub without_metrics: Vec<String>,
+    pub volumes: Vec<VolumeView>,
+}
+
 /// The results that clients got at one moment.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observation {
@@ -44,6 +64,7 @@ pub(super) struct Observation {
     pub unreached: Vec<(String, String)>,
     /// Pods of the web service that should answer and do not.
     pub missing_web_pods: usize,
+    pub add_ons: AddOns,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +77,7 @@ pub(super) enum Check {
     Servers,
     Nodes,
     PodNetwork,
-    /// The operator's pods run, and every Node takes pods. Muster's health does not cover this.
+    /// The operator's pods and the add-ons run, and every Node takes pods. Muster's health does not cover this.
     Workload,
 }
 
@@ -124,6 +145,21 @@ pub(super) fn failures(seen: &Observation, cluster: &str) -> Vec<Failure> {
     }
     if seen.missing_web_pods > 0 {
         fail(Check::Workload, format!("web pods that do not answer: {}", seen.missing_web_pods));
+    }
+    let AddOns { without_names, without_metrics, volumes } = &seen.add_ons;
+    for (lack, machines) in [("no cluster DNS", without_names), ("no metrics", without_metrics)] {
+        if !machines.is_empty() {
+            fail(Check::Workload, format!("{lack}: {}", machines.join(", ")));
+        }
+    }
+    for VolumeView { pod, acknowledged, lines } in volumes {
+        let Some(lines) = lines.as_ref().filter(|_| !acknowledged.is_empty()) else {
+            fail(Check::Workload, format!("{pod} does not serve its volume"));
+            continue;
+        };
+        if let Some(lost) = acknowledged.iter().find(|line| !lines.contains(*line)) {
+            fail(Check::Writes, format!("the volume of {pod} has lost the synced {lost}"));
+        }
     }
     found
 }
@@ -194,6 +230,23 @@ mod tests {
     #[test]
     fn a_write_that_one_server_lacks_is_final() {
         assert_eq!(checks(|seen| seen.servers[2].secrets = Ok(names(&[]))), [(Check::Writes, true)]);
+    }
+
+    #[test]
+    fn a_lost_line_is_final_and_a_silent_volume_is_not() {
+        let with = |lines: Option<&[&str]>| {
+            let view =
+                VolumeView { pod: "p".into(), acknowledged: vec!["1".into()], lines: lines.map(names) };
+            checks(|seen| seen.add_ons.volumes.push(view))
+        };
+        assert_eq!(with(Some(&["1", "unacknowledged"])), []);
+        assert_eq!(with(Some(&["unacknowledged"])), [(Check::Writes, true)]);
+        assert_eq!(with(None), [(Check::Workload, false)]);
+    }
+
+    #[test]
+    fn a_machine_without_cluster_dns_fails() {
+        assert_eq!(checks(|seen| seen.add_ons.without_names.push("a".into())), [(Check::Workload, false)]);
     }
 
     #[test]

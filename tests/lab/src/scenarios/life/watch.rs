@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::client::{Client, in_parallel};
 use super::verdict::{self, Failure};
+use super::volumes::Volumes;
 use super::{Life, advice};
 use crate::host::Host;
 use crate::scenarios::address::ADDRESS;
@@ -37,6 +38,8 @@ pub(super) struct Shared {
     /// How many web pods must answer; 0 during a failure, which no budget covers.
     pub min_available: AtomicUsize,
     pub broken_budget: Mutex<Option<String>>,
+    /// The local volumes; none in a lab without add-ons.
+    pub volumes: Option<Volumes>,
     pub is_over: AtomicBool,
 }
 
@@ -68,6 +71,17 @@ pub(super) fn keep_writing(client: &Client, shared: &Shared) {
         let mut addresses: Vec<String> = lock(&shared.servers).iter().map(Host::address).collect();
         addresses.push(ADDRESS.to_owned());
         client.write(&addresses[number as usize % addresses.len()], number);
+        std::thread::sleep(WRITE_INTERVAL);
+    }
+}
+
+/// Appends lines to the local volumes.
+pub(super) fn keep_appending(client: &Client, shared: &Shared) {
+    let Some(volumes) = &shared.volumes else { return };
+    for number in (0_u64..).take_while(|_| !shared.is_over.load(Ordering::Relaxed)) {
+        let servers = lock(&shared.servers).clone();
+        let machines = lock(&shared.machines).clone();
+        volumes.append(client, &servers, &machines, number);
         std::thread::sleep(WRITE_INTERVAL);
     }
 }
@@ -109,7 +123,7 @@ impl Life<'_> {
         }
         let machines = self.machines();
         let acknowledged = self.backed_up.clone().unwrap_or_else(|| lock(&self.client.acknowledged).clone());
-        let seen = self.client.observe(&machines, acknowledged);
+        let seen = self.client.observe(&machines, acknowledged, self.shared.volumes.as_ref());
         let is_server = |host: &&Host| seen.servers.iter().any(|server| server.name == host.name);
         if !seen.servers.is_empty() {
             *lock(&self.shared.servers) = machines.iter().filter(is_server).cloned().collect();
