@@ -82,7 +82,8 @@ jobs:
           fi
           mkdir -p target/next-k3s
           cd target/next-k3s
-          curl -fsSL --retry 3 -O "$RELEASES/$next/k3s" -O "$RELEASES/$next/sha256sum-amd64.txt"
+          curl -fsSL --retry 3 -O "$RELEASES/$next/k3s" -O "$RELEASES/$next/sha256sum-amd64.txt" \
+            -O "$RELEASES/$next/k3s-airgap-images-amd64.tar.zst"
           sha256sum --check --ignore-missing sha256sum-amd64.txt
           chmod +x k3s
           echo "MUSTER_LAB_NEXT_K3S=$PWD/k3s" >>"$GITHUB_ENV"
