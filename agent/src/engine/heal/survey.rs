@@ -15,7 +15,7 @@ use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Tr
 use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
-use crate::k3s::kube::heal::holds_reboot;
+use crate::k3s::kube::drain::holds_reboot;
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::key_file;

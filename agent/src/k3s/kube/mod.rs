@@ -1,9 +1,10 @@
 //! A small client for the Kubernetes API: readiness, and reading and deleting Nodes. The submodules add the
-//! calls for healing, snapshots, taints and workloads.
+//! calls for drains, healing, snapshots, taints and workloads.
 //!
 //! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an
 //! agent, each with the cluster's CA as the only authority.
 
+pub mod drain;
 pub mod heal;
 pub(crate) mod objects;
 pub mod snapshots;
