@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::heal::quorum::{self, MemberChange};
+use super::heal::admission::{Hazard, Moment, Operation, Refusal, admit, hazard};
+use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, Says, Step};
-use crate::gossip::{Ask, Role};
+use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
 /// How long a leaving agent waits for a server to answer, so that its pods can be moved first. This is longer
@@ -27,8 +28,7 @@ const SERVER: &[Step] = &[
     asks_whether_it_was_removed,
     // Its own API answers.
     is_not_listed,
-    waits_for_another_one,
-    would_break_the_quorum,
+    is_not_admitted,
     is_removed,
 ];
 
@@ -167,31 +167,21 @@ fn is_not_listed(case: &Case<'_>) -> Option<Says> {
     Says::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
 }
 
-/// Two servers that rely on each other must not both leave. One that is already being removed goes first, or
-/// else the lower identity.
-fn waits_for_another_one(case: &Case<'_>) -> Option<Says> {
+fn is_not_admitted(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
-    let deleting = seen.heal.listed_nodes().filter(|node| node.server && node.deleting);
-    let leaves = seen.live().filter(|claim| claim.asks() == Some(Ask::Leaving) && claim.owner < seen.node.id);
-    let mut others = deleting
-        .map(|node| node.name.as_str())
-        .filter(|name| *name != seen.node.name)
-        .chain(leaves.map(|claim| claim.name.as_str()));
-    let first = others.next()?;
-    waits_to_leave(case, format!("waits for {first}: one server leaves at a time"))
-}
-
-fn would_break_the_quorum(case: &Case<'_>) -> Option<Says> {
-    let Case { seen, certificate, .. } = *case;
-    let change = MemberChange::RemoveLiving(&seen.node.name);
-    let cause = match quorum::allows(seen.k3s.members.yes()?, &seen.alive(certificate), &change) {
-        Err(refusal) => refusal.to_string(),
-        Ok(()) if seen.target(certificate).is_none() => "no other running server answers".to_owned(),
-        Ok(()) => return None,
-    };
-    let detail = format!("asked to leave ({}), but that would break the quorum: {cause}", reason(case));
-    let next =
-        "it remains a member; start another server first, or take the request back: muster leave --cancel";
+    // Waiting gains nothing if the machine is about to end, is broken itself, or is half removed.
+    let is_urgent = seen.heal.requests.notice.is_some()
+        || seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts)
+        || seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let operation = if is_urgent { Operation::LeaveAtOnce } else { Operation::Leave };
+    let Refusal { hazard: cause, why } = admit(operation, Moment::Act, |one| hazard(seen, one)).err()?;
+    let needs_a_person =
+        [Hazard::Needed, Hazard::KeysDiffer].contains(&cause) && !hazard(seen, cause).is_unknown();
+    if !needs_a_person {
+        return waits_to_leave(case, why.next.into_owned());
+    }
+    let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
+    let next = format!("it remains a member; {}. To take the request back: muster leave --cancel", why.next);
     Says::note(Why::new(Rule::LeaveRefused, detail, next))
 }
 

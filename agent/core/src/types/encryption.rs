@@ -30,6 +30,11 @@ impl KeyState {
         self.is_at("start")
     }
 
+    /// Whether a change of the keys has begun or ended. k3s has saved such keys in the datastore.
+    pub fn is_rotated(&self) -> bool {
+        !self.is_start() && (self.next_step().is_some() || self.is_rewriting())
+    }
+
     /// Whether k3s is rewriting the Secrets, or has abandoned the rewrite.
     pub fn is_rewriting(&self) -> bool {
         self.is_at("reencrypt_active")

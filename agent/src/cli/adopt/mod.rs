@@ -5,14 +5,18 @@ mod report;
 mod take_over;
 mod undo;
 
-use anyhow::bail;
+use anyhow::anyhow;
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, require_root};
+use crate::adopt::service;
 use crate::decide::adoption::AdoptRequest;
+use crate::decide::heal::admission::{self, Moment, Operation};
+use crate::edge::fs;
 use crate::engine::requests;
-use crate::types::Known;
-use crate::types::{CaHash, Phase};
+use crate::k3s::{K3sRole, Paths};
+use crate::ledger;
+use crate::types::{CaHash, Known, Phase};
 
 /// The Lease that names the one server on which an adoption may begin. It is never renewed.
 const FIRST_SERVER_LEASE: &str = "muster-adoption";
@@ -56,21 +60,28 @@ pub(super) fn adopt(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     }
 }
 
-/// Whether this machine has a k3s that Muster watches, or is about to.
+/// Whether this machine has a k3s that Muster watches, or is about to. The gate's drop-in shows it even if the
+/// ledger is damaged.
+pub(super) fn watched(paths: &Paths) -> Known<()> {
+    let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
+    let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.adopting().is_some());
+    let has_gate = |role| fs::known_there(&service::gate_drop_in(paths, role, false).path);
+    if is_asked || in_ledger {
+        Known::Yes(())
+    } else {
+        fs::any_there([K3sRole::Server, K3sRole::Agent].map(has_gate))
+    }
+}
+
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    let is_asked = || matches!(requests::read(&ctx.state_dir()), Known::Yes(AdoptRequest::Watch { .. }));
-    ctx.record().is_ok_and(|record| record.adopting().is_some()) || is_asked()
+    watched(&ctx.local_k3s().0).yes().is_some()
 }
 
 /// For the commands that need a k3s that Muster runs.
 pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
-    if is_watched(ctx) {
-        bail!(
-            "Muster only watches k3s on this machine. Nothing was changed. To let Muster run it, on a server: muster \
-             adopt --take-over. To remove Muster here: muster adopt --undo"
-        );
-    }
-    Ok(())
+    let found = admission::watched(watched(&ctx.local_k3s().0));
+    let admitted = admission::admit(Operation::Repair, Moment::Request, |_| found.clone());
+    admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))
 }
 
 /// Follows this machine until Muster watches a k3s that serves.
@@ -90,4 +101,23 @@ pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
             ending: serves.then(|| Ending::new(DONE, text)).or_else(|| Ending::if_parked(status)),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_ledger_does_not_hide_that_k3s_is_watched() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let put = |path: &std::path::Path| {
+            fs::create_directory(fs::directory_of(path), 0o755).unwrap();
+            fs::write_atomic(path, b"{", 0o600).unwrap();
+        };
+        put(&paths.state_dir.join("ledger.json"));
+        assert!(watched(&paths).is_absent(), "a reset must repair any other machine");
+        put(&service::gate_drop_in(&paths, K3sRole::Agent, false).path);
+        assert_eq!(watched(&paths), Known::Yes(()));
+    }
 }

@@ -8,9 +8,10 @@ use anyhow::bail;
 use super::RecoverArgs;
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::decide::heal::admission::removal::sign_of_life;
 use crate::edge::http::Http;
 use crate::k3s::K3sRole;
-use crate::k3s::kube::{KubeApi, NodeInfo};
+use crate::k3s::kube::KubeApi;
 use crate::report::{Status, span};
 use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
 use crate::types::{Known, Rule};
@@ -73,7 +74,7 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
             }
             Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
         };
-        if let Some(cause) = lives(&node, live) {
+        if let Some(cause) = sign_of_life(&node.ready, live) {
             bail!(
                 "{name} is there: {cause}. Nothing was changed. To take it out of the cluster: muster remove {name}"
             );
@@ -99,14 +100,4 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         api.merge_node(&node.name, word, Some(&node.uid)).await?;
     }
     Ok(true)
-}
-
-/// The evidence that a machine is not destroyed. Kubernetes takes up to a minute to notice a silent machine.
-pub(crate) fn lives(node: &NodeInfo, live: bool) -> Option<&'static str> {
-    use crate::types::NodeReady::Unheard;
-    match &node.ready {
-        _ if live => Some("its Muster answers"),
-        Known::Yes(Unheard(_)) => None,
-        _ => Some("its kubelet still reports to Kubernetes, or did so less than a minute ago"),
-    }
 }

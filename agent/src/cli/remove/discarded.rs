@@ -5,13 +5,13 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
+use crate::decide::heal::admission::wipe::admit_deletion;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::gossip::Role;
-use crate::ledger::Data;
 use crate::report::Status;
 use crate::report::discarded::{DiscardedDir, list, words};
-use crate::types::Phase;
+use crate::types::{Known, Phase};
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiscardedArgs {
@@ -48,7 +48,7 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
     }
-    if let Some(refusal) = refusal(ctx)? {
+    if let Err(refusal) = admit_deletion(&ctx.record()?.data, &serves(&ctx.status()?)) {
         println!("Nothing was removed: {refusal}.");
         return Ok(FAILED);
     }
@@ -86,25 +86,12 @@ fn show(found: &[DiscardedDir]) {
     println!("{}", words(found.len(), found.iter().map(|aside| aside.bytes).sum()));
 }
 
-/// Why nothing may be removed now: what was moved aside may be the last copy of a cluster that does not serve.
-fn refusal(ctx: &Invocation) -> anyhow::Result<Option<String>> {
-    let record = ctx.record()?;
-    let status = ctx.status()?;
-    Ok(judge(&record.data, &status, status::age(&status)))
-}
-
-fn judge(data: &Data, status: &Status, age: i64) -> Option<String> {
-    let role = match data {
-        Data::Member { role, .. } => *role,
-        Data::Recovering { .. } => return Some("a recovery is under way on this machine".to_owned()),
-        _ => return Some("this machine is not a member of a cluster".to_owned()),
-    };
-    if age.abs() > status::OLD {
-        return Some("the agent does not run, so nobody knows whether the cluster serves".to_owned());
+fn serves(status: &Status) -> Known<bool> {
+    if status::age(status).abs() > status::OLD {
+        return Known::unknown("a current status", "the agent does not run");
     }
-    let votes = role != Role::Server || status.k3s.voter == Some(true);
-    let serves = status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes;
-    (!serves).then(|| format!("the cluster must serve first, and this node is {}", status.phase))
+    let votes = status.node.role != Role::Server || status.k3s.voter == Some(true);
+    Known::Yes(status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes)
 }
 
 /// The first file system that is mounted at or below a path, by the list of the kernel.
@@ -115,27 +102,15 @@ fn mounted<'a>(mounts: &'a Mounts, path: &Path) -> Option<&'a Path> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::founding::testing::certificate;
-    use crate::ledger::RecoveryStep;
-    use crate::report::status::stuck;
 
     #[test]
-    fn nothing_is_removed_while_it_may_be_the_last_copy() {
-        let cluster = certificate(1).cluster_id.clone();
-        let member = |role| Data::Member { role, cluster: cluster.clone() };
-        let step = RecoveryStep::Starting;
-        let recovering = Data::Recovering { cluster: cluster.clone(), number: 1, attempt: 1, step };
-        let mut status = stuck("lab", "node1", Vec::new(), 0);
-        (status.phase, status.k3s.ready, status.k3s.voter) = (Phase::Serving, Some(true), Some(true));
-        assert_eq!(judge(&member(Role::Server), &status, 3), None);
-        assert!(judge(&recovering, &status, 3).unwrap().contains("recovery"));
-        assert!(judge(&Data::None, &status, 3).is_some());
-        assert!(judge(&member(Role::Server), &status, 31).unwrap().contains("does not run"));
+    fn only_a_current_status_of_a_voter_shows_that_a_server_serves() {
+        let mut status = crate::report::testing::cluster();
+        assert!(serves(&status).is_unknown());
+        status.written_unix = crate::edge::clock::wall_seconds();
+        assert_eq!(serves(&status), Known::Yes(true));
         status.k3s.voter = None;
-        assert!(judge(&member(Role::Server), &status, 3).is_some());
-        assert_eq!(judge(&member(Role::Agent), &status, 3), None);
-        status.phase = Phase::Degraded;
-        assert!(judge(&member(Role::Agent), &status, 3).unwrap().ends_with("this node is degraded"));
+        assert_eq!(serves(&status), Known::Yes(false));
     }
 
     #[test]

@@ -1,18 +1,20 @@
 //! `muster leave`.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
 
 use crate::cli::terminal::follow::{Ending, Progress, Step, Wait, follow};
+use crate::cli::uninstall::installed::VOLUMES;
 use crate::cli::{DONE, FAILED, Invocation, record, unconfirmed};
 use crate::decide::heal::LeaveRequest;
-use crate::edge::{clock, exec};
+use crate::edge::{clock, exec, fs};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::report::Status;
-use crate::types::{Phase, Rule};
+use crate::types::{Known, Phase, Rule, brief};
 
 /// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +114,7 @@ pub(crate) fn leave(
         }
         _ => println!("This machine is in no cluster now; it will not join one."),
     }
+    name_volumes(&ctx.local_k3s().0.data_dir, "stay on this machine. Their pods cannot run elsewhere");
     if !yes {
         return Ok(unconfirmed());
     }
@@ -128,6 +131,24 @@ pub(crate) fn leave(
         }
     }
     Ok(code)
+}
+
+/// Prints the local volumes on this machine, and what happens to them.
+pub(crate) fn name_volumes(data_dir: &Path, fate: &str) {
+    let directory = data_dir.join(VOLUMES);
+    match fs::known_names(&directory) {
+        Known::Yes(names) if !names.is_empty() => {
+            paragraph!("These local volumes in {} {fate}:", directory.display());
+            names.iter().for_each(|name| println!("  {}", claim_of(name)));
+        }
+        Known::Yes(_) | Known::Absent => {}
+        Known::Unknown(unread) => paragraph!("Muster {unread}. Any local volumes there {fate}."),
+    }
+}
+
+/// k3s's provisioner names a volume's directory `VOLUME_NAMESPACE_CLAIM`.
+fn claim_of(directory: &str) -> String {
+    brief(&directory.split_once('_').map_or(directory, |(_, claim)| claim).replacen('_', "/", 1))
 }
 
 /// This machine's progress in leaving.
@@ -159,6 +180,12 @@ mod tests {
         assert_eq!(code(Phase::Degraded, Rule::Leaving), None);
         assert_eq!(code(Phase::Parked, Rule::LeftCluster), Some(DONE));
         assert_eq!(code(Phase::Serving, Rule::LeaveRefused), Some(FAILED));
+    }
+
+    #[test]
+    fn a_local_volume_is_named_by_its_claim() {
+        assert_eq!(claim_of("pvc-1f2e_shop_data-db-0"), "shop/data-db-0");
+        assert_eq!(claim_of("other"), "other");
     }
 
     #[test]

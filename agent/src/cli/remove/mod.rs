@@ -8,27 +8,32 @@
 pub(super) mod discarded;
 pub(super) mod leave;
 pub(super) mod reset;
+pub(super) mod wipe_check;
+
+use std::net::IpAddr;
 
 use anyhow::{anyhow, bail};
 use serde_json::json;
 
-use super::recover::destroyed::{lives, ready_api};
+use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
+use crate::decide::heal::admission::removal::SilentNode;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
 use crate::gossip::Role;
 use crate::k3s::kube::NodeInfo;
-use crate::report::{Status, StatusPeer};
+use crate::ledger::Record;
+use crate::report::{Status, StatusPeer, counted};
 use crate::types::labels::OUT_OF_SERVICE;
 use crate::types::{Known, Phase, Rule};
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct RemoveArgs {
-    /// The machine's name, as muster status shows it.
+    /// The machine's name or address, as muster status shows it.
     name: String,
     /// Do it without asking.
     #[arg(long)]
@@ -47,10 +52,13 @@ enum Removal {
 }
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
-    let ServingServer { status, .. } = ServingServer::here(ctx, "muster remove")?;
-    let name = &*args.name;
-    if name == status.node.name {
+    let ServingServer { status, record, .. } = ServingServer::here(ctx, "muster remove")?;
+    let known: Vec<StatusPeer> = status.peers.iter().cloned().chain(own(&status)).collect();
+    let machine = machine(&known, &args.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
+    let name = machine.map_or(&*args.name, |one| &one.name);
+    if machine.is_some_and(|one| one.id == status.node.id) {
         paragraph!("{name} is this machine. It leaves the cluster, and its data is moved aside.");
+        paragraph!("{}", consequence(&status, name));
         return if screen::is_confirmed(args.yes) {
             leave::leave(ctx, "muster remove", true, false, Wait::ALWAYS)
         } else {
@@ -66,11 +74,11 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     };
     let node = match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node,
-        Known::Absent if machine(&status, name).is_some_and(StatusPeer::has_left) => {
+        Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
             println!("{name} has left the cluster already.");
             return Ok(DONE);
         }
-        Known::Absent if machine(&status, name).is_some_and(|one| one.live) => {
+        Known::Absent if machine.is_some_and(|one| one.live) => {
             bail!("{name} has no Node. Nothing was changed. To take it out, on {name}: muster leave --yes")
         }
         Known::Absent => {
@@ -78,16 +86,28 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         }
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
-    let removal = plan(&status, &node).map_err(|refusal| anyhow!("{refusal}. Nothing was changed"))?;
+    let removal = plan(&status, &record, machine, &node)
+        .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
+    let at = machine.map(|one| format!(" at {}", one.address)).unwrap_or_default();
     screen::paragraph(&match &removal {
         Removal::Leave(_) => format!(
-            "The pods of {name} move to other machines, k3s stops there, and its Node is deleted. Local volumes stay on its disk."
+            "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
+            if node.is_server() { "a server" } else { "an agent" },
+            consequence(&status, name)
         ),
-        Removal::DeleteNode => format!("{name} has left the cluster. Its Node is deleted."),
+        Removal::DeleteNode => format!("{name}{at} has left the cluster. Its Node is deleted."),
         Removal::DeleteSilentNode => format!(
-            "{name} does not answer. Its Node is deleted. If the machine starts again, it joins again."
+            "{name}{at} does not answer. Its Node is deleted. If the machine starts again, it joins again."
         ),
     });
+    match runtime.block_on(api.local_volumes(&node)) {
+        Known::Yes(claims) if !claims.is_empty() => {
+            paragraph!("These local volumes stay on {name}. Their pods cannot run elsewhere:");
+            claims.iter().for_each(|claim| println!("  {claim}"));
+        }
+        Known::Yes(_) | Known::Absent => {}
+        Known::Unknown(unread) => paragraph!("Muster {unread}. Any local volumes stay on {name}."),
+    }
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -111,19 +131,69 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// The machine with this name. Gossip may also list silent predecessors.
-fn machine<'a>(status: &'a Status, name: &str) -> Option<&'a StatusPeer> {
-    let named = status.peers.iter().filter(|peer| peer.name == name);
-    named.min_by_key(|peer| (!peer.live, peer.silent_seconds.unwrap_or(u64::MAX)))
+fn own(status: &Status) -> Option<StatusPeer> {
+    status.machines().into_iter().find(|one| one.id == status.node.id)
 }
 
-fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
+/// The machine with this name or address. Gossip may also list its silent predecessors.
+fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> anyhow::Result<Option<&'a StatusPeer>> {
+    let mut named: Vec<&StatusPeer> =
+        known.iter().filter(|one| one.name == wanted || wanted.parse() == Ok(one.address)).collect();
+    named.sort_by_key(|one| (!one.live, !one.serves(), one.silent_seconds.unwrap_or(u64::MAX)));
+    let live = || named.iter().filter(|one| one.live);
+    if live().any(|one| one.address != named[0].address) {
+        let line = |one: &&StatusPeer| {
+            format!("\n  muster remove {}    {}, {}", one.address, one.role_word(), one.state())
+        };
+        bail!(
+            "{} have the name {wanted}. Choose one by its address:{}",
+            counted(live().count(), "machine"),
+            live().map(line).collect::<String>()
+        );
+    }
+    Ok(named.first().copied())
+}
+
+/// What the cluster is like without this machine.
+fn consequence(status: &Status, name: &str) -> String {
+    let machines = status.machines();
+    let left = machines.iter().filter(|one| one.role == Role::Server && one.live && one.name != name).count();
+    if !machines.iter().any(|one| one.role == Role::Server && one.name == name) {
+        return "The servers stay as they are.".to_owned();
+    }
+    let then = match () {
+        () if left >= status.wanted.servers => "",
+        () if status.wanted.heals && status.wanted.spares > 0 => {
+            " An agent then becomes a server in its place."
+        }
+        () if left < 3 && !status.k3s.voters.is_empty() => {
+            " No agent takes its place, so the API stops if one more server fails."
+        }
+        () => " No agent takes its place.",
+    };
+    format!("{} will be left.{then}", counted(left, "running server"))
+}
+
+fn plan(
+    status: &Status,
+    record: &Record,
+    machine: Option<&StatusPeer>,
+    node: &NodeInfo,
+) -> anyhow::Result<Removal> {
     let name = &node.name;
     let is_voter = status.k3s.voters.contains_key(name);
-    match machine(status, name) {
-        Some(one) if one.has_left() && !is_voter && node.addresses.contains(&one.address.to_string()) => {
-            Ok(Removal::DeleteNode)
-        }
+    let has_node = |address: Option<IpAddr>| {
+        address.is_some_and(|address| node.addresses.contains(&address.to_string()))
+    };
+    let is_taken = has_node(status.node.address)
+        || status.peers.iter().any(|peer| peer.name == *name && has_node(Some(peer.address)));
+    match machine {
+        Some(one) if is_taken && !has_node(Some(one.address)) => bail!(
+            "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
+            node.addresses.join(", "),
+            one.address
+        ),
+        Some(one) if one.has_left() && !is_voter && has_node(Some(one.address)) => Ok(Removal::DeleteNode),
         Some(one) if one.live && (one.ignores_remove || one.version.is_none()) => bail!(
             "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
         ),
@@ -131,21 +201,11 @@ fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
             bail!("{name} is {}, and may not see the order. First, on {name}: muster leave --yes", one.phase)
         }
         Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
-        _ => match lives(node, false) {
-            Some(sign) => bail!(
-                "Muster on {name} does not answer, but {sign}. Start Muster there, or switch the machine off"
-            ),
-            None if is_voter => bail!(
-                "{name} is a server that does not answer. Muster replaces it when another machine can take its place. Only if it is \
-                 destroyed: muster recover --destroyed {name}"
-            ),
-            // Kubernetes frees the volumes of a deleted Node, and a machine that is only cut off still writes
-            // to them.
-            None if node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE) => bail!(
-                "{name} does not answer, and has volumes. Only if it is destroyed, first: muster recover --destroyed {name}"
-            ),
-            None => Ok(Removal::DeleteSilentNode),
-        },
+        _ => {
+            let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
+            SilentNode { name, ready: &node.ready, is_voter, holds_volumes }.admit_deletion(record)?;
+            Ok(Removal::DeleteSilentNode)
+        }
     }
 }
 
@@ -173,7 +233,7 @@ fn progress(status: &Status, name: &str, identity: &str) -> Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::testing::cluster;
+    use crate::report::testing::{cluster, peer};
     use crate::types::NodeReady;
 
     fn node(number: u8, ready: NodeReady) -> NodeInfo {
@@ -194,6 +254,38 @@ mod tests {
             taints: Vec::new(),
             volumes: false,
         }
+    }
+
+    fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
+        super::plan(status, &Record::new("lab"), machine(&status.peers, &node.name)?, node)
+    }
+
+    #[test]
+    fn of_two_machines_with_one_name_only_an_address_chooses() {
+        let mut status = cluster();
+        status.peers.push(StatusPeer { name: "node2".into(), ..peer("node9", "undecided") });
+        let said = machine(&status.peers, "node2").unwrap_err().to_string();
+        assert!(
+            said.contains("muster remove 10.0.0.2    server") && said.contains("muster remove 10.0.0.9"),
+            "{said}"
+        );
+        let by_address = |address| {
+            let chosen = machine(&status.peers, address).unwrap();
+            super::plan(&status, &Record::new("lab"), chosen, &node(2, NodeReady::Ready))
+        };
+        assert_eq!(by_address("10.0.0.2").unwrap(), Removal::Leave("node2".to_owned()));
+        assert!(
+            by_address("10.0.0.9").unwrap_err().to_string().contains("belongs to the machine at 10.0.0.2")
+        );
+    }
+
+    #[test]
+    fn the_question_says_what_is_left() {
+        let mut status = cluster();
+        assert_eq!(consequence(&status, "node4"), "The servers stay as they are.");
+        assert!(consequence(&status, "node2").starts_with("2 running servers will be left. An agent then"));
+        status.wanted.spares = 0;
+        assert!(consequence(&status, "node2").ends_with("the API stops if one more server fails."));
     }
 
     fn unheard(number: u8) -> NodeInfo {

@@ -9,6 +9,7 @@ use crate::edge::fs::mounts::Mounts;
 use crate::k3s::Paths;
 use crate::k3s::config::render::is_musters_service;
 use crate::report::discarded;
+use crate::types::Unread;
 
 /// Where k3s keeps local volumes, in its data directory.
 pub(crate) const VOLUMES: &str = "storage";
@@ -43,10 +44,11 @@ const OF_MUSTER: [&str; 8] = [
 ];
 
 /// Whether k3s's unit was written by Muster. `None` if it has no unit.
-pub(crate) fn has_musters_unit(root: &Path) -> Option<bool> {
+pub(crate) fn has_musters_unit(root: &Path) -> Result<Option<bool>, Unread> {
     let units =
-        K3S_UNITS.iter().map(|unit| fs::known_text(&root.join(unit))).filter(|text| !text.is_absent());
-    units.map(|text| text.yes().is_some_and(|text| is_musters_service(text))).reduce(|all, one| all && one)
+        K3S_UNITS.iter().filter_map(|unit| fs::known_text(&root.join(unit)).into_result().transpose());
+    let units: Vec<String> = units.collect::<Result<_, _>>()?;
+    Ok(units.iter().map(|text| is_musters_service(text)).reduce(|all, one| all && one))
 }
 
 /// The files of k3s. Its units come last, because a second attempt needs them to see that this k3s is
@@ -159,7 +161,8 @@ mod tests {
 
     #[test]
     fn the_unit_of_another_installer_is_recognised() {
-        assert_eq!(has_musters_unit(host(&[]).0.path()), None);
-        assert_eq!(has_musters_unit(host(&["etc/systemd/system/k3s.service"]).0.path()), Some(false));
+        assert_eq!(has_musters_unit(host(&[]).0.path()), Ok(None));
+        assert_eq!(has_musters_unit(host(&["etc/systemd/system/k3s.service"]).0.path()), Ok(Some(false)));
+        assert!(has_musters_unit(host(&["etc/systemd/system/k3s.service/unreadable"]).0.path()).is_err());
     }
 }

@@ -10,20 +10,19 @@
 
 pub(super) mod installed;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
 
-use super::remove::leave;
-use super::remove::reset::{self, Refusal};
+use super::remove::wipe_check::WipeCheck;
+use super::remove::{leave, reset};
 use super::terminal::follow::{Progress, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
 use crate::decide::heal::LeaveRequest;
+use crate::decide::heal::admission::wipe::Wipe;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::systemd::{self, Init};
@@ -33,8 +32,8 @@ use crate::host::{self, LocalMachine, StepReport, Tree};
 use crate::k3s::service::leftovers;
 use crate::k3s::{PACKAGED, Paths};
 use crate::ledger::{self, Data};
+use crate::report::Status;
 use crate::types::{Known, Phase};
-use installed::VOLUMES;
 
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
@@ -58,9 +57,31 @@ struct Uninstall {
     paths: Paths,
     /// False where k3s was installed by somebody else. It then stays, with the host settings that it needs.
     owns_k3s: bool,
-    leaves: bool,
-    /// The last known other servers.
-    servers: BTreeSet<IpAddr>,
+    exit: Exit,
+    check: WipeCheck,
+}
+
+/// How this machine gets out of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Exit {
+    /// It is in no cluster, or that cluster is given up.
+    None,
+    /// Muster leaves. It is started for that, if it is only stopped.
+    Leave,
+    /// Muster is parked or disabled, so the machine just disappears.
+    Stop,
+}
+
+impl Exit {
+    /// A missing or old status shows only that Muster does not run.
+    fn of(is_member: bool, status: Option<&Status>, is_enabled: bool) -> Self {
+        match status.filter(|status| !status::is_old(status)) {
+            Some(status) if status.phase != Phase::Parked && status.certificate.is_some() => Self::Leave,
+            _ if !is_member => Self::None,
+            None if is_enabled => Self::Leave,
+            Some(_) | None => Self::Stop,
+        }
+    }
 }
 
 pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
@@ -68,34 +89,44 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let (runtime, status) = (runtime()?, ctx.status().ok());
     let paths = Paths::new(&data_dir(ctx), &ctx.state_dir());
-    let is_member = status.as_ref().is_some_and(|status| {
-        !status::is_old(status) && status.certificate.is_some() && status.phase != Phase::Parked
-    });
-    let peers = status.iter().flat_map(|status| &status.peers);
+    let record = ledger::peek(&paths.state_dir);
+    let role = record.as_ref().ok().and_then(|record| record.as_ref()?.role());
+    let is_enabled = runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
+    let exit = Exit::of(role.is_some() || record.is_err(), status.as_ref(), is_enabled);
+    let has_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
     let plan = Uninstall {
         args,
-        owns_k3s: owns_k3s(&paths),
-        leaves: is_member && !args.give_up_cluster,
-        servers: peers.filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect(),
+        owns_k3s: owns_k3s(&paths, has_data)?,
+        exit: if args.give_up_cluster { Exit::None } else { exit },
+        check: WipeCheck::new(ctx, &paths, None, args.give_up_cluster),
         paths,
     };
-    if let Err(reason) = runtime.block_on(plan.guard(plan.leaves)) {
+    let leaves = plan.exit == Exit::Leave;
+    if let Err(reason) =
+        runtime.block_on(plan.guard(if leaves { Wipe::LeaveAndUninstall } else { Wipe::Uninstall }))
+    {
         bail!("nothing was changed: {reason}");
     }
     plan.describe();
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    if plan.leaves && !leave(ctx, &plan.paths.state_dir)? {
-        bail!("this machine could not leave its cluster, and nothing was removed");
+    if leaves {
+        if is_enabled {
+            runtime.block_on(init.start("muster"))?;
+        }
+        if !leave(ctx, &plan.paths.state_dir)? {
+            bail!("this machine could not leave its cluster, and nothing was removed");
+        }
     }
+    let name = ctx.status().map_or_else(|_| "NAME".to_owned(), |status| status.node.name);
     runtime.block_on(plan.stop(&*init))?;
     if let Err(error) = runtime.block_on(plan.remove(&*init)) {
         bail!("{error:#}. To continue, run this command again");
     }
     println!("Muster is uninstalled.");
-    if let Some(status) = status.filter(|status| plan.leaves && status.node.role == Role::Agent) {
-        println!("To delete this machine's Node, on a server: muster remove {}", status.node.name);
+    if plan.exit != Exit::None && role == Some(Role::Agent) {
+        println!("To delete this machine's Node, on a server: muster remove {name}");
     }
     if fs::known_there(Path::new(PACKAGED)).assume_absent("it is only a hint").is_some() {
         println!("Its package is still installed: apt purge muster, or rpm -e muster");
@@ -111,16 +142,15 @@ fn data_dir(ctx: &Invocation) -> PathBuf {
     set.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
 }
 
-fn owns_k3s(paths: &Paths) -> bool {
-    let has_data = ledger::peek(&paths.state_dir)
-        .is_ok_and(|record| record.is_some_and(|record| record.data != Data::None));
+/// `has_data` is whether the ledger shows data of k3s.
+fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
     let is_unused = || {
         let is_empty = ["server/db", "agent/containerd"]
             .iter()
             .all(|name| fs::known_there(&paths.data_dir.join(name)).is_absent());
         is_empty && host::k3s_process(&Tree::new(&paths.root)).is_absent()
     };
-    installed::has_musters_unit(&paths.root).unwrap_or_else(|| has_data || is_unused())
+    Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| has_data || is_unused()))
 }
 
 /// False if the machine remains a member.
@@ -141,18 +171,21 @@ fn leave(ctx: &Invocation, state_dir: &Path) -> anyhow::Result<bool> {
 }
 
 impl Uninstall {
-    async fn guard(&self, leaves_first: bool) -> Result<(), Refusal> {
-        if self.args.give_up_cluster || !self.owns_k3s {
-            return Ok(());
-        }
-        reset::may_uninstall(&self.paths, &self.servers, leaves_first).await
+    async fn guard(&self, wipe: Wipe) -> anyhow::Result<()> {
+        if self.owns_k3s { self.check.run(wipe).await.map(drop) } else { Ok(()) }
     }
 
     fn describe(&self) {
         let Paths { data_dir, state_dir, .. } = &self.paths;
         let mut steps = Vec::new();
-        if self.leaves {
-            steps.push("This machine leaves the cluster. Its pods move to other machines.".to_owned());
+        match self.exit {
+            Exit::Leave => steps.push("This machine leaves the cluster. Its pods move to other machines.".to_owned()),
+            Exit::Stop => steps.push(
+                "Muster is parked or disabled, so this machine cannot leave first. Its pods end without regard to disruption \
+                 budgets. To move them, first run on a server: kubectl drain NAME"
+                    .to_owned(),
+            ),
+            Exit::None => {}
         }
         if self.owns_k3s {
             steps.push("Muster, k3s and all pods stop here.".to_owned());
@@ -176,15 +209,13 @@ impl Uninstall {
         if self.args.give_up_cluster && self.owns_k3s {
             paragraph!("Danger: if this is the last server, the cluster and its data are lost for good.");
         }
-        let volumes = data_dir.join(VOLUMES);
-        let names = fs::known_names(&volumes);
-        if self.owns_k3s && !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty()) {
+        if self.owns_k3s {
             let fate = if self.args.delete_volumes {
                 "are deleted, too"
             } else {
                 "stay. To delete them, add --delete-volumes"
             };
-            paragraph!("The local volumes in {} {fate}.", volumes.display());
+            leave::name_volumes(data_dir, fate);
         }
     }
 
@@ -194,7 +225,7 @@ impl Uninstall {
         if self.owns_k3s {
             services.extend(reset::stop_installed(init, &K3S_SERVICES).await?);
         }
-        if let Err(reason) = self.guard(false).await {
+        if let Err(reason) = self.guard(Wipe::Uninstall).await {
             // Muster starts the right k3s service itself.
             if services.contains(&"muster") {
                 init.start("muster").await?;
@@ -248,4 +279,20 @@ impl Uninstall {
 fn delete(files: &[PathBuf]) -> anyhow::Result<()> {
     let Known::Yes(mounts) = Mounts::now() else { bail!("the mounted file systems cannot be listed") };
     files.iter().try_for_each(|file| installed::delete(file, &mounts))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_leaves_first_although_its_status_is_missing_or_old() {
+        let mut status = crate::report::testing::cluster();
+        assert_eq!(Exit::of(true, None, true), Exit::Leave);
+        assert_eq!(Exit::of(true, Some(&status), true), Exit::Leave);
+        assert_eq!(Exit::of(true, None, false), Exit::Stop, "an interrupted uninstall has disabled Muster");
+        assert_eq!(Exit::of(false, None, true), Exit::None);
+        (status.written_unix, status.phase) = (crate::edge::clock::wall_seconds(), Phase::Parked);
+        assert_eq!(Exit::of(true, Some(&status), true), Exit::Stop);
+    }
 }

@@ -602,7 +602,22 @@ pub(super) fn places(ctx: &mut Context, kind: Kind) -> Result<()> {
     ctx.fact_seconds("left_seconds", began);
     ctx.until("the Node of the machine that left is gone", 60, || {
         Ok((!nodes(&rest[0])?.contains_key(&leaver.name)).then_some(()))
-    })
+    })?;
+
+    // Only the token opens the keys in the database.
+    rest[1].shell("systemctl stop k3s")?;
+    let last = rest[0].inside(
+        &["sh", "-c", "systemctl stop muster; rm -f /run/muster/status.json; muster uninstall --yes"],
+        ctx.limit(60),
+    )?;
+    ensure!(
+        !last.success() && last.stderr.contains("only copy of the token"),
+        "{}{}",
+        last.stdout,
+        last.stderr
+    );
+    rest[0].shell("systemctl start muster")?;
+    rest[1].shell("systemctl start k3s").map(drop)
 }
 
 /// The moment at which the founder loses power.

@@ -105,7 +105,12 @@ fn repair(ctx: &mut Context) -> Result<()> {
     ensure!(all_read(&lab.hosts, &names).is_err(), "the servers share a key");
     let first = &lab.hosts[0];
     ctx.says(first, "secrets-keys-differ", 90)?;
-    for command in [["muster", "health", "--all"], ["muster", "secrets", "rotate"]] {
+    for command in [
+        ["muster", "health", "--all"],
+        ["muster", "secrets", "rotate"],
+        ["muster", "uninstall", "--yes"],
+        ["muster", "reset", "--yes"],
+    ] {
         let done = first.inside(&command, COMMAND_TIMEOUT)?;
         let said = format!("{}{}", done.stdout, done.stderr);
         ensure!(!done.success() && said.contains("muster secrets repair"), "{said}");

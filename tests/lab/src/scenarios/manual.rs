@@ -118,7 +118,13 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
 
     let uninstall = commands("docs/install.md", "Uninstall")?;
     ensure!(uninstall == ["muster uninstall"], "one command uninstalls: {uninstall:?}");
-    typed(other, "muster uninstall --yes", &mut said)?;
+    // A member leaves first, also if Muster does not run.
+    typed(
+        other,
+        "systemctl stop muster && rm -f /run/muster/status.json && muster uninstall --yes",
+        &mut said,
+    )?;
+    ensure!(said.contains("Leave the cluster"), "it did not leave: {said}");
     // The last server has the only copy of the cluster.
     typed(host, "! muster uninstall --yes && muster uninstall --give-up-cluster --yes", &mut said)?;
     let left = host.shell("ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster /var/lib/rancher 2>/dev/null; pgrep -l 'k3s|muster'; true")?;

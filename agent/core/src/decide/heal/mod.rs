@@ -10,6 +10,7 @@
 //! and alone removes, promotes and demotes, one change at a time. Everything here is a function from values
 //! to values; the effects are in the program's `engine`.
 
+pub mod admission;
 mod choose;
 mod due;
 pub mod guard;

@@ -17,7 +17,7 @@ use super::quorum::{has_vote, lists, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
-use crate::types::{KeyState, KeyStep, Phase, Rule, Why};
+use crate::types::{KeyState, KeyStep, Known, Phase, Rule, Why};
 
 /// k3s writes its files first and the datastore second. It would refuse to start after a stop between the
 /// two.
@@ -158,6 +158,20 @@ pub(in crate::decide) fn keys_differ(seen: &Observed) -> Option<Why> {
     };
     let detail = format!("{name} and this server have different keys, and cannot read each other's Secrets");
     Some(Why::new(Rule::SecretsKeysDiffer, detail, next))
+}
+
+/// Whether this server has a key that another one lacks. That is unknown until the Nodes have caught up.
+pub(super) fn has_own_key(seen: &Observed) -> Known<Why> {
+    match (keys_differ(seen), &seen.heal.nodes) {
+        (Some(why), _) => Known::Yes(why),
+        (None, Known::Unknown(unread)) if seen.heal.restart.keys.count > Some(0) => {
+            Known::Unknown(unread.clone())
+        }
+        _ if with_other_keys(seen, &seen.heal).is_some() => {
+            Known::unknown("the keys of the other servers", "their Nodes may be out of date")
+        }
+        _ => Known::Absent,
+    }
 }
 
 /// Why it is not certain that every server uses these keys.

@@ -354,6 +354,20 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
 }
 
 #[test]
+fn a_restore_does_not_stop_k3s_while_another_server_would_ignore_it() {
+    let ours = settings(&[]);
+    let mut seen = stranded(&ours);
+    let born = seen.record.certificate.clone().unwrap();
+    let adoption = Some(Box::new(crate::types::AdoptionClaim { watched: true, ..Default::default() }));
+    hears(&mut seen, Claim { adoption, ..server(2, &born, &ours) }, &ours);
+    heal_of(&mut seen).requests.recover =
+        Some(RecoverRequest { restores: Some("latest".into()), ..request() });
+    let plan = decide(&seen, &ours);
+    assert_eq!(rule(&plan), "recovery-refused", "{:?}", plan.why);
+    assert!(plan.why[0].detail.contains("only watches k3s on node2"), "{:?}", plan.why);
+}
+
+#[test]
 fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
     let ours = settings(&[]);
     let mut seen = stranded(&ours);

@@ -1,37 +1,6 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::types::CaHash;
-
-fn seen(data: bool, others: usize, voters: Option<usize>, alive: usize) -> ResetFacts {
-    ResetFacts {
-        ca: Some(CaHash::from_digest(&[7; 32])),
-        data,
-        others: (1..=others as u8).map(|n| IpAddr::from([10, 0, 0, n])).collect(),
-        voters: voters.map(|count| (0..count).map(|n| format!("node{n}")).collect()),
-        alive,
-    }
-}
-
-#[test]
-fn a_machine_that_may_have_the_only_data_forgets_nothing() {
-    assert_eq!(judge(&ResetFacts::default(), false), Ok(()), "it holds nothing of a cluster");
-    assert_eq!(judge(&seen(false, 1, None, 0), false), Ok(()), "an agent has no database");
-    assert_eq!(judge(&seen(true, 2, Some(3), 2), false), Ok(()));
-    let refused = [
-        // No other server exists; another server lists no voters; the others have no quorum without this one.
-        (seen(true, 0, None, 0), "only copy"),
-        (seen(false, 0, None, 0), "second one"),
-        (seen(true, 1, None, 0), "do not report"),
-        (seen(true, 1, Some(2), 1), "2 servers"),
-        (seen(true, 1, Some(3), 1), "too few"),
-    ];
-    for (seen, why) in refused {
-        let said = judge(&seen, false).unwrap_err().to_string();
-        assert!(said.contains(why) && said.contains("muster reset --give-up-cluster"), "{said}");
-        assert_eq!(judge(&seen, true), Ok(()), "a person knows that nobody needs it");
-    }
-}
 
 #[test]
 fn everything_is_moved_and_what_serves_the_new_node_stays() {

@@ -1,0 +1,195 @@
+//! The table itself, and the pairs of procedures that would harm each other.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::wipe::{Wipe, WipeFacts, admit_deletion};
+use super::*;
+use crate::decide::heal::tests::{healer, node};
+use crate::decide::heal::{KeysSeen, LeaveRequest, NodeSeen, Remedy};
+use crate::decide::tests::{address, decide, heal_of, hears, server, settings, view};
+use crate::decide::{Act, Observed};
+use crate::founding::testing::{certificate, id};
+use crate::gossip::{Claim, Role, Unwell};
+use crate::ledger::{Data, RecoveryStep};
+use crate::types::KeyState;
+
+#[test]
+fn an_unknown_hazard_stops_what_a_present_one_stops() {
+    for (&operation, &hazard) in
+        Operation::ALL.iter().flat_map(|one| Hazard::ALL.iter().map(move |other| (one, other)))
+    {
+        for fact in
+            [Known::Yes(Why::new(Rule::Removing, "it is so", "wait")), Known::unknown("it", "no answer")]
+        {
+            let find = |asked| if asked == hazard { fact.clone() } else { Known::Absent };
+            let stops = |moment| admit(operation, moment, find).err().map(|refusal| refusal.hazard);
+            let verdict = operation.under(hazard);
+            assert_eq!(stops(Moment::Act), (verdict != Verdict::Allow).then_some(hazard));
+            assert_eq!(stops(Moment::Request), (verdict == Verdict::Refuse).then_some(hazard));
+        }
+    }
+}
+
+/// One of so many healthy servers.
+fn one_of(servers: u8) -> Observed {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    (2..=servers).for_each(|number| hears(&mut seen, server(number, &born, &ours), &ours));
+    seen.k3s.members = Known::Yes((1..=servers).map(crate::decide::tests::etcd_voter).collect());
+    heal_of(&mut seen).nodes = Known::Yes((1..=servers).map(node).collect());
+    seen
+}
+
+fn leaving(servers: u8) -> Observed {
+    let mut seen = one_of(servers);
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    seen
+}
+
+fn claim_of(seen: &mut Observed, number: u8) -> &mut Claim {
+    view(seen).peers.get_mut(&id(number)).unwrap().claim_mut()
+}
+
+/// What a server that was asked to leave reports in place of leaving.
+fn stays(seen: &Observed) -> Option<String> {
+    let plan = decide(seen, &settings(&[]));
+    let leaves =
+        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Demote { name, .. }, .. } if name == "node1");
+    let why = plan.why.iter().find(|why| why.is_any(&[Rule::LeaveRefused, Rule::LeavingWaits]));
+    assert_eq!(plan.acts.iter().any(leaves), why.is_none(), "{plan:?}");
+    why.map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
+}
+
+fn keys(text: &str) -> KeyState {
+    KeyState(text.to_owned())
+}
+
+#[test]
+fn a_server_that_may_have_the_only_key_does_not_leave() {
+    let with_keys = |shown: [&str; 3]| {
+        let mut seen = leaving(3);
+        seen.now += Duration::from_secs(60);
+        let heal = heal_of(&mut seen);
+        heal.restart.keys = KeysSeen { on_disk: Some(keys(shown[0])), count: Some(1), ..KeysSeen::default() };
+        let nodes =
+            (1..).zip(shown).map(|(number, state)| NodeSeen { keys: Some(keys(state)), ..node(number) });
+        heal.nodes = Known::Yes(nodes.collect());
+        seen
+    };
+    assert_eq!(stays(&with_keys(["start-a"; 3])), None);
+    let mut differ = with_keys(["start-a", "start-b", "start-c"]);
+    assert!(stays(&differ).is_some(), "the difference is too young to be reported");
+    heal_of(&mut differ).since.keys_differ = Some(Duration::ZERO);
+    let said = stays(&differ).unwrap();
+    assert!(said.starts_with("leave-refused") && said.contains("muster secrets repair"), "{said}");
+    heal_of(&mut differ).nodes = Known::unknown("the Nodes", "no answer");
+    assert!(stays(&differ).unwrap().contains("the Nodes"));
+}
+
+#[test]
+fn a_server_does_not_leave_while_another_one_restarts() {
+    let unwell = |lasts| Some(Unwell { cause: "no DNS".into(), lasts });
+    let mut down = leaving(5);
+    (claim_of(&mut down, 3).voter, claim_of(&mut down, 3).api) = (None, None);
+    assert!(stays(&down).unwrap().contains("waits until node3 votes"));
+    let mut checked = leaving(3);
+    claim_of(&mut checked, 3).restart.unwell = unwell(false);
+    assert!(stays(&checked).unwrap().contains("waits until node3 is well"));
+    heal_of(&mut checked).restart.wellness.unwell = unwell(true);
+    assert_eq!(stays(&checked), None, "two broken servers must not hold each other");
+}
+
+fn addresses(count: u8) -> std::collections::BTreeSet<IpAddr> {
+    (2..2 + count).map(address).collect()
+}
+
+/// A server of three whose two others answer.
+fn server_to_wipe() -> WipeFacts {
+    WipeFacts {
+        is_watched: Known::Absent,
+        knows_cluster: true,
+        has_data: true,
+        keys: Known::Absent,
+        servers: addresses(2),
+        voters: [(1..=3).map(|number| format!("node{number}")).collect()].into(),
+        voting: addresses(2),
+        ..WipeFacts::default()
+    }
+}
+
+fn refusal(facts: &WipeFacts, wipe: Wipe) -> String {
+    facts.admit(wipe, false).err().map(|refusal| refusal.to_string()).unwrap_or_default()
+}
+
+#[test]
+fn a_machine_that_may_have_the_only_data_keeps_it() {
+    let alone = || WipeFacts { servers: addresses(0), voting: addresses(0), ..server_to_wipe() };
+    let new = WipeFacts { knows_cluster: false, has_data: false, ..alone() };
+    let agent = WipeFacts { has_data: false, voters: Default::default(), ..server_to_wipe() };
+    for facts in [server_to_wipe(), new, agent] {
+        assert_eq!(facts.admit(Wipe::Reset, false), Ok(()), "{facts:?}");
+    }
+    for (facts, cause) in [
+        (alone(), "only copy"),
+        (WipeFacts { has_data: false, ..alone() }, "second one"),
+        (WipeFacts { voters: Default::default(), ..server_to_wipe() }, "do not report"),
+        (WipeFacts { voting: addresses(1), ..server_to_wipe() }, "too few"),
+        (
+            WipeFacts { voting: addresses(1), slow: [address(3)].into(), ..server_to_wipe() },
+            "did not answer in time",
+        ),
+    ] {
+        assert!(refusal(&facts, Wipe::Reset).contains(cause), "{cause}: {facts:?}");
+        assert_eq!(facts.admit(Wipe::Reset, true), Ok(()), "a person knows that nobody needs it");
+    }
+}
+
+#[test]
+fn the_last_server_of_an_external_database_keeps_its_token() {
+    let external =
+        WipeFacts { is_external: true, has_data: false, voters: Default::default(), ..server_to_wipe() };
+    assert_eq!(refusal(&external, Wipe::Uninstall), "");
+    let last = WipeFacts { servers: addresses(0), ..external };
+    assert!(refusal(&last, Wipe::Uninstall).contains("only copy of the token"));
+    assert!(refusal(&last, Wipe::LeaveAndUninstall).contains("only copy of the token"));
+    assert_eq!(refusal(&last, Wipe::Reset), "");
+}
+
+#[test]
+fn the_only_key_to_some_secrets_is_not_wiped() {
+    let unread = || Known::unknown("it", "no answer");
+    for (own, theirs, may) in [
+        (Known::Yes(keys("start-a")), Some(["start-a", "start-b"]), true),
+        (Known::Yes(keys("start-a")), Some(["start-b", "start-c"]), false),
+        (Known::Yes(keys("start-a")), None, false),
+        (Known::Yes(keys("start-a")), Some(["reencrypt_finished-b"; 2]), true),
+        (Known::Yes(keys("reencrypt_finished-a")), None, true),
+        (Known::Yes(keys("")), Some(["start-b"; 2]), false),
+        (unread(), Some(["start-b"; 2]), false),
+    ] {
+        let their_keys = theirs.map_or_else(Known::default, |theirs| Known::Yes(theirs.map(keys).into()));
+        let facts = WipeFacts { keys: own, their_keys, ..server_to_wipe() };
+        for wipe in [Wipe::Reset, Wipe::LeaveAndUninstall, Wipe::Uninstall] {
+            assert_eq!(
+                facts.admit(wipe, false).err().map(|refusal| refusal.hazard),
+                (!may).then_some(Hazard::KeysDiffer)
+            );
+        }
+    }
+}
+
+#[test]
+fn moved_data_is_not_deleted_while_it_may_be_the_last_copy() {
+    let cluster = certificate(1).cluster_id.clone();
+    let member = Data::Member { role: Role::Server, cluster: cluster.clone() };
+    let recovering = Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
+    let stops = |data, serves| admit_deletion(data, &serves).err().map(|refusal| refusal.hazard);
+    assert_eq!(stops(&member, Known::Yes(true)), None);
+    assert_eq!(stops(&recovering, Known::Yes(true)), Some(Hazard::Recovery));
+    for (data, serves) in
+        [(&Data::None, Known::Yes(true)), (&member, Known::Yes(false)), (&member, Known::default())]
+    {
+        assert_eq!(stops(data, serves), Some(Hazard::NotServing));
+    }
+}

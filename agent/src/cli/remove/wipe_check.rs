@@ -1,0 +1,236 @@
+//! Reads the facts by which `muster reset` and `muster uninstall` are admitted: this machine's disk, and the
+//! answers of the other servers.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::cli::{Invocation, adopt};
+use crate::decide::heal::admission::Hazard;
+use crate::decide::heal::admission::wipe::{Wipe, WipeFacts};
+use crate::edge::fs;
+use crate::edge::http::Http;
+use crate::edge::net::netif;
+use crate::gossip::Role;
+use crate::k3s::config::spec::server_url;
+use crate::k3s::facts::ListedMember;
+use crate::k3s::kube::{KubeApi, NodeInfo};
+use crate::k3s::secrets::key_file;
+use crate::k3s::supervisor::SupervisorApi;
+use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, probe};
+use crate::ledger;
+use crate::types::{CaHash, Datastore, KeyState, Known, Secret, try_yes, url_host};
+
+/// How often a slow server is asked before a refusal, and the pause in between.
+const ATTEMPTS: usize = 4;
+const PAUSE: Duration = Duration::from_secs(2);
+
+pub(crate) struct WipeCheck {
+    paths: Paths,
+    /// The servers in the last status, however old it is, and those of an earlier run: a machine that has left no
+    /// longer has k3s's files, which name them.
+    heard: RefCell<BTreeSet<IpAddr>>,
+    /// k3s's server password, if its token file is gone.
+    password: Option<Secret>,
+    gives_up_cluster: bool,
+}
+
+/// What a server answered.
+struct Answer {
+    members: Known<Vec<ListedMember>>,
+    nodes: Known<Vec<NodeInfo>>,
+}
+
+impl WipeCheck {
+    pub(crate) fn new(
+        ctx: &Invocation,
+        paths: &Paths,
+        password: Option<Secret>,
+        gives_up_cluster: bool,
+    ) -> Self {
+        let peers = ctx.status().into_iter().flat_map(|status| status.peers);
+        let heard = peers.filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect();
+        Self { paths: paths.clone(), heard: RefCell::new(heard), password, gives_up_cluster }
+    }
+
+    /// Returns the other servers that answer, or the refusal.
+    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let paths = &self.paths;
+        let (disk, config) = (probe::disk(paths), probe::config(paths));
+        // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.
+        let record = ledger::peek(&paths.state_dir).ok().flatten();
+        let token =
+            config.yes().and_then(|config| fs::known_text(config.token_file.as_ref()?).yes().cloned());
+        let pinned = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
+            TokenForm::Full { ca, .. } => Some(ca),
+            _ => None,
+        });
+        let certified = || Some(record.as_ref()?.certificate.as_ref()?.ca_hash.clone());
+        let ca = disk.ca.yes().cloned().or(pinned).or_else(certified);
+        let password = token.map(|token| TokenFile::password(&token)).or_else(|| self.password.clone());
+
+        let mut servers = self.heard.borrow().clone();
+        servers.extend(
+            config.yes().and_then(|config| url_host(config.server.as_deref()?).parse::<IpAddr>().ok()),
+        );
+        if let Some(record) = &record {
+            servers.extend(record.voters.values());
+            servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
+        }
+        servers.retain(|address| netif::lacks(*address));
+        let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
+        let mut facts = WipeFacts {
+            is_watched: adopt::watched(paths),
+            ledger: record.map(|record| record.data),
+            knows_cluster: ca.is_some() || disk.ca.is_unknown(),
+            has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),
+            is_external,
+            keys: own_keys(paths),
+            ..WipeFacts::default()
+        };
+        if let Some(ca) = &ca {
+            // An agent has no right to the members, and needs none.
+            let password = password.filter(|_| facts.has_data && !is_external);
+            let (http, wants_nodes) = (Http::new(), !facts.keys.is_absent());
+            let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
+            poll(&mut facts, servers, ask, |facts| facts.admit(wipe, self.gives_up_cluster).is_ok()).await;
+        }
+        self.heard.borrow_mut().extend(&facts.servers);
+        let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
+        match facts.admit(wipe, self.gives_up_cluster) {
+            Ok(()) => Ok(facts.servers),
+            Err(refusal) if refusal.hazard == Hazard::Watched => bail!(refusal),
+            Err(refusal) => bail!(
+                "{refusal}.\nOnly if nobody needs that cluster any more: muster {command} --give-up-cluster"
+            ),
+        }
+    }
+
+    /// Absent if no server of this cluster is at the address.
+    async fn ask(
+        &self,
+        http: &Http,
+        address: IpAddr,
+        ca: &CaHash,
+        password: Option<&Secret>,
+        wants_nodes: bool,
+    ) -> Known<Answer> {
+        let (api, base) = (SupervisorApi::new(http), server_url(address));
+        if !netif::lacks(address) {
+            return Known::Absent;
+        }
+        let bundle = try_yes!(api.cacerts(&base).await);
+        if bundle.hash() != ca {
+            return Known::Absent;
+        }
+        let members =
+            if password.is_some() { api.members(&base, &bundle, password).await } else { Known::Absent };
+        let nodes = match KubeApi::through(http, K3sRole::Server, &self.paths, &base) {
+            Known::Yes(api) if wants_nodes => Known::of_result(
+                "the servers' Nodes",
+                api.nodes("node-role.kubernetes.io/control-plane").await,
+            ),
+            Known::Yes(_) | Known::Absent | Known::Unknown(_) => Known::Absent,
+        };
+        Known::Yes(Answer { members, nodes })
+    }
+}
+
+fn own_keys(paths: &Paths) -> Known<KeyState> {
+    match key_file::count(paths) {
+        Known::Absent | Known::Yes(0) => Known::Absent,
+        Known::Yes(_) | Known::Unknown(_) => key_file::state(paths).or_else(Known::default),
+    }
+}
+
+/// Asks these servers, and those that they list. Slow ones are asked again until the answers are enough.
+async fn poll(
+    facts: &mut WipeFacts,
+    mut open: BTreeSet<IpAddr>,
+    ask: impl AsyncFn(IpAddr) -> Known<Answer>,
+    is_enough: impl Fn(&WipeFacts) -> bool,
+) {
+    let (mut seen, mut nodes) = (open.clone(), None);
+    for attempt in 1..=ATTEMPTS {
+        while let Some(address) = open.pop_first() {
+            let answer = ask(address).await;
+            let is_partial = |answer: &Answer| answer.members.is_unknown() || answer.nodes.is_unknown();
+            if answer.is_unknown() || answer.yes().is_some_and(is_partial) {
+                facts.slow.insert(address);
+            }
+            let Known::Yes(answer) = answer else { continue };
+            facts.servers.insert(address);
+            nodes = answer.nodes.yes().cloned().or(nodes);
+            let Known::Yes(members) = answer.members else { continue };
+            let at = |member: &ListedMember| {
+                member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok())
+            };
+            let voters = || members.iter().filter(|member| !member.is_learner);
+            facts.voting.extend(voters().filter_map(at).filter(|at| *at == address));
+            facts.voters.insert(voters().map(|member| member.name.clone()).collect());
+            open.extend(members.iter().filter_map(at).filter(|at| seen.insert(*at)));
+        }
+        if let Some(nodes) = &nodes {
+            let answers =
+                |node: &&NodeInfo| facts.servers.iter().any(|at| node.addresses.contains(&at.to_string()));
+            let shown =
+                nodes.iter().filter(answers).filter_map(|node| node.annotations.get(key_file::ANNOTATION));
+            facts.their_keys = Known::Yes(shown.cloned().map(KeyState).collect());
+        } else {
+            facts.their_keys =
+                Known::unknown("the keys of the other servers", "no server lists its Nodes for this one");
+        }
+        if facts.slow.is_empty() || attempt == ATTEMPTS || is_enough(facts) {
+            return;
+        }
+        open = std::mem::take(&mut facts.slow);
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// The refusal of a reset on the first of three servers, while the third times out so often.
+    async fn refusal(timeouts: usize) -> Option<String> {
+        let member = |n: u64| ListedMember {
+            id: n,
+            name: format!("node{n}"),
+            peer_urls: vec![format!("https://10.0.0.{n}:2380")],
+            is_learner: false,
+            datastore: Datastore::Etcd,
+        };
+        let left = Cell::new(timeouts);
+        let ask = async |address: IpAddr| match &*address.to_string() {
+            "10.0.0.1" => Known::Absent,
+            "10.0.0.3" if left.replace(left.get().saturating_sub(1)) > 0 => Known::unknown("it", "timed out"),
+            _ => Known::Yes(Answer {
+                members: Known::Yes((1..=3).map(member).collect()),
+                nodes: Known::Absent,
+            }),
+        };
+        let mut facts = WipeFacts {
+            is_watched: Known::Absent,
+            knows_cluster: true,
+            has_data: true,
+            keys: Known::Absent,
+            ..WipeFacts::default()
+        };
+        poll(&mut facts, [[10, 0, 0, 2].into()].into(), ask, |facts| facts.admit(Wipe::Reset, false).is_ok())
+            .await;
+        facts.admit(Wipe::Reset, false).err().map(|refusal| refusal.to_string())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_server_is_asked_again_and_never_called_dead() {
+        assert_eq!(refusal(ATTEMPTS - 1).await, None);
+        let said = refusal(ATTEMPTS).await.unwrap();
+        assert!(said.starts_with("10.0.0.3 did not answer in time") && said.contains("try again"), "{said}");
+    }
+}
