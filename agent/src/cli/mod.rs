@@ -162,8 +162,9 @@ pub fn main() -> ExitCode {
         Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(ctx),
         Command::Leave { on_poweroff: true, .. } => run_async(remove::leave::leave_on_poweroff(ctx)),
-        Command::Leave { reason, yes, cancel, wait, .. } => {
-            remove::leave::leave(ctx, &reason, yes, cancel, wait)
+        Command::Leave { cancel: true, .. } => remove::leave::cancel(ctx),
+        Command::Leave { reason, ignore_budgets, yes, wait, .. } => {
+            remove::leave::leave(ctx, &reason, ignore_budgets, yes, wait)
         }
         Command::Invite(args) => invite::invite(ctx, args),
         Command::Remove(args) => remove::remove(ctx, &args),

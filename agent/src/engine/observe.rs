@@ -148,12 +148,13 @@ impl Real {
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
         warnings.extend(reported::<MusterProgress>(state).err());
+        // The request of a power-off is the more urgent one.
         let (leave, stays) =
-            match reported(state).transpose().or_else(|| reported(run).transpose()).transpose() {
+            match reported(run).transpose().or_else(|| reported(state).transpose()).transpose() {
                 Ok(leave) => (leave, None),
                 // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
                 Err(why) if record.data == Data::None => {
-                    (Some(LeaveRequest { reason: why.detail.to_string() }), None)
+                    (Some(LeaveRequest::new(why.detail.to_string())), None)
                 }
                 Err(why) => (None, Some(why)),
             };

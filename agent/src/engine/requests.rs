@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn only_an_operator_replaces_a_damaged_request() {
-        let (state, request) = (tempfile::tempdir().unwrap(), LeaveRequest { reason: "old".to_owned() });
+        let (state, request) = (tempfile::tempdir().unwrap(), LeaveRequest::new("old"));
         fs::write_atomic(&path::<LeaveRequest>(state.path()), b"{", 0o600).unwrap();
         assert!(save(state.path(), &request).is_err());
         leave(state.path(), &request).unwrap();

@@ -422,7 +422,7 @@ impl World {
     pub fn leave(&mut self, number: u8) {
         let now = self.now;
         let machine = self.machine(number);
-        machine.healer.leave = Some(LeaveRequest { reason: "told to".to_owned() });
+        machine.healer.leave = Some(LeaveRequest::new("told to"));
         machine.next = machine.next.min(now);
         self.say(number, || "is told to leave".to_owned());
     }

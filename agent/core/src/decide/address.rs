@@ -126,7 +126,7 @@ mod tests {
         let mut seen = serving(&ours);
         record(&mut seen).data = Data::None;
         assert_eq!(hold(&seen, &ours), Some(Act::HoldAddress { may: true }));
-        heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "told to".into() });
+        heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("told to"));
         assert_eq!(hold(&seen, &ours), None);
         heal_of(&mut seen).requests.leave = None;
         record(&mut seen).certificate = None;

@@ -15,7 +15,7 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
-const AGENT: &[Step] = &[waits_for_a_server, moves_its_pods, is_free];
+const AGENT: &[Step] = &[is_not_admitted, waits_for_a_server, moves_its_pods, is_free];
 
 /// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
 /// check.
@@ -169,14 +169,18 @@ fn is_not_listed(case: &Case<'_>) -> Option<Says> {
 
 fn is_not_admitted(case: &Case<'_>) -> Option<Says> {
     let seen = case.seen;
-    // Waiting gains nothing if the machine is about to end, is broken itself, or is half removed.
-    let is_urgent = seen.heal.requests.notice.is_some()
-        || seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts)
-        || seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let operation = if is_urgent { Operation::LeaveAtOnce } else { Operation::Leave };
+    // Waiting for other servers gains nothing if this one is broken itself, and nothing stops a half-removed one.
+    let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let operation = if seen.heal.requests.leave.as_ref()?.unattended || is_half_removed {
+        Operation::LeaveUnattended
+    } else if seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts) {
+        Operation::LeaveBroken
+    } else {
+        Operation::Leave
+    };
     let Refusal { hazard: cause, why } = admit(operation, Moment::Act, |one| hazard(seen, one)).err()?;
-    let needs_a_person =
-        [Hazard::Needed, Hazard::KeysDiffer].contains(&cause) && !hazard(seen, cause).is_unknown();
+    let needs_a_person = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
+        && !hazard(seen, cause).is_unknown();
     if !needs_a_person {
         return waits_to_leave(case, why.next.into_owned());
     }

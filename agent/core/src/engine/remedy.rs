@@ -30,7 +30,7 @@ pub enum NodeChange<'a> {
 /// Why a machine is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainFor {
-    /// It leaves, or gets another role. Pods that do not move in time do not block that.
+    /// It leaves, or gets another role. Only a leave that a person asked for stops at a disruption budget.
     Change,
     /// It reboots. A pod that cannot move blocks the reboot unless it is forced.
     Reboot { forced: bool },

@@ -84,17 +84,26 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
         stop_installed(&*init, &["muster"]).await?;
         let http = Http::new();
         let checks = async {
-            if !before.undoing {
-                guard(ctx, &paths).await?;
-            }
-            let others = other_servers(crate::ledger::peek(&ctx.state_dir())?.as_ref(), status.as_ref());
-            match Handover::plan(&http, &paths, &others).await {
-                Err(cause) if others.is_empty() => {
-                    eprintln!(
-                        "The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}"
-                    );
-                    Ok(None)
+            let keeps_lease = |cause: anyhow::Error| {
+                eprintln!(
+                    "The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}"
+                );
+                Ok(None)
+            };
+            let record = match crate::ledger::peek(&ctx.state_dir()) {
+                Ok(record) => record,
+                // No file of k3s is put back, so the ledger is needed only to name the other servers.
+                Err(damage) if before.undoing || Originals::read(&paths).is_absent() => {
+                    return keeps_lease(damage.into());
                 }
+                Err(damage) => return Err(damage.into()),
+            };
+            if let Some(record) = record.as_ref().filter(|_| !before.undoing) {
+                guard(record, &paths).await?;
+            }
+            let others = other_servers(record.as_ref(), status.as_ref());
+            match Handover::plan(&http, &paths, &others).await {
+                Err(cause) if others.is_empty() => keeps_lease(cause),
                 planned => planned.context("other servers may still run Muster, so k3s must work here first"),
             }
         };
@@ -119,9 +128,8 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 /// The old files must still fit: k3s starts from them next.
-async fn guard(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
-    let Some(record) = crate::ledger::peek(&ctx.state_dir())? else { return Ok(()) };
-    adoption::may_undo(&record).map_err(anyhow::Error::msg)?;
+async fn guard(record: &Record, paths: &Paths) -> anyhow::Result<()> {
+    adoption::may_undo(record).map_err(anyhow::Error::msg)?;
     if record.adoption.as_ref().is_none_or(|adoption| adoption.step == AdoptionStep::Watching) {
         return Ok(());
     }

@@ -148,6 +148,9 @@ pub(super) enum Command {
         /// Do it. Without --yes the command only says what it would do.
         #[arg(long)]
         yes: bool,
+        /// Continue although a disruption budget protects a pod here. That pod ends.
+        #[arg(long, conflicts_with = "cancel")]
+        ignore_budgets: bool,
         /// Take the request back: the machine stays, or joins again.
         #[arg(long, conflicts_with = "yes")]
         cancel: bool,

@@ -16,6 +16,7 @@ use crate::ledger::Data;
 use crate::report::Status;
 use crate::types::{Known, Phase, Rule, brief};
 
+const POWERED_OFF: &str = "powered off";
 /// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the status is read.
@@ -34,12 +35,13 @@ pub(crate) async fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     let run_dir = ctx.run_dir();
     // On a file system of this boot: a machine that is powered on again joins.
-    requests::leave_for_this_boot(&run_dir, &LeaveRequest { reason: "powered off".to_owned() })?;
+    requests::leave_for_this_boot(&run_dir, &LeaveRequest::unattended(POWERED_OFF))?;
     let end = clock::since_boot() + LEAVE_TIMEOUT;
     while clock::since_boot() < end {
         let status = ctx.status()?;
         let says = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
-        if let Some(why) = says(Rule::LeaveRefused) {
+        // The refusal of an earlier request may still be in the status.
+        if let Some(why) = says(Rule::LeaveRefused).filter(|why| why.detail.contains(POWERED_OFF)) {
             println!("this machine goes down as a member: {}", why.detail);
             return Ok(FAILED);
         }
@@ -70,24 +72,25 @@ fn goes_down(jobs: &str) -> bool {
     starts("poweroff.target") || starts("halt.target")
 }
 
-pub(crate) fn leave(
-    ctx: &Invocation,
-    reason: &str,
-    yes: bool,
-    cancel: bool,
-    wait: Wait,
-) -> anyhow::Result<u8> {
-    let state_dir = ctx.state_dir();
-    if cancel {
-        if !requests::withdraw::<LeaveRequest>(&state_dir)? {
-            println!("this machine was not told to leave, so there is nothing to take back");
-            return Ok(DONE);
-        }
+pub(crate) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
+    if requests::withdraw::<LeaveRequest>(&ctx.state_dir())? {
         println!(
             "Taken back. This machine remains a member, or joins again by itself. To follow it: muster why"
         );
-        return Ok(DONE);
+    } else {
+        println!("this machine was not told to leave, so there is nothing to take back");
     }
+    Ok(DONE)
+}
+
+pub(crate) fn leave(
+    ctx: &Invocation,
+    reason: &str,
+    ignores_budgets: bool,
+    yes: bool,
+    wait: Wait,
+) -> anyhow::Result<u8> {
+    let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     match &record.data {
         Data::Member { role: Role::Server, .. } => {
@@ -118,7 +121,10 @@ pub(crate) fn leave(
     if !yes {
         return Ok(unconfirmed());
     }
-    requests::leave(&state_dir, &LeaveRequest { reason: reason.trim().to_owned() })?;
+    requests::leave(
+        &state_dir,
+        &LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds()),
+    )?;
     if !wait.is_wanted() {
         println!("Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel");
         return Ok(DONE);

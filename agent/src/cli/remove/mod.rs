@@ -26,6 +26,7 @@ use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
 use crate::gossip::Role;
 use crate::k3s::kube::NodeInfo;
+use crate::k3s::kube::drain::REFUSES_TO_EVICT;
 use crate::ledger::Record;
 use crate::report::{Status, StatusPeer, counted};
 use crate::types::labels::OUT_OF_SERVICE;
@@ -35,6 +36,9 @@ use crate::types::{Known, Phase, Rule};
 pub(super) struct RemoveArgs {
     /// The machine's name or address, as muster status shows it.
     name: String,
+    /// Continue although a disruption budget protects a pod there. That pod ends.
+    #[arg(long)]
+    ignore_budgets: bool,
     /// Do it without asking.
     #[arg(long)]
     yes: bool,
@@ -60,7 +64,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         paragraph!("{name} is this machine. It leaves the cluster, and its data is moved aside.");
         paragraph!("{}", consequence(&status, name));
         return if screen::is_confirmed(args.yes) {
-            leave::leave(ctx, "muster remove", true, false, Wait::ALWAYS)
+            leave::leave(ctx, "muster remove", args.ignore_budgets, true, Wait::ALWAYS)
         } else {
             Ok(FAILED)
         };
@@ -112,7 +116,8 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         return Ok(FAILED);
     }
     if let Removal::Leave(identity) = &removal {
-        let order = leave_order::order(identity, &status.node.name, clock::wall_seconds());
+        let order =
+            leave_order::order(identity, &status.node.name, clock::wall_seconds(), args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: order } } });
         runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?;
         let code = follow(ctx, |status| progress(status, name, identity))?;
@@ -216,7 +221,16 @@ fn progress(status: &Status, name: &str, identity: &str) -> Progress {
         Some(one) if one.live => {
             let has_begun =
                 one.why == Rule::Leaving || one.role == Role::Undecided || one.phase != Phase::Serving;
-            (usize::from(has_begun), Ending::if_refused(status, &[Rule::LeaveRefused], Some(name)))
+            let with_flag = |mut ending: Ending| {
+                if ending.text.contains(REFUSES_TO_EVICT) {
+                    ending.text += &format!(". To end the pod anyway: muster remove {name} --ignore-budgets");
+                }
+                ending
+            };
+            (
+                usize::from(has_begun),
+                Ending::if_refused(status, &[Rule::LeaveRefused], Some(name)).map(with_flag),
+            )
         }
         _ => {
             let text = format!(

@@ -23,9 +23,9 @@ use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
 use crate::decide::heal::LeaveRequest;
 use crate::decide::heal::admission::wipe::Wipe;
-use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::systemd::{self, Init};
+use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::host::{self, LocalMachine, StepReport, Tree};
@@ -47,6 +47,9 @@ pub(super) struct UninstallArgs {
     /// Also delete the local volumes of pods on this machine.
     #[arg(long)]
     delete_volumes: bool,
+    /// Continue although a disruption budget protects a pod here. That pod ends.
+    #[arg(long)]
+    ignore_budgets: bool,
     /// Do it without asking.
     #[arg(long)]
     yes: bool,
@@ -115,7 +118,7 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         if is_enabled {
             runtime.block_on(init.start("muster"))?;
         }
-        if !leave(ctx, &plan.paths.state_dir)? {
+        if !leave(ctx, &plan.paths.state_dir, args.ignore_budgets)? {
             bail!("this machine could not leave its cluster, and nothing was removed");
         }
     }
@@ -154,9 +157,12 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
 }
 
 /// False if the machine remains a member.
-fn leave(ctx: &Invocation, state_dir: &Path) -> anyhow::Result<bool> {
+fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
     let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
-    requests::leave(state_dir, &LeaveRequest { reason: "muster uninstall".to_owned() })?;
+    requests::leave(
+        state_dir,
+        &LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds()),
+    )?;
     let code = follow(ctx, |status| {
         let progress = leave::leaving(status);
         let ending = progress

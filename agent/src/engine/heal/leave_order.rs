@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use crate::decide::heal::LeaveRequest;
+use crate::edge::clock;
 use crate::edge::fs::state::StateFile;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
@@ -21,10 +22,12 @@ pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
     },
     encode: |order| Some(order.clone().into_bytes().into()),
 };
+/// Older versions accept only three words, so this is a suffix of the last one.
+const IGNORE_BUDGETS: &str = ",ignore-budgets";
 
 /// The annotation's value. It names an identity, so that a later machine of the same name stays.
-pub(crate) fn order(identity: &str, by: &str, unix: i64) -> String {
-    format!("{identity} {by} {unix}")
+pub(crate) fn order(identity: &str, by: &str, unix: i64, ignores_budgets: bool) -> String {
+    format!("{identity} {by} {unix}{}", if ignores_budgets { IGNORE_BUDGETS } else { "" })
 }
 
 /// Turns a new order on this machine's Node into a request to leave.
@@ -37,10 +40,9 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
     if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
         return Ok(());
     }
-    requests::leave(
-        state_dir,
-        &LeaveRequest { reason: format!("muster remove on {}", crate::types::brief(by)) },
-    )?;
+    let reason = format!("muster remove on {}", crate::types::brief(by));
+    let request = LeaveRequest::by_person(reason, order.ends_with(IGNORE_BUDGETS), clock::wall_seconds());
+    requests::leave(state_dir, &request)?;
     Ok(LAST_ORDER.write(state_dir, &order.to_owned())?)
 }
 
@@ -57,22 +59,34 @@ mod tests {
     #[test]
     fn an_order_is_obeyed_once() {
         let state = tempfile::tempdir().unwrap();
-        assert!(is_obeyed(&order("a1", "node1", 10), state.path()));
-        assert!(!is_obeyed(&order("a1", "node1", 10), state.path()));
-        assert!(is_obeyed(&order("a1", "node1", 11), state.path()));
+        assert!(is_obeyed(&order("a1", "node1", 10, false), state.path()));
+        assert!(!is_obeyed(&order("a1", "node1", 10, false), state.path()));
+        assert!(is_obeyed(&order("a1", "node1", 11, false), state.path()));
     }
 
     #[test]
     fn a_damaged_record_does_not_repeat_a_withdrawn_order() {
         let state = tempfile::tempdir().unwrap();
         crate::edge::fs::write_atomic(&LAST_ORDER.path(state.path()), b"", 0o600).unwrap();
-        assert!(accept_order(&order("a1", "node1", 10), "a1", state.path()).is_err());
+        assert!(accept_order(&order("a1", "node1", 10, false), "a1", state.path()).is_err());
         assert!(requests::read::<LeaveRequest>(state.path()).is_absent());
+    }
+
+    #[test]
+    fn only_an_order_with_the_flag_ignores_budgets() {
+        let state = tempfile::tempdir().unwrap();
+        for ignores in [false, true] {
+            accept_order(&order("a1", "node1", 10, ignores), "a1", state.path()).unwrap();
+            let request: LeaveRequest = requests::read(state.path()).required("no request").unwrap();
+            assert_eq!(request.stops_at_budgets(), !ignores);
+        }
     }
 
     #[test]
     fn an_order_for_another_identity_is_ignored() {
         let state = tempfile::tempdir().unwrap();
-        assert!(!is_obeyed(&order("b2", "node1", 10), state.path()) && !is_obeyed("true", state.path()));
+        assert!(
+            !is_obeyed(&order("b2", "node1", 10, false), state.path()) && !is_obeyed("true", state.path())
+        );
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::decide::heal::{Held, Holder, NodeSeen, Order, Reach, RebootHeld};
+use crate::decide::heal::{Held, Holder, LeaveRequest, NodeSeen, Order, Reach, RebootHeld};
 use crate::decide::{Drains, SurveyReading};
 use crate::edge::clock;
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
-use crate::k3s::kube::drain::holds_reboot;
+use crate::k3s::kube::drain::{holds_reboot, refused_evictions};
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::key_file;
@@ -38,6 +38,8 @@ pub(crate) struct Survey {
     questions: watch::Sender<Questions>,
     drain: Job<Drained>,
     drains: Drains,
+    /// This machine's request to leave.
+    leave: Option<LeaveRequest>,
     /// When this server last changed a Node or a member.
     remedied: Option<Duration>,
 }
@@ -50,6 +52,8 @@ enum Drained {
     Failed,
     /// Pods hold its reboot, for this reason.
     Held(String),
+    /// This machine leaves, and Kubernetes has refused to evict these pods.
+    Refused(String),
 }
 
 #[derive(Clone, Default)]
@@ -80,6 +84,7 @@ impl Survey {
             questions: watch::Sender::new(Questions::default()),
             drain: Job::default(),
             drains: Drains::default(),
+            leave: None,
             remedied: None,
         }
     }
@@ -101,13 +106,18 @@ impl Survey {
     }
 
     pub(crate) fn read_drains(&mut self, now: Duration) -> Drains {
-        let drains = &mut self.drains;
-        match self.drain.poll().zip(drains.draining.clone()) {
+        let (drains, stops) =
+            (&mut self.drains, self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets));
+        let ended = self.drain.poll().map(|ended| match ended {
+            Drained::Refused(_) if !stops => Drained::Yes,
+            other => other,
+        });
+        match ended.zip(drains.draining.clone()) {
             Some((Drained::Yes, name)) => {
                 drains.held.remove(&name);
                 drains.drained = Some(name);
             }
-            Some((Drained::Held(cause), name)) => {
+            Some((Drained::Held(cause) | Drained::Refused(cause), name)) => {
                 let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
                 drains.held.insert(name, RebootHeld { cause, at: now, earlier });
             }
@@ -115,6 +125,14 @@ impl Survey {
         }
         drains.draining.take_if(|_| !self.drain.runs());
         drains.clone()
+    }
+
+    /// A new request to leave does not wait for the drain that held an earlier one.
+    pub(crate) fn follow_leave(&mut self, own: &str, leave: Option<&LeaveRequest>) {
+        if self.leave.as_ref() != leave {
+            self.leave = leave.cloned();
+            self.drains.held.remove(own);
+        }
     }
 
     /// The healer's Lease as it is now.
@@ -278,7 +296,7 @@ impl Surveyor {
                 };
                 let (late, bare) = (names(true), names(false));
                 if !late.is_empty() {
-                    tracing::warn!(node = %node.name, pods = ?late, "pods that were not moved in time go down with k3s");
+                    tracing::warn!(node = %node.name, pods = ?late, "pods were not moved in time");
                 }
                 if !bare.is_empty() {
                     let fate = match purpose {
@@ -287,7 +305,7 @@ impl Surveyor {
                     };
                     tracing::warn!(node = %node.name, pods = ?bare, "pods without a controller {fate}");
                 }
-                Drained::Yes
+                refused_evictions(&left).filter(|_| leaves).map_or(Drained::Yes, Drained::Refused)
             }
             Err(error) if self.role == K3sRole::Agent => {
                 // An operator asked it to leave, so it does not wait for evictions that may be refused.

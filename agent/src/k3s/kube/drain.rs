@@ -12,6 +12,7 @@ use crate::types::{Known, brief, chain, url_encoded};
 
 /// Most bytes of a list of one machine's pods, or of all volumes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
+pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,7 +41,7 @@ fn named<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod
 /// The pods that a drain was not allowed to evict, with the cause.
 pub fn refused_evictions(left: &[Pod]) -> Option<String> {
     let (pods, first) = named(left.iter().filter(|pod| pod.refusal.is_some()))?;
-    Some(format!("Kubernetes refuses to evict the pod {pods} ({})", first.refusal.as_ref()?))
+    Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
 }
 
 /// Why these pods, which a drain has left on a machine, hold its reboot.

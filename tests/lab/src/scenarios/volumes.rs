@@ -1,15 +1,17 @@
-//! Workloads of a machine that is gone: Kubernetes keeps their volumes until the machine is declared gone.
+//! Workloads of a machine that is gone: Kubernetes keeps their volumes until the machine is declared gone. And
+//! workloads that a machine cannot give up.
 
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Scenario;
 use super::context::Context;
 use super::heal::{FILLED, NOTICED, role};
 use super::workload::{attach_volume, start_pod};
 use crate::host::Host;
+use crate::pods;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -22,6 +24,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a server with a volume is replaced for its silence: its Node keeps the volume, and the machine joins again later",
         silent_server,
     ).after("heal-paused"),
+    Scenario::new(
+        "budgets",
+        "a pod that returns holds no reboot; a disruption budget holds a reboot, remove and uninstall, until a flag overrides it",
+        budgets,
+    ).long().real_only("the stand-in has no controllers and no disruption budgets"),
 ];
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";
@@ -107,4 +114,90 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     })?;
     silent.start()?;
     ctx.formed(&lab, &lab.hosts, 3, 240).map(drop)
+}
+
+/// A Deployment whose only pod has a local volume on the host, and a budget that protects it.
+fn last_replica(host: &Host) -> Result<[Value; 4]> {
+    let path = "/var/lib/rancher/k3s/storage/pvc-1_default_ledger";
+    host.shell(&format!("mkdir -p {path}"))?;
+    let (modes, size) = (json!(["ReadWriteOnce"]), json!({ "storage": "1Gi" }));
+    let here = json!({ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "In", "values": [host.name] }] });
+    let volume = json!({
+        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": "pvc-1" },
+        "spec": {
+            "accessModes": modes, "capacity": size, "hostPath": { "path": path },
+            "nodeAffinity": { "required": { "nodeSelectorTerms": [here] } },
+        },
+    });
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": "ledger" },
+        "spec": { "accessModes": modes, "resources": { "requests": size }, "storageClassName": "", "volumeName": "pvc-1" },
+    });
+    let mut user = pods::deployment("last-replica", 1, "");
+    user["spec"]["template"]["spec"]["volumes"] =
+        json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "ledger" } }]);
+    let budget = json!({
+        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": { "name": "keep-one" },
+        "spec": { "minAvailable": 1, "selector": user["spec"]["selector"] },
+    });
+    Ok([volume, claim, user, budget])
+}
+
+fn budgets(ctx: &mut Context) -> Result<()> {
+    let settings = "[host]\nreboots = \"in-turn\"\n[healing]\ndrain-s = 10\n";
+    let lab = ctx
+        .cluster()
+        .servers(1)
+        .agents(1)
+        .default_waits()
+        .file("/etc/muster/conf.d/70-drains.toml", settings)
+        .up()?;
+    let with_role = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context(wanted);
+    let (server, agent) = (with_role("server")?, with_role("agent")?);
+    let runs = |app: &str| server.shell(&format!("kubectl rollout status deployment/{app} --timeout 180s"));
+    let is_uncordoned = |ctx: &Context| {
+        let cordon = format!("kubectl get node {} -o 'jsonpath={{.spec.unschedulable}}'", agent.name);
+        ctx.until("the agent takes pods again", 60, || Ok(server.shell(&cordon)?.is_empty().then_some(())))
+    };
+
+    let mut pinned = pods::deployment("pinned", 1, "");
+    pinned["spec"]["template"]["spec"]["nodeName"] = json!(agent.name);
+    pods::apply(server, &[pinned])?;
+    runs("pinned")?;
+    agent.stay_off_after_reboot()?;
+    agent.shell("touch /run/reboot-required")?;
+    ctx.until("the agent goes down", 30, || Ok(agent.running().is_none().then_some(())))?;
+    agent.start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    is_uncordoned(ctx)?;
+
+    pods::apply(server, &last_replica(agent)?)?;
+    runs("last-replica")?;
+    let replica =
+        || server.shell("kubectl get pods -l app=last-replica -o 'jsonpath={.items[*].metadata.uid}'");
+    let before = replica()?;
+    agent.shell("touch /run/reboot-required")?;
+    let held = ctx.says(server, "reboot-held", 30)?.detail;
+    agent.shell("rm /run/reboot-required")?;
+    ensure!(
+        held.contains("default/last-replica") && held.contains("keep-one") && !held.contains("more"),
+        "{held}"
+    );
+    ctx.fact("reboot", held);
+
+    let remove = format!("muster remove {} --yes", agent.address());
+    for (host, command) in [(server, &*remove), (agent, "muster uninstall --yes")] {
+        is_uncordoned(ctx)?;
+        let done = host.inside(&["sh", "-c", command], ctx.limit(40))?;
+        let said = format!("{}{}", done.stdout, done.stderr);
+        let names = ["default/last-replica", "keep-one", "default/ledger", "--ignore-budgets"];
+        ensure!(!done.success() && names.iter().all(|name| said.contains(name)), "{command}: {said}");
+        ctx.fact(command, said);
+    }
+    is_uncordoned(ctx)?;
+    ctx.formed(&lab, &lab.hosts, 1, 30)?;
+    ensure!(replica()? == before, "the protected pod was replaced");
+    ctx.fact("forced", server.shell(&format!("{remove} --ignore-budgets"))?);
+    ensure!(!server.shell("kubectl get nodes -o name")?.contains(&agent.name), "the Node is still there");
+    Ok(())
 }

@@ -381,7 +381,7 @@ fn a_server_that_leaves_moves_its_pods_first() {
         datastore: Datastore::Database,
     };
     seen.k3s.members = Known::Yes(vec![node(1), node(2)]);
-    heal_of(&mut seen).requests.leave = Some(crate::decide::heal::LeaveRequest { reason: "told".to_owned() });
+    heal_of(&mut seen).requests.leave = Some(crate::decide::heal::LeaveRequest::new("told"));
     let plan = decide(&seen, &ours);
     assert!(plan.commit.is_none() && plan.acts.iter().any(|act| matches!(act, Act::Heal { .. })), "{plan:?}");
     seen.k3s.members = Known::Yes(vec![node(2)]);

@@ -35,7 +35,7 @@ const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::f
 /// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
 const MOST_IN_A_DAY: usize = 5;
 
-/// An abandoned drain for a reboot.
+/// An abandoned drain, for a reboot or for leaving.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RebootHeld {
     /// The pods that stayed, and why.
@@ -47,7 +47,7 @@ pub struct RebootHeld {
 
 impl RebootHeld {
     /// The time until the next attempt; `None` once that is due.
-    fn wait(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn wait(&self, now: Duration) -> Option<Duration> {
         let pause = RETRY_AFTER.0.saturating_mul(1 << self.earlier.min(8)).min(RETRY_AFTER.1);
         (self.at + pause).checked_sub(now).filter(|left| !left.is_zero())
     }

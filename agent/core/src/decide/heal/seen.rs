@@ -108,10 +108,37 @@ impl NodeSeen {
 }
 
 /// The request that `muster leave` left for the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveRequest {
     /// The reason, for the log.
     pub reason: String,
+    /// Whether a person accepts that pods end against their disruption budgets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_budgets: bool,
+    /// Whether the machine ends anyway, after a cloud's notice or at a power-off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unattended: bool,
+    /// Distinguishes a repeated command, after which a held drain is tried again at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked_unix: Option<i64>,
+}
+
+impl LeaveRequest {
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), ..Self::default() }
+    }
+
+    pub fn by_person(reason: impl Into<String>, ignores_budgets: bool, now_unix: i64) -> Self {
+        Self { ignores_budgets, asked_unix: Some(now_unix), ..Self::new(reason) }
+    }
+
+    pub fn unattended(reason: impl Into<String>) -> Self {
+        Self { unattended: true, ..Self::new(reason) }
+    }
+
+    pub fn stops_at_budgets(&self) -> bool {
+        !self.ignores_budgets && !self.unattended
+    }
 }
 
 /// The release of k3s on this machine.
@@ -149,7 +176,7 @@ pub struct HealSeen {
     pub draining: Option<String>,
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
-    /// Machines whose pods blocked their last turn to reboot, by name.
+    /// Machines whose pods held their last drain, for a reboot or for leaving, by name.
     pub held: BTreeMap<String, super::RebootHeld>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.

@@ -323,7 +323,7 @@ fn a_server_whose_log_says_that_it_votes_can_recover_the_cluster() {
         peer.live = false;
     }
     // A machine that is asked to leave at that moment keeps the only remaining data.
-    Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest { reason: "told".to_owned() });
+    Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest::new("told"));
     let next = votes(&seen).expect("it is the last one that has the data");
     assert_eq!(next.voters.keys().map(String::as_str).collect::<Vec<_>>(), ["node1", "node2"]);
     Arc::make_mut(&mut seen.heal).own.votes_by_log = false;
@@ -420,9 +420,7 @@ fn a_learner_asks_for_its_vote_only_once_its_k3s_has_started() {
         ("another CA", |seen| seen.k3s.disk_ca = Known::Yes(CaHash::from_digest(&[77; 32])), false),
         (
             "asked to leave",
-            |seen| {
-                Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest { reason: String::new() })
-            },
+            |seen| Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest::default()),
             false,
         ),
     ];

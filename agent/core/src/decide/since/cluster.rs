@@ -64,7 +64,7 @@ impl Since {
             follow(&mut self.going, now, going);
         }
         lasts(&mut self.notice, now, heal.requests.notice.is_some());
-        if heal.requests.leave.is_none()
+        if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
         {
             // A machine without data follows the notice at once.
@@ -77,7 +77,7 @@ impl Since {
                 None => Ok(()),
             };
             match follows {
-                Ok(()) => heal.requests.leave = Some(LeaveRequest { reason: notice.clone() }),
+                Ok(()) => heal.requests.leave = Some(LeaveRequest::unattended(notice)),
                 Err(why) => heal.requests.stays = Some(why),
             }
         }

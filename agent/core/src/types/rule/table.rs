@@ -809,9 +809,9 @@ rules! {
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
         LeaveRefused "leave-refused" Either:
-            "the cluster would lose its quorum if this machine left"
-            | "stays"
-            | "start another server first, or take it back with `muster leave --cancel`";
+            "leaving would cost the quorum or the only key to some Secrets, or a disruption budget holds a pod"
+            | "stays, and tries again"
+            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` ends the pod; `muster leave --cancel` takes the request back";
         LeftCluster "left-cluster" Muster:
             "this machine has left the cluster"
             | "stays out, also after a reboot"

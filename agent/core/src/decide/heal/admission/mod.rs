@@ -37,8 +37,9 @@ macro_rules! described {
 described! {
     /// A change of a machine or of the cluster.
     Operation {
-        Leave "`leave` of a healthy server",
-        LeaveAtOnce "any other `leave`",
+        Leave "`leave`",
+        LeaveBroken "`leave` of a server that is not well",
+        LeaveUnattended "leaving at a power-off or a cloud's notice",
         Remove "`remove`",
         Wipe "`reset`, `uninstall`",
         DeleteDiscarded "`discarded --remove`",
@@ -60,6 +61,7 @@ described! {
         MayRun "the machine to remove does not answer, and may still run",
         NotServing "this machine does not serve",
         Unwell "another server restarts or is not well",
+        Budget "a disruption budget holds a pod of this machine",
     }
 }
 
@@ -86,13 +88,15 @@ impl Operation {
             //                        |  |  |  |  |  |  MayRun
             //                        |  |  |  |  |  |  |  NotServing
             //                        |  |  |  |  |  |  |  |  Unwell
-            Self::Leave           => [R, W, W, A, W, W, A, A, W],
-            Self::LeaveAtOnce     => [R, W, W, A, W, W, A, A, A],
-            Self::Remove          => [R, R, A, A, A, A, R, A, A],
-            Self::Wipe            => [R, R, R, A, A, R, A, A, A],
-            Self::DeleteDiscarded => [A, R, A, A, A, A, A, R, A],
-            Self::Recover         => [R, A, A, R, A, A, A, A, A],
-            Self::Repair          => [R, A, A, A, A, A, A, A, A],
+            //                        |  |  |  |  |  |  |  |  |  Budget
+            Self::Leave           => [R, W, W, A, W, W, A, A, W, W],
+            Self::LeaveBroken     => [R, W, W, A, W, W, A, A, A, W],
+            Self::LeaveUnattended => [R, W, W, A, W, W, A, A, A, A],
+            Self::Remove          => [R, R, A, A, A, A, R, A, A, A],
+            Self::Wipe            => [R, R, R, A, A, R, A, A, A, A],
+            Self::DeleteDiscarded => [A, R, A, A, A, A, A, R, A, A],
+            Self::Recover         => [R, A, A, R, A, A, A, A, A, A],
+            Self::Repair          => [R, A, A, A, A, A, A, A, A, A],
         };
         row[hazard as usize]
     }

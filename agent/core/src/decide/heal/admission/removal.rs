@@ -31,7 +31,13 @@ impl SilentNode<'_> {
             Hazard::Watched => super::watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
             Hazard::Recovery => recovery(&record.data),
             Hazard::MayRun => found(self.may_run()),
-            _ => Known::default(),
+            Hazard::KeysDiffer
+            | Hazard::ServerWatched
+            | Hazard::ServerLeaving
+            | Hazard::Needed
+            | Hazard::NotServing
+            | Hazard::Unwell
+            | Hazard::Budget => Known::default(),
         })
     }
 

@@ -13,6 +13,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         Hazard::Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
         Hazard::Recovery => recovery(&seen.record.data),
         Hazard::ServerWatched => found(server_is_watched(seen)),
+        Hazard::Budget => found(budget_holds(seen)),
         Hazard::KeysDiffer if is_server => has_own_key(seen),
         Hazard::ServerLeaving if is_server => found(server_leaves(seen)),
         Hazard::Needed if is_server => quorum_needs_it(seen),
@@ -73,4 +74,14 @@ fn server_is_unwell(seen: &Observed) -> Option<Why> {
         };
         Some(Why::new(Rule::MachineUnwell, format!("{name} is not well"), next))
     })
+}
+
+/// Every attempt evicts the other pods, so a held drain is repeated only after a while, and only while
+/// Kubernetes answers.
+fn budget_holds(seen: &Observed) -> Option<Why> {
+    seen.heal.requests.leave.as_ref().filter(|leave| leave.stops_at_budgets())?;
+    let held = seen.heal.held.get(&seen.node.name)?;
+    let next = "Muster retries within an hour. To retry now, run the command again. To end the pod anyway, add --ignore-budgets";
+    (held.wait(seen.now).is_some() || seen.k3s.ready.is_unknown())
+        .then(|| Why::new(Rule::LeaveRefused, held.cause.clone(), next))
 }

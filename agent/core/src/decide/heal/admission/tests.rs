@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::wipe::{Wipe, WipeFacts, admit_deletion};
 use super::*;
 use crate::decide::heal::tests::{healer, node};
-use crate::decide::heal::{KeysSeen, LeaveRequest, NodeSeen, Remedy};
+use crate::decide::heal::{KeysSeen, LeaveRequest, NodeSeen, RebootHeld, Remedy};
 use crate::decide::tests::{address, decide, heal_of, hears, server, settings, view};
 use crate::decide::{Act, Observed};
 use crate::founding::testing::{certificate, id};
@@ -43,7 +43,7 @@ fn one_of(servers: u8) -> Observed {
 
 fn leaving(servers: u8) -> Observed {
     let mut seen = one_of(servers);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     seen
 }
 
@@ -98,6 +98,26 @@ fn a_server_does_not_leave_while_another_one_restarts() {
     assert!(stays(&checked).unwrap().contains("waits until node3 is well"));
     heal_of(&mut checked).restart.wellness.unwell = unwell(true);
     assert_eq!(stays(&checked), None, "two broken servers must not hold each other");
+    heal_of(&mut down).requests.leave = Some(LeaveRequest::unattended("powered off"));
+    assert_eq!(stays(&down), None, "it goes down anyway");
+}
+
+#[test]
+fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
+    let mut seen = leaving(3);
+    let held = RebootHeld { cause: "a budget holds db-0".into(), at: seen.now, earlier: 0 };
+    heal_of(&mut seen).held.insert("node1".into(), held);
+    let said = stays(&seen).unwrap();
+    assert!(said.starts_with("leave-refused") && said.contains("db-0") && said.contains("--ignore-budgets"));
+    for goes_on in [LeaveRequest::by_person("workshop", true, 0), LeaveRequest::unattended("spot")] {
+        let mut seen = seen.clone();
+        heal_of(&mut seen).requests.leave = Some(goes_on);
+        assert_eq!(stays(&seen), None);
+    }
+    seen.now += Duration::from_secs(300);
+    assert_eq!(hazard(&seen, Hazard::Budget), Known::Absent, "the drain is tried again");
+    seen.k3s.ready = Known::unknown("the Node", "no answer");
+    assert!(hazard(&seen, Hazard::Budget).yes().is_some(), "an agent would leave without a drain");
 }
 
 fn addresses(count: u8) -> std::collections::BTreeSet<IpAddr> {

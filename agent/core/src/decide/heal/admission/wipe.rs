@@ -59,7 +59,8 @@ impl WipeFacts {
             | Hazard::ServerLeaving
             | Hazard::MayRun
             | Hazard::NotServing
-            | Hazard::Unwell => Known::default(),
+            | Hazard::Unwell
+            | Hazard::Budget => Known::default(),
         })
     }
 
@@ -134,6 +135,13 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<(), Refusal> 
     admit(Operation::DeleteDiscarded, Moment::Act, |hazard| match hazard {
         Hazard::Recovery => recovery(data),
         Hazard::NotServing => serves.clone().and_then(not_serving),
-        _ => Known::default(),
+        Hazard::Watched
+        | Hazard::KeysDiffer
+        | Hazard::ServerWatched
+        | Hazard::ServerLeaving
+        | Hazard::Needed
+        | Hazard::MayRun
+        | Hazard::Unwell
+        | Hazard::Budget => Known::default(),
     })
 }

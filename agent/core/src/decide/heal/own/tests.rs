@@ -175,7 +175,7 @@ fn a_server_that_has_left_says_so_while_it_moves_its_data_aside() {
         crate::engine::build_claim(seen, &ours, &decide(seen, &ours), &seen.record, Default::default()).asks()
     };
     assert_eq!(asks(&seen), None);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     assert_eq!(asks(&seen), Some(Ask::Leaving));
 }
 
@@ -285,7 +285,7 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
 fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etcd() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "told to".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("told to"));
     let Known::Yes(nodes) = &mut heal_of(&mut seen).nodes else { panic!("no nodes") };
     nodes[0].deleting = true;
     let stuck = |seen: &Observed| {
@@ -512,7 +512,7 @@ fn who_finds_the_servers_complete_goes_back() {
 fn leaving_needs_a_quorum_without_this_machine() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "leaving");
     assert!(
@@ -544,7 +544,7 @@ fn leaving_needs_a_quorum_without_this_machine() {
     assert!(!discards(&decide(&seen, &ours)));
     // Another server is dead: two of three are live, and only one of two would be.
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     let plan = decide(&seen, &ours);
     assert_eq!(plan.phase, Phase::Serving);
@@ -572,7 +572,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
     record(&mut seen).served = true;
     (seen.k3s.agent_unit, seen.k3s.agent_data) = (Known::Yes(UnitSeen::Active), Known::Yes(()));
     seen.k3s.ready = Known::Yes(true);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("leaving", Phase::Degraded));
     assert!(
@@ -609,7 +609,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
 fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     seen.k3s.members = Known::Yes(vec![listed(1, 1), listed(2, 2)]);
     let at = Duration::from_secs;
     let no_answer = || Known::unknown("this node's Node", "no answer");
@@ -644,7 +644,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
 fn a_machine_that_left_stays_out_until_that_is_taken_back() {
     let ours = settings(&[]);
     let (mut seen, _) = certified(&ours);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("left-cluster", Phase::Parked));
     heal_of(&mut seen).requests.leave = None;
@@ -772,7 +772,7 @@ fn the_voters_are_kept_for_the_day_without_a_quorum() {
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!(next.voters.keys().collect::<Vec<_>>(), ["node1", "node3"], "a learner is no voter");
     seen.k3s.members = Known::Yes(vec![listed(1, 1), listed(2, 2), listed(3, 3), listed(5, 5)]);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest { reason: "workshop".into() });
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.commit.as_ref().map(|next| next.voters.len())), ("leaving", Some(4)));
 }
