@@ -94,7 +94,7 @@ impl WipeCheck {
         if let Some(ca) = &ca {
             // An agent has no right to the members, and needs none.
             let password = password.filter(|_| facts.has_data && !is_external);
-            let (http, wants_nodes) = (Http::new(), !facts.keys.is_absent());
+            let (http, wants_nodes) = (Http::new(), password.is_some() || !facts.keys.is_absent());
             let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
             poll(&mut facts, servers, ask, |facts| facts.admit(wipe, self.gives_up_cluster).is_ok()).await;
         }
@@ -178,6 +178,8 @@ async fn poll(
                 |node: &&NodeInfo| facts.servers.iter().any(|at| node.addresses.contains(&at.to_string()));
             let shown =
                 nodes.iter().filter(answers).filter_map(|node| node.annotations.get(key_file::ANNOTATION));
+            let leaving = nodes.iter().filter(|node| node.deleting).flat_map(|node| &node.addresses);
+            facts.leaving = leaving.flat_map(|address| address.parse()).collect();
             facts.their_keys = Known::Yes(shown.cloned().map(KeyState).collect());
         } else {
             facts.their_keys =

@@ -155,6 +155,7 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
         (WipeFacts { has_data: false, ..alone() }, "second one"),
         (WipeFacts { voters: Default::default(), ..server_to_wipe() }, "do not report"),
         (WipeFacts { voting: addresses(1), ..server_to_wipe() }, "too few"),
+        (WipeFacts { leaving: addresses(1), ..server_to_wipe() }, "too few"),
         (
             WipeFacts { voting: addresses(1), slow: [address(3)].into(), ..server_to_wipe() },
             "did not answer in time",

@@ -41,6 +41,8 @@ pub struct WipeFacts {
     pub voters: BTreeSet<BTreeSet<String>>,
     /// The servers that answered as voters.
     pub voting: BTreeSet<IpAddr>,
+    /// The servers whose Nodes are being deleted. k3s removes their members next.
+    pub leaving: BTreeSet<IpAddr>,
     /// The keys that the Nodes of `servers` show.
     pub their_keys: Known<Vec<KeyState>>,
 }
@@ -85,6 +87,7 @@ impl WipeFacts {
         if !self.knows_cluster && !self.has_data || self.is_external && wipe == Wipe::Reset {
             return None;
         }
+        let staying = self.voting.difference(&self.leaving).count();
         let mut detail = match self.voters.first().filter(|_| self.voters.len() == 1) {
             _ if self.servers.is_empty() && self.is_external => {
                 "no other server of this machine's cluster answers. This machine may have the only copy of the token, and \
@@ -98,12 +101,11 @@ impl WipeFacts {
             }
             _ if !self.has_data || self.is_external || wipe == Wipe::LeaveAndUninstall => return None,
             None => "the other servers do not report whether they have all of the cluster's data".to_owned(),
-            Some(voters) if self.voting.len() >= majority(voters.len()) => return None,
+            Some(voters) if staying >= majority(voters.len()) => return None,
             Some(voters) => format!(
-                "the cluster needs {} of its {} servers, and without this machine too few answer: {}",
+                "the cluster needs {} of its {} servers, and without this machine too few answer and stay: {staying}",
                 majority(voters.len()),
                 voters.len(),
-                self.voting.len()
             ),
         };
         let mut next = "start the missing servers, or another machine, and try again";
