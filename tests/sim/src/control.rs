@@ -61,6 +61,8 @@ pub enum Control {
     NoFence,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
+    /// Overlaps: reset, uninstall and remove do not ask for admission.
+    NoAdmission,
 }
 
 impl Control {
@@ -108,7 +110,7 @@ impl Control {
             Kind::Restoring
         } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {
             Kind::Upgrading
-        } else if self == Control::HastyRestart {
+        } else if matches!(self, Control::HastyRestart | Control::NoAdmission) {
             Kind::Overlapping
         } else {
             Kind::Founding

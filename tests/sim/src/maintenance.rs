@@ -14,6 +14,9 @@ use crate::world::World;
 
 /// The steps of one change of the key.
 pub const STEPS: u32 = 3;
+/// Two keys that k3s made by itself: that of most servers, and that of one. Neither is in the datastore.
+pub const FIRST_KEY: u32 = 100 * STEPS;
+pub const OWN_KEY: u32 = 200 * STEPS;
 
 /// The maintenance state of one machine. A key is identified by the number of steps that produced it.
 #[derive(Debug, Default)]
@@ -32,7 +35,7 @@ pub struct Maintenance {
 
 pub fn key_state(steps: u32) -> KeyState {
     let stage = ["reencrypt_finished", "prepare", "rotate"][(steps % STEPS) as usize];
-    KeyState(format!("{stage}-{steps}"))
+    KeyState(format!("{}-{steps}", if steps >= FIRST_KEY { "start" } else { stage }))
 }
 
 impl World {
@@ -45,12 +48,14 @@ impl World {
         (heal.restart.reboot, heal.restart.servers) = (own.needs_reboot, servers);
         if !matches!(machine.disk.data, Data::Server { .. }) {
             own.keys_request = None;
+            own.keys_on_disk = own.keys_on_disk.min(FIRST_KEY);
             return;
         }
         let at_start = if hasty { own.keys_on_disk } else { own.keys_at_start };
         heal.restart.keys = KeysSeen {
             on_disk: Some(key_state(own.keys_on_disk)),
             at_start: Some(key_state(at_start)),
+            count: (own.keys_on_disk >= FIRST_KEY).then_some(1),
             ..KeysSeen::default()
         };
         heal.requests.keys.clone_from(&own.keys_request);
@@ -61,7 +66,19 @@ impl World {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return };
         let stored = self.etcds[cluster].kube.keys;
         let own = &mut self.machine(number).maintenance;
+        let stored = if own.keys_on_disk == OWN_KEY { OWN_KEY } else { stored };
         (own.keys_at_start, own.keys_on_disk, own.keys_loaded) = (own.keys_on_disk, stored, stored);
+    }
+
+    /// Gives each machine its keys at once.
+    pub fn set_keys(&mut self, cluster: usize, of: impl Fn(u8) -> u32) {
+        for machine in &mut self.machines {
+            let (own, keys) = (&mut machine.maintenance, of(machine.number));
+            (own.keys_at_start, own.keys_on_disk, own.keys_loaded) = (keys, keys, keys);
+        }
+        let kube = &mut self.etcds[cluster].kube;
+        kube.keys = of(0);
+        kube.nodes.values_mut().for_each(|node| node.keys = node.keys.map(|_| of(node.number)));
     }
 
     /// k3s compares the Nodes. It cannot see which keys a server has loaded.

@@ -1,6 +1,7 @@
 //! One history of two procedures: the second begins at a random moment of the first, and one fact is unknown for a
 //! while from then on. Both must end, and leave a cluster that is well.
 
+mod commands;
 mod outcome;
 mod pause;
 mod procedure;
@@ -115,6 +116,9 @@ impl World {
         let hidden_on = if dice.chance(500) { u32::MAX } else { dice.next() as u32 };
         self.overlap =
             Some(Overlap { fact, hidden: (hidden_from..hidden_until, hidden_on), ..Overlap::default() });
+        if has(Procedure::RepairKeys) {
+            self.split_keys();
+        }
         self.check_silence(false);
         let mut runs = [first, second].map(Run::new);
         let have_ended = std::cell::Cell::new(false);
@@ -249,5 +253,10 @@ mod tests {
     #[test]
     fn restarts_wait_for_the_replacement_of_a_server() {
         needs_care([Procedure::Replace, Procedure::Keys], Control::HastyRestart);
+    }
+
+    #[test]
+    fn a_reset_beside_a_dead_server_is_refused() {
+        needs_care([Procedure::Replace, Procedure::Reset], Control::NoAdmission);
     }
 }

@@ -1,5 +1,5 @@
-//! What no pair of procedures may cost. A machine that is destroyed, a recovery and a restore may cost the quorum
-//! and writes, so the checks begin again from what each leaves.
+//! What no pair of procedures may cost. A machine that is destroyed, a recovery and a restore may cost the quorum,
+//! writes and keys, so the checks begin again from what each leaves.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use muster_core::ledger::Data as Kept;
 use muster_core::types::Rule;
 
 use crate::machine::{Data, Machine};
+use crate::maintenance::OWN_KEY;
 use crate::world::World;
 
 /// How long a step that was decided before a fault may still take effect.
@@ -19,6 +20,7 @@ pub struct Outcome {
     had_quorum: bool,
     /// The end of the newest log.
     acknowledged: u64,
+    had_only_key: bool,
     /// When the last fault, recovery or restore was seen.
     upset: Option<Duration>,
     /// When a machine last said what it does or waits for.
@@ -45,9 +47,11 @@ impl World {
                 .filter_map(|one| Some(self.log_end(one.number)?.index))
                 .max()
                 .unwrap_or(0),
+            had_only_key: holders().any(|machine| machine.maintenance.keys_on_disk == OWN_KEY),
             upset: if recovers { Some(self.now) } else { last.upset },
             explained: last.explained,
         };
+        let is_repaired = || self.etcds[self.current()].kube.keys == 0;
         let broken = if serving.any(|other| Some(other) != cluster) {
             Some("two clusters serve")
         } else if next.upset.is_some_and(|at| self.now < at + IN_FLIGHT) {
@@ -56,6 +60,8 @@ impl World {
             Some("a planned act has cost the quorum")
         } else if next.acknowledged < last.acknowledged {
             Some("a planned act has lost acknowledged writes")
+        } else if last.had_only_key && !next.had_only_key && !is_repaired() {
+            Some("a planned act has lost the only key to some Secrets")
         } else {
             None
         };

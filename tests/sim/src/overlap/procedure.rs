@@ -4,16 +4,20 @@
 use std::time::Duration;
 
 use muster_core::decide::adoption;
+use muster_core::decide::heal::admission::wipe::Wipe;
 use muster_core::decide::recover::RecoverRequest;
 use muster_core::types::recovery::number as number_of;
 use muster_core::types::{MusterRelease, MusterStage, Phase, Rule, Secret};
 
-use crate::machine::{Crash, Machine};
+use crate::machine::{Crash, Data, Machine};
+use crate::maintenance::{FIRST_KEY, OWN_KEY};
 use crate::settings::Edits;
 use crate::world::World;
 
 /// How long an operator waits for a machine's advice before acting without it.
 const PATIENCE: Duration = Duration::from_secs(900);
+/// How long an operator takes to run `muster secrets repair` on every server.
+const REPAIR_TIME: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Procedure {
@@ -23,16 +27,22 @@ pub enum Procedure {
     BadSettings,
     Reboots,
     Keys,
+    /// One server has the only key to some Secrets from the start, until the operator repairs that.
+    RepairKeys,
     Token,
     /// A new token with new passwords for k3s.
     Passwords,
     UpgradeMuster,
     /// A server leaves, and joins again later.
     Leave,
+    /// An agent is switched off for good, and removed.
+    Remove,
     /// A server is destroyed, and a spare is promoted.
     Replace,
     /// Five servers are wanted instead of three, or three again.
     Resize,
+    Reset,
+    Uninstall,
     /// All servers but one are destroyed.
     Recover,
     /// A living cluster goes back to a backup.
@@ -53,12 +63,16 @@ impl Procedure {
         (Self::BadSettings, 600),
         (Self::Reboots, 300),
         (Self::Keys, 300),
+        (Self::RepairKeys, 120),
         (Self::Token, 20),
         (Self::Passwords, 150),
         (Self::UpgradeMuster, 120),
         (Self::Leave, 15),
+        (Self::Remove, 45),
         (Self::Replace, 100),
         (Self::Resize, 40),
+        (Self::Reset, 30),
+        (Self::Uninstall, 15),
         (Self::Recover, 100),
         (Self::Restore, 30),
         (Self::Adopt, 90),
@@ -144,8 +158,9 @@ impl World {
                 self.machines.iter_mut().for_each(|one| one.maintenance.needs_reboot = one.up)
             }
             Procedure::Keys => {
-                self.any_server()?;
+                self.any_server().filter(|_| self.etcds[self.current()].kube.keys != FIRST_KEY)?;
             }
+            Procedure::RepairKeys => {}
             Procedure::Token | Procedure::Passwords => {
                 run.target = self.any_server()?;
                 run.token = Some(self.rotate_token(run.target, run.procedure == Procedure::Passwords)?);
@@ -155,6 +170,12 @@ impl World {
                 run.target = self.any_holder()?;
                 self.leave(run.target);
             }
+            Procedure::Remove => {
+                run.target = self.any_of(|_, machine| {
+                    matches!(machine.disk.data, Data::Agent { .. }) && machine.installed.is_none()
+                })?;
+                self.lose(&[run.target]);
+            }
             Procedure::Replace => {
                 run.target = self.any_holder().filter(|number| self.spares(*number))?;
                 self.lose(&[run.target]);
@@ -162,6 +183,16 @@ impl World {
             Procedure::Resize => {
                 self.add_spare(1);
                 self.resize();
+            }
+            Procedure::Reset => {
+                let number = self.any_holder().filter(|number| self.admits_wipe(*number, Wipe::Reset))?;
+                run.target = number;
+                self.reset(number);
+            }
+            Procedure::Uninstall => {
+                let wipe = Wipe::LeaveAndUninstall;
+                run.target = self.any_holder().filter(|number| self.admits_wipe(*number, wipe))?;
+                self.leave(run.target);
             }
             Procedure::Recover => {
                 run.target = self.any_server().filter(|_| self.voters().len() > 1)?;
@@ -214,6 +245,7 @@ impl World {
                 }
                 self.has_new_key()
             }
+            Procedure::RepairKeys => lasts > REPAIR_TIME && self.repair_keys(),
             Procedure::Token | Procedure::Passwords => {
                 let Some(token) = &run.token else { return true };
                 // It was lost with its server, or another change has won.
@@ -242,6 +274,19 @@ impl World {
                 self.present().all(|machine| is_new(&machine) && is_at(machine, MusterStage::Done))
             }
             Procedure::Leave => self.has_left(target),
+            Procedure::Remove => self.any_server().is_some_and(|server| self.remove_silent(server, target)),
+            Procedure::Uninstall => {
+                let machine = self.machine(target);
+                if machine.gone || machine.healer.leave.is_none() {
+                    return true;
+                }
+                let may = self.has_left(target) && self.admits_wipe(target, Wipe::Uninstall);
+                if may {
+                    self.destroy(target);
+                    self.add_spare(target);
+                }
+                may
+            }
             Procedure::Restore => {
                 let has_begun =
                     self.present().any(|one| number_of(one.record.recovery.as_ref()) > run.before);
@@ -251,7 +296,7 @@ impl World {
                 has_begun && self.is_whole()
             }
             Procedure::Replace | Procedure::Recover => !self.voters().iter().any(|one| self.is_gone(*one)),
-            Procedure::Resize => self.is_whole(),
+            Procedure::Resize | Procedure::Reset => self.is_whole(),
             Procedure::Pause if lasts < Duration::from_secs(120) => false,
             Procedure::Pause => {
                 if target % 2 == 1
@@ -342,7 +387,7 @@ impl World {
     }
 
     fn ask_for_restore(&mut self, run: &mut Run) -> Option<()> {
-        run.target = self.any_server().filter(|_| self.present().all(|one| one.installed.is_none()))?;
+        run.target = self.any_server()?;
         let now = self.now;
         let machine = self.machine(run.target);
         run.before = number_of(machine.record.recovery.as_ref());
@@ -357,5 +402,22 @@ impl World {
         };
         machine.words.recover(now, request);
         Some(())
+    }
+
+    /// Gives every server a key that k3s made by itself, and one server a different one.
+    pub(super) fn split_keys(&mut self) {
+        let (cluster, voters) = (self.current(), self.voters());
+        let odd = voters[self.dice.below(voters.len() as u64) as usize];
+        self.say(odd, || "has a key of its own".to_owned());
+        self.set_keys(cluster, |number| if number == odd { OWN_KEY } else { FIRST_KEY });
+    }
+
+    /// Gives every server all keys. Returns false while no server serves.
+    fn repair_keys(&mut self) -> bool {
+        let serves = self.voters().into_iter().any(|number| self.api(number).is_some());
+        if serves && self.etcds[self.current()].kube.keys == FIRST_KEY {
+            self.set_keys(self.current(), |_| 0);
+        }
+        serves
     }
 }

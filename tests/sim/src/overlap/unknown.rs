@@ -79,4 +79,9 @@ impl Fact {
             _ => {}
         }
     }
+
+    /// A fact that a command reads by itself, unless it is the hidden one.
+    pub fn read<T>(self, hidden: Option<Self>, value: Known<T>) -> Known<T> {
+        if hidden == Some(self) { unread() } else { value }
+    }
 }
