@@ -71,7 +71,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("image", "Prepare or check a machine image"),
             ("run", "Run Muster in the foreground, as its service does"),
             ("completion", "Print the completions for a shell"),
-            ("version", "Print the version"),
+            ("version", "Print the version and its commit"),
         ],
     ),
 ];

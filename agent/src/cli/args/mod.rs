@@ -323,7 +323,7 @@ pub(super) enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Print the version.
+    /// Print the version and its commit.
     Version,
 }
 
