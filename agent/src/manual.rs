@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use crate::decide::heal::admission::{Hazard, Operation, Verdict};
 use crate::edge::fs;
 use crate::types::SECTIONS;
 
@@ -43,6 +44,23 @@ fn the_page_holds_the_generated_tables() {
         }
         stands("troubleshooting.md", title, &text);
     }
+}
+
+#[test]
+fn the_page_holds_what_may_happen_together() {
+    let mut text = String::from("| while | these wait | these are refused |\n|---|---|---|\n");
+    for &hazard in Hazard::ALL {
+        let cell = |verdict| {
+            let (these, others): (Vec<Operation>, _) =
+                Operation::ALL.iter().partition(|one| one.under(hazard) == verdict);
+            let list =
+                |all: &[Operation]| all.iter().map(|one| one.describe()).collect::<Vec<_>>().join(", ");
+            if others.len() < 5 { format!("all except {}", list(&others)) } else { list(&these) }
+        };
+        let _ =
+            writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
+    }
+    stands("maintenance.md", "What may happen together", &text);
 }
 
 pub(crate) fn sources(directory: &Path, into: &mut Vec<PathBuf>) {

@@ -7,6 +7,7 @@ use anyhow::bail;
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
+use crate::decide::heal::admission::Operation;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -88,6 +89,14 @@ impl<'a> ServingServer<'a> {
             }
         })?;
         Ok(code == DONE)
+    }
+}
+
+/// Passes on the agent's refusal of a request.
+pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
+    match status.against.as_ref().and_then(|against| against.refusals.get(operation.name())) {
+        Some(why) => bail!("{}. Nothing was changed. Next: {}", why.detail, why.next),
+        None => Ok(()),
     }
 }
 

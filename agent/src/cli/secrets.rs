@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::rollout::ServingServer;
+use super::rollout::{ServingServer, ask_agent};
 use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
 use crate::decide::heal::KeysRequest;
+use crate::decide::heal::admission::Operation;
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::engine::requests;
@@ -94,10 +95,7 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
-    let reasons = ctx.status().map(|status| status.why).unwrap_or_default();
-    if let Some(why) = reasons.iter().find(|why| why.rule == Rule::SecretsKeysDiffer) {
-        bail!("{}. Nothing was changed; {}", why.detail, why.next);
-    }
+    ask_agent(&ctx.status()?, Operation::RotateKey)?;
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);

@@ -18,6 +18,7 @@ use super::pause::StatusPause;
 use super::vitals::StatusVitals;
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::heal::Reach;
+use crate::decide::heal::admission::refused_requests;
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
 use crate::founding::Certificate;
@@ -125,7 +126,7 @@ pub struct StatusBackup {
     pub drilled_unix: Option<i64>,
 }
 
-/// How the agent would answer `muster founding annul` and `muster recover` now.
+/// How the agent would answer a changing command now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusObjections {
     /// The machines that object to an annulment.
@@ -133,6 +134,9 @@ pub struct StatusObjections {
     /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Outlook>,
+    /// The requests that this server refuses now, by operation.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub refusals: BTreeMap<String, Why>,
 }
 
 /// The holder of the floating address.
@@ -499,7 +503,11 @@ pub fn status(
             hold_volumes: crate::decide::heal::hold_volumes(seen),
             voters: if server { record.voters.clone() } else { BTreeMap::new() },
         },
-        against: Some(StatusObjections { annulment: annul::stands(seen), recovery: outlook(seen) }),
+        against: Some(StatusObjections {
+            annulment: annul::stands(seen),
+            recovery: outlook(seen),
+            refusals: refused_requests(seen),
+        }),
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.passed(seen.now),
         gossip: seen.peers.counters,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::founding::trust;
+use super::heal::admission::{self, Operation};
 use super::join::server::stable_server;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
@@ -19,7 +20,7 @@ use super::rules::{Case, Says};
 use super::{by_hand, heal, member, parked};
 use crate::config::Settings;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::Role;
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
@@ -62,21 +63,6 @@ pub struct AdoptionSeen {
     pub work: Option<Result<(), String>>,
     /// When this agent first saw that step.
     pub since: Duration,
-}
-
-/// Whether the ledger allows `muster adopt --undo`, which deletes it.
-pub fn may_undo(record: &Record) -> Result<(), &'static str> {
-    match record.adoption.as_ref().map(|adoption| adoption.step) {
-        None if record.role().is_some() => Err("this machine has joined again since its adoption"),
-        // Adopted again, it would take its data for that from before the recovery, and give it up.
-        Some(Done) if record.role() != Some(Role::Agent) && record.recovery.is_some() => {
-            Err("the cluster was recovered or restored since this server's adoption")
-        }
-        None | Some(Watching | Done) => Ok(()),
-        Some(Switching(_) | Trying(_) | Stopping(_) | Reverting(_) | Resuming) => {
-            Err("k3s is being switched over on this machine. Wait until muster why no longer says adopting")
-        }
-    }
 }
 
 /// `None` on a machine that follows the ordinary rules.
@@ -197,6 +183,7 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
         ),
         _ => {
             let hold = held(seen, role).or_else(|| heal::waits_for_turn(seen, role, case.certificate));
+            let hold = hold.or_else(|| admission::waits(seen, Operation::TakeOver));
             let Some(hold) = hold else { return goes_to(case, adoption, Switching(Switch::Service)) };
             plan.wake = WAITING_TICK;
             let next = match missing_server(seen) {
@@ -234,8 +221,8 @@ fn is_down(case: &Case<'_>) -> Why {
 
 /// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
 fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
-    if seen.is_paused() {
-        return super::pause::holds(seen);
+    if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
+        return Some(next);
     }
     if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
         return Some(format!("waits, because it {unread}").into());
@@ -357,10 +344,9 @@ fn progress(step: AdoptionStep) -> Why {
 
 /// Why no member is added or removed: a live server is not taken over yet.
 pub(super) fn holds_members(seen: &Observed) -> Option<Why> {
-    let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|theirs| theirs.watched);
-    let name = &seen.other_servers().find(is_watched)?.name;
-    let detail = format!("Muster only watches k3s on {name}, so no machine is added or replaced");
-    Some(Why::new(Rule::AdoptionWatching, detail, format!("run muster why on {name}")))
+    let detail = admission::hazard(seen, admission::Hazard::ServerWatched).yes()?.detail.clone();
+    let next = "run muster why on that server";
+    Some(Why::new(Rule::AdoptionWatching, format!("{detail}, so no machine is added or replaced"), next))
 }
 
 /// `record` is the ledger as it is on disk.

@@ -251,11 +251,14 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
         return Ok(());
     }
     let quorum = needed(&facts.quorum, "the members of etcd")?;
-    if voters(&quorum.members).count() == 1 {
-        Ok(())
-    } else {
-        quorum.allows(&MemberChange::RemoveLiving(&facts.name))
+    let all = voters(&quorum.members).count();
+    if all > 1 {
+        quorum.allows(&MemberChange::RemoveLiving(&facts.name))?;
     }
+    // Unlike a removed server, it still counts as a voter. With one or two, no restart can keep the quorum.
+    let left =
+        voters(&quorum.members).filter(|one| one.node != facts.name && quorum.alive.contains(&one.node));
+    if all <= 2 { Ok(()) } else { is_majority(quorum, left.count(), all) }
 }
 
 /// A drill or a reboot can wait: every other voter must be live, and they must be a majority of all.
@@ -265,7 +268,10 @@ fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
     if let Some(away) = others().find(|member| member.learner || !quorum.alive.contains(&member.node)) {
         return Err(Refusal::no(format!("{} does not vote now", away.node)));
     }
-    let (left, voters) = (others().count(), quorum.members.len());
+    is_majority(quorum, others().count(), quorum.members.len())
+}
+
+fn is_majority(quorum: &Quorum, left: usize, voters: usize) -> Result<(), Refusal> {
     if left >= needed_of(&quorum.members, voters) {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::heal::admission::{Hazard, Moment, Operation, Refusal, admit, hazard};
+use super::heal::admission::{Hazard, Operation, Refusal, admit_now, hazard};
 use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
@@ -173,12 +173,14 @@ fn is_not_admitted(case: &Case<'_>) -> Option<Says> {
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let operation = if seen.heal.requests.leave.as_ref()?.unattended || is_half_removed {
         Operation::LeaveUnattended
-    } else if seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts) {
-        Operation::LeaveBroken
+    } else if !case.is_server()
+        || seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts)
+    {
+        Operation::LeaveAtOnce
     } else {
         Operation::Leave
     };
-    let Refusal { hazard: cause, why } = admit(operation, Moment::Act, |one| hazard(seen, one)).err()?;
+    let Refusal { hazard: cause, why } = admit_now(seen, operation).err()?;
     let needs_a_person = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
         && !hazard(seen, cause).is_unknown();
     if !needs_a_person {

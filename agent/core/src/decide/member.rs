@@ -1,6 +1,7 @@
 //! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
 //! enabled, and report whether it serves.
 
+use super::heal::admission::{Operation, admit_now};
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
@@ -199,7 +200,7 @@ fn split(case: &Case<'_>) -> Option<Why> {
 fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
-    if !case.is_server() || split(case).is_some() || seen.is_paused() {
+    if !case.is_server() || admit_now(seen, Operation::Heal).is_err() {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;

@@ -11,7 +11,7 @@ use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, require_root};
 use crate::adopt::service;
 use crate::decide::adoption::AdoptRequest;
-use crate::decide::heal::admission::{self, Moment, Operation};
+use crate::decide::heal::admission;
 use crate::edge::fs;
 use crate::engine::requests;
 use crate::k3s::{K3sRole, Paths};
@@ -79,8 +79,7 @@ pub(super) fn is_watched(ctx: &Invocation) -> bool {
 
 /// For the commands that need a k3s that Muster runs.
 pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
-    let found = admission::watched(watched(&ctx.local_k3s().0));
-    let admitted = admission::admit(Operation::Repair, Moment::Request, |_| found.clone());
+    let admitted = admission::admit_command(&watched(&ctx.local_k3s().0));
     admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))
 }
 

@@ -1,6 +1,6 @@
 //! `muster adopt --take-over`: orders every machine to replace k3s's unit and settings in its turn.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 
 use super::AdoptArgs;
 use crate::adopt::flags::K3sFlags;
@@ -11,6 +11,7 @@ use crate::cli::terminal::screen;
 use crate::cli::upgrade::awaited_machines;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::decide::adoption::AdoptRequest;
+use crate::decide::heal::admission::adoption::TakeOverFacts;
 use crate::edge::http::Http;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
@@ -32,19 +33,16 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let lacks_muster = |node: &NodeInfo| !machines.iter().any(|one| one.live && one.name == node.name);
 
     let claims = || machines.iter().filter(|one| one.live).filter_map(|one| one.adoption.as_deref());
-    if let Some(obstacle) = claims().filter(|claim| !claim.failed).find_map(|claim| claim.obstacle.as_ref()) {
-        bail!("{}. Nothing was changed. See docs/adopt.md#if-a-machine-is-not-taken-over", brief(obstacle));
-    }
-    let missing = names(&|node| node.is_server() && lacks_muster(node));
-    ensure!(
-        missing.is_empty(),
-        "Muster does not answer on these servers: {missing}. Nothing was changed. For each: muster invite | ssh root@ADDRESS sh"
-    );
-    ensure!(
-        !runtime.block_on(api.has_upgrade_plans())?,
-        "system-upgrade-controller has plans in this cluster, and could restart a server in another one's turn. Nothing \
-         was changed. To see them: kubectl get plans -A. Delete them: muster upgrade k3s replaces them"
-    );
+    let facts = TakeOverFacts {
+        obstacle: claims().filter(|claim| !claim.failed).find_map(|claim| claim.obstacle.as_deref()),
+        without_muster: nodes
+            .iter()
+            .filter(|node| node.is_server() && lacks_muster(node))
+            .map(|node| &*node.name)
+            .collect(),
+        has_upgrade_plans: runtime.block_on(api.has_upgrade_plans())?,
+    };
+    facts.admit().map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     ensure!(
         args.accept_outage || !here.restart_stops_api(),
         "with fewer than three servers, the API is down for some seconds while k3s restarts. Nothing was changed. To \

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
 use super::FIRST_SERVER_LEASE;
@@ -16,7 +16,7 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
-use crate::decide::adoption;
+use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
 use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
@@ -28,7 +28,7 @@ use crate::k3s::lease::LeaseSeen;
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::Record;
 use crate::report::Status;
-use crate::types::{AdoptionStep, Known, NodeReady};
+use crate::types::{Known, NodeReady, try_yes};
 
 /// The suffix under which an invitation keeps a file that it replaces.
 const KEPT_BY_INVITATION: &str = ".before-invite";
@@ -99,7 +99,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
                 Err(damage) => return Err(damage.into()),
             };
             if let Some(record) = record.as_ref().filter(|_| !before.undoing) {
-                guard(record, &paths).await?;
+                admit_undo(record, &old_files(record, &paths).await)?;
             }
             let others = other_servers(record.as_ref(), status.as_ref());
             match Handover::plan(&http, &paths, &others).await {
@@ -127,24 +127,20 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The old files must still fit: k3s starts from them next.
-async fn guard(record: &Record, paths: &Paths) -> anyhow::Result<()> {
-    adoption::may_undo(record).map_err(anyhow::Error::msg)?;
-    if record.adoption.as_ref().is_none_or(|adoption| adoption.step == AdoptionStep::Watching) {
-        return Ok(());
+async fn old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
+    let saved = try_yes!(Originals::read(paths));
+    let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.are_of(paths, *role)) else {
+        return Known::Yes(OldFiles::OfOtherRole);
+    };
+    let flags = async {
+        let (http, name) = (Http::new(), service::node_name(&paths.data_dir)?);
+        let node = local_api(&http, paths, role)?.node(&name).await.required("this machine has no Node")?;
+        K3sFlags::of(&node).context("its Node does not list k3s's flags")
+    };
+    match flags.await {
+        Ok(flags) => Known::Yes(OldFiles::OfThisRole(saved.flags.differences(&flags))),
+        Err(cause) => Known::unknown("k3s's flags", format!("{cause:#}")),
     }
-    let role = record.role().and_then(K3sRole::of).context("this machine is no member now")?;
-    let saved = Originals::read(paths).required("the copies of k3s's old files are gone")?;
-    ensure!(
-        saved.are_of(paths, role),
-        "this machine is a k3s {role} now, and its old files are for the other role"
-    );
-    let (http, name) = (Http::new(), service::node_name(&paths.data_dir)?);
-    let node = local_api(&http, paths, role)?.node(&name).await.required("this machine has no Node")?;
-    let flags = K3sFlags::of(&node).context("its Node does not list k3s's flags")?;
-    let changed = saved.flags.differences(&flags).join(", ");
-    ensure!(changed.is_empty(), "k3s's old files would take back later changes of these flags: {changed}");
-    Ok(())
 }
 
 /// Whether Muster runs on another server.

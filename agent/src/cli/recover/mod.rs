@@ -13,8 +13,10 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::backup;
+use super::rollout::ask_agent;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
+use crate::decide::heal::admission::Operation;
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -103,6 +105,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     }
     let paths = ctx.local_k3s().0;
     if let Some(backup) = &args.from {
+        ask_agent(&status, Operation::Recover)?;
         return restore::living(ctx, backup, &args, &record, &status);
     }
     paragraph!(
@@ -123,13 +126,14 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
     if let Some(stranger) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
         bail!("--destroyed {stranger}: the voters are {}", names(voters));
     }
-    let outlook = status.against.and_then(|against| against.recovery);
+    let outlook = status.against.as_ref().and_then(|against| against.recovery.clone());
     if status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&DISPUTES)) {
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
         );
     } else if let Some(outlook) = &outlook {
+        ask_agent(&status, Operation::Recover)?;
         if let Some(reason) = outlook.against(&destroyed, args.may_return) {
             println!("\nNothing was changed: {reason}.");
             return Ok(FAILED);

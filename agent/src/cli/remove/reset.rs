@@ -28,7 +28,6 @@ use crate::k3s::config::spec::Passwords;
 use crate::k3s::data::data_mounts;
 use crate::k3s::data::discard::{self, Rename};
 use crate::k3s::{K3sRole, Paths};
-use crate::types::Known;
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
@@ -45,12 +44,17 @@ pub(crate) struct ResetArgs {
     yes: bool,
 }
 
-/// Whether this machine would create a cluster of its own as soon as it is a new node.
-fn founds_alone(settings: &Settings) -> bool {
-    settings.founders == 1
+/// See [`WipeCheck::founds_alone`].
+fn founds_alone(settings: &Settings) -> Option<String> {
+    let is_alone = settings.founders == 1
         && settings.founding == FoundingMode::Auto
         && settings.role != WantedRole::Agent
-        && settings.listed_founders.iter().all(|address| !netif::lacks(*address))
+        && settings.k3s.datastore.is_none()
+        && settings.listed_founders.iter().all(|address| !netif::lacks(*address));
+    // A self-made token is valid only while the machine is alone.
+    let own = settings.state_dir.join("token");
+    let has_own = fs::known_there(&own).assume_absent("it is only advice").is_some();
+    is_alone.then(|| if has_own { format!(" --token-file {}", own.display()) } else { String::new() })
 }
 
 /// The files to move, the database first.
@@ -73,31 +77,13 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     require_root("muster reset changes this machine")?;
     // A new node begins with these settings: they must be right.
     let settings = &ctx.settings().map_err(|errors| anyhow::anyhow!("{errors}\nNothing was changed"))?;
-    let state_dir = settings.state_dir.clone();
     let paths = Paths::of(settings);
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     // k3s's token file is gone once its configuration was moved aside.
-    let check = WipeCheck::new(ctx, &paths, Some(Passwords::of(settings).server), args.give_up_cluster);
-    let servers = match check.run(Wipe::Reset).await {
-        Ok(servers) => servers,
-        Err(reason) => {
-            println!("Nothing was changed: {reason}");
-            return Ok(FAILED);
-        }
-    };
-    if let Some(other) =
-        servers.first().filter(|_| founds_alone(settings) && settings.k3s.datastore.is_none())
-    {
-        // A self-made token is valid only while the machine is alone.
-        let own = state_dir.join("token");
-        let token = match fs::known_there(&own) {
-            Known::Yes(()) => format!(" --token-file {}", own.display()),
-            _ => String::new(),
-        };
-        paragraph!(
-            "Nothing was changed: with founders = 1 this machine would create a cluster of its own.\n\
-                 Name a server of the cluster first: muster up --founders {other}{token}"
-        );
+    let mut check = WipeCheck::new(ctx, &paths, Some(Passwords::of(settings).server), args.give_up_cluster);
+    check.founds_alone = founds_alone(settings);
+    if let Err(reason) = check.run(Wipe::Reset).await {
+        println!("Nothing was changed: {reason}");
         return Ok(FAILED);
     }
     let planned = moves(&paths, &mounts)?;
@@ -114,7 +100,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     }
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     init.stop("muster", STOP_TIMEOUT).await?;
-    let done = gives_up(&*init, &paths, &mounts, async || check.run(Wipe::Reset).await.map(drop)).await;
+    let done = gives_up(&*init, &paths, &mounts, async || check.run(Wipe::Reset).await).await;
     // Restart Muster with the current state, whatever happened.
     init.enable("muster").await?;
     init.start("muster").await?;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::bail;
 
 use crate::cli::{Invocation, adopt};
-use crate::decide::heal::admission::Hazard;
 use crate::decide::heal::admission::wipe::{Wipe, WipeFacts};
+use crate::decide::heal::admission::{Operation, Verdict};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif;
@@ -36,6 +36,8 @@ pub(crate) struct WipeCheck {
     /// k3s's server password, if its token file is gone.
     password: Option<Secret>,
     gives_up_cluster: bool,
+    /// Set if a new node here would create a cluster at once: the other flags that `muster up` needs to join.
+    pub(crate) founds_alone: Option<String>,
 }
 
 /// What a server answered.
@@ -53,11 +55,16 @@ impl WipeCheck {
     ) -> Self {
         let peers = ctx.status().into_iter().flat_map(|status| status.peers);
         let heard = peers.filter(|peer| peer.role == Role::Server).map(|peer| peer.address).collect();
-        Self { paths: paths.clone(), heard: RefCell::new(heard), password, gives_up_cluster }
+        Self {
+            paths: paths.clone(),
+            heard: RefCell::new(heard),
+            password,
+            gives_up_cluster,
+            founds_alone: None,
+        }
     }
 
-    /// Returns the other servers that answer, or the refusal.
-    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<BTreeSet<IpAddr>> {
+    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<()> {
         let paths = &self.paths;
         let (disk, config) = (probe::disk(paths), probe::config(paths));
         // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.
@@ -88,6 +95,7 @@ impl WipeCheck {
             knows_cluster: ca.is_some() || disk.ca.is_unknown(),
             has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),
             is_external,
+            founds_alone: self.founds_alone.clone(),
             keys: own_keys(paths),
             ..WipeFacts::default()
         };
@@ -101,8 +109,8 @@ impl WipeCheck {
         self.heard.borrow_mut().extend(&facts.servers);
         let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
         match facts.admit(wipe, self.gives_up_cluster) {
-            Ok(()) => Ok(facts.servers),
-            Err(refusal) if refusal.hazard == Hazard::Watched => bail!(refusal),
+            Ok(()) => Ok(()),
+            Err(refusal) if Operation::GiveUp.under(refusal.hazard) != Verdict::Allow => bail!(refusal),
             Err(refusal) => bail!(
                 "{refusal}.\nOnly if nobody needs that cluster any more: muster {command} --give-up-cluster"
             ),

@@ -9,10 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::config::print_token;
-use super::rollout::{ServingServer, refuse_old_machines};
+use super::rollout::{ServingServer, ask_agent, refuse_old_machines};
 use super::{DONE, FAILED, Invocation, backup, output};
 use crate::config::token::next_token_file;
 use crate::config::{NextToken, Stage};
+use crate::decide::heal::admission::Operation;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::identity::successor;
@@ -75,6 +76,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     let voters = &server.status.k3s.voters;
     let is_voter =
         |one: &StatusPeer| one.role == Role::Server && (voters.is_empty() || voters.contains_key(&one.name));
+    ask_agent(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
     refuse_old_machines(&server.status, "take a new token", |one| !leaked || is_voter(one))?;
     let random = clock::random().context("cannot generate a token")?;
     let next = match passwords::obstacle(server, is_voter) {

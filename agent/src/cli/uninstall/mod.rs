@@ -178,7 +178,7 @@ fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::R
 
 impl Uninstall {
     async fn guard(&self, wipe: Wipe) -> anyhow::Result<()> {
-        if self.owns_k3s { self.check.run(wipe).await.map(drop) } else { Ok(()) }
+        if self.owns_k3s { self.check.run(wipe).await } else { Ok(()) }
     }
 
     fn describe(&self) {

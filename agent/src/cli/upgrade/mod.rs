@@ -10,10 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde::Serialize;
 
-use super::rollout::ServingServer;
+use super::rollout::{ServingServer, ask_agent};
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, print_json};
 use crate::config::{K3sSettings, k3s_version};
+use crate::decide::heal::admission::Operation;
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
@@ -270,6 +271,7 @@ fn k3s(
 ) -> anyhow::Result<u8> {
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
+    ask_agent(status, Operation::UpgradeK3s)?;
     let named = &settings.k3s.version;
     if settings.k3s.version_named && Release::parse(named) > Release::parse(release) {
         bail!(

@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 
 use super::{awaited_machines, follow_upgrade};
-use crate::cli::rollout::{ServingServer, refuse_old_machines};
+use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
+use crate::decide::heal::admission::Operation;
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
@@ -23,6 +24,7 @@ use crate::types::{MusterRelease, MusterStage};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
+    ask_agent(&server.status, Operation::UpgradeMuster)?;
     refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use muster_core::decide::adoption;
+use muster_core::decide::heal::admission::adoption::{OldFiles, admit_undo};
 use muster_core::decide::heal::admission::wipe::Wipe;
 use muster_core::decide::recover::RecoverRequest;
 use muster_core::types::recovery::number as number_of;
-use muster_core::types::{MusterRelease, MusterStage, Phase, Rule, Secret};
+use muster_core::types::{Known, MusterRelease, MusterStage, Phase, Rule, Secret};
 
 use crate::machine::{Crash, Data, Machine};
 use crate::maintenance::{FIRST_KEY, OWN_KEY};
@@ -208,8 +208,8 @@ impl World {
             Procedure::Undo => {
                 run.target = self.any_of(|world, machine| {
                     let has_old_flags = machine.maintenance.settings.started == Edits::default();
-                    let may =
-                        machine.record.adoption.is_some() && adoption::may_undo(&machine.record).is_ok();
+                    let old = Known::Yes(OldFiles::OfThisRole(Vec::new()));
+                    let may = machine.record.adoption.is_some() && admit_undo(&machine.record, &old).is_ok();
                     may && has_old_flags
                         && machine.healer.leave.is_none()
                         && world.api(machine.number).is_some()

@@ -180,6 +180,9 @@ fn a_server_restarts_while_the_others_are_enough() {
     for (what, quorum, leaf_ends, may) in [
         ("all three vote", quorum(&[1, 2, 3], &[1, 2, 3]), later(), true),
         ("two of three vote", quorum(&[1, 2, 3], &[1, 2]), later(), false),
+        ("three of four vote", quorum(&[1, 2, 3, 4], &[1, 2, 3]), later(), false),
+        ("four of five vote", quorum(&[1, 2, 3, 4, 5], &[1, 2, 3, 4]), later(), true),
+        ("both of two vote", quorum(&[1, 2], &[1, 2]), later(), true),
         ("it is alone", quorum(&[1], &[1]), later(), true),
         ("nobody can be asked", unread(), later(), false),
         ("the end of its certificates is unknown", unread(), Known::Absent, false),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::admission::{Operation, waits};
 use super::healer::{Advice, Healer};
 use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
@@ -62,7 +63,7 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
 
 fn choose(healer: &Healer<'_>) -> Advice {
     let advice = HEALING.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
-    let advice = if healer.seen.is_paused() { waits_for_resume(advice) } else { advice };
+    let advice = admitted(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
     let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
@@ -74,8 +75,8 @@ fn choose(healer: &Healer<'_>) -> Advice {
     Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
 }
 
-/// A pause holds the remedies that begin a change. Those that end one continue.
-fn waits_for_resume(mut advice: Advice) -> Advice {
+/// The table holds the remedies that begin a change. Those that end one continue.
+fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some((why, remedy)) = &advice.remedy else { return advice };
     let rule = match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Free { .. } => Rule::ServerSilent,
@@ -88,7 +89,8 @@ fn waits_for_resume(mut advice: Advice) -> Advice {
         | Remedy::Settle { .. }
         | Remedy::Readmit { .. } => return advice,
     };
-    advice.why.push(Why::new(rule, why.detail.clone(), pause::WAITS));
+    let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };
+    advice.why.push(Why::new(rule, why.detail.clone(), next));
     Advice { remedy: None, ..advice }
 }
 

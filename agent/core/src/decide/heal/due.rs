@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::admission::Operation;
 use super::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -11,6 +12,7 @@ use crate::types::{Datastore, NodeId, Rule, Upgrade};
 
 /// A restart that is due.
 pub(super) struct Due {
+    pub(super) operation: Operation,
     /// The rule under which the restart is reported.
     pub(super) rule: Rule,
     /// The problem.

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use super::admission::{Operation, waits};
 use super::due::{Due, Patience, just_restarted};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, TokenStep, WAITING_TICK};
@@ -73,6 +74,7 @@ pub fn to_configure(seen: &Observed) -> Option<&str> {
 pub(super) fn password_changed(seen: &Observed, role: Role) -> Option<Due> {
     let own = seen.heal.passwords.as_ref().filter(|_| role == Role::Server)?;
     (own.configured.as_ref()? != own.running.as_ref()?).then(|| Due {
+        operation: Operation::Restart,
         rule: Rule::K3sPasswordsChanging,
         detail: "k3s on this server still accepts the old passwords".to_owned(),
         cure: "k3s is restarted with the new ones; pods keep running",
@@ -80,16 +82,6 @@ pub(super) fn password_changed(seen: &Observed, role: Role) -> Option<Due> {
         patience: Patience::All,
         act: None,
     })
-}
-
-/// Delays a step towards a new key for Secrets, because k3s cannot save the key while there are two entries.
-pub(super) fn holds_key_step(seen: &Observed, due: Due) -> Due {
-    let own = seen.heal.passwords.as_ref().filter(|_| matches!(due.act, Some(Act::ChangeKeys { .. })));
-    let waits = own.and_then(|own| match &own.stored {
-        None => Some("waits until etcd shows whether k3s's passwords are being changed"),
-        Some(all) => (all.len() > 1).then_some("waits until k3s's passwords are changed"),
-    });
-    Due { hold: due.hold.or(waits.map(Into::into)), ..due }
 }
 
 /// Adds the next step for etcd to the plan of a server that serves, or the reason for a wait.
@@ -102,8 +94,8 @@ pub(in crate::decide) fn change(seen: &Observed, certificate: &Certificate, plan
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
     let (why, step) = if !stored.contains(wanted) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
-        if super::secrets::is_driven(seen) {
-            (report(detail, "continues when the key for Secrets is changed"), None)
+        if let Some(next) = waits(seen, Operation::AddPasswords) {
+            (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
         } else {
             (report(detail, "they are being stored"), Some(TokenStep::AddPassword))
         }
@@ -245,19 +237,11 @@ mod tests {
 
     #[test]
     fn a_step_towards_a_new_key_waits_unless_etcd_shows_one_entry() {
-        let waits = |stored: Option<&[&str]>| {
+        let is_held = |stored: Option<&[&str]>| {
             let mut seen = cluster(&settings(&[]), ["new"; 3], stored.unwrap_or_default());
             heal_of(&mut seen).passwords.as_mut().unwrap().stored.take_if(|_| stored.is_none());
-            let due = Due {
-                rule: Rule::SecretsKeyChanging,
-                detail: String::new(),
-                cure: "",
-                hold: None,
-                patience: Patience::All,
-                act: Some(Act::ChangeKeys { step: crate::types::KeyStep::Prepare }),
-            };
-            holds_key_step(&seen, due).hold.is_some()
+            waits(&seen, Operation::RotateKey).is_some()
         };
-        assert_eq!([Some(&["new"][..]), Some(&["old", "new"]), None].map(waits), [false, true, true]);
+        assert_eq!([Some(&["new"][..]), Some(&["old", "new"]), None].map(is_held), [false, true, true]);
     }
 }

@@ -14,7 +14,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::due::{Due, Patience, is_barred, server_is_missing};
+use super::admission::{Operation, waits_to_ask};
+use super::due::{Due, Patience, server_is_missing};
 use super::healer::{Advice, Healer};
 use super::quorum::voters;
 use super::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict, trial};
@@ -109,7 +110,7 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if seen.heal.restart.release.replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
     }
-    is_barred(seen)
+    waits_to_ask(seen, Operation::Reboot)
 }
 
 /// The advice for a machine that Muster does not reboot in a cluster of this size.
@@ -133,6 +134,7 @@ pub fn daily_limit(past: &PastReboots) -> Option<String> {
 
 pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
     seen.heal.restart.reboot.then(|| Due {
+        operation: Operation::Reboot,
         rule: Rule::RebootDue,
         detail: "this machine needs a reboot".to_owned(),
         cure: "its pods were moved away, and it reboots now",

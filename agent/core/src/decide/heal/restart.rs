@@ -5,6 +5,7 @@
 //! requests the turn.
 //!
 //! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
+//! - the table in `admission` allows its operation;
 //! - a server holds the Lease `kube-system/muster-restart`, which the edge requests while [`wants_turn`] is
 //!   true. etcd's leader goes last;
 //! - it begins only while every other server votes and is healthy (see `trial.rs`). So each restart has
@@ -15,26 +16,27 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::admission::{Operation, waits, waits_to_ask};
 use super::due::{
-    Due, Patience, is_barred, just_restarted, leaves_it_to_a_person, outside_its_slot, place,
-    restarted_within, server_is_missing, third_server_is_coming,
+    Due, Patience, just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within,
+    server_is_missing, third_server_is_coming,
 };
-use super::passwords::{holds_key_step, password_changed};
-use super::quorum::{lists, voters};
+use super::passwords::password_changed;
+use super::quorum::voters;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
-use super::self_upgrade::{other_muster, waits_for_trial};
+use super::self_upgrade::other_muster;
 use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
+use crate::decide::adoption;
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
-use crate::decide::{adoption, pause};
 use crate::founding::Certificate;
-use crate::gossip::{Ask, Claim, Role};
+use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
-use crate::types::{Known, Rule, Why, brief};
+use crate::types::{Known, Rule, Why};
 
 /// The reasons for a restart, in display order.
 const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
@@ -50,12 +52,8 @@ const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
 /// The restarts that are due on this machine.
 fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
     let due = REASONS.iter().filter_map(move |reason| reason(seen, role));
-    due.map(|due| waits_for_resume(seen, holds_key_step(seen, due)))
-}
-
-/// A pause holds every restart, except one for certificates that are about to expire.
-fn waits_for_resume(seen: &Observed, due: Due) -> Due {
-    Due { hold: pause::holds(seen).filter(|_| due.patience != Patience::Nobody).or(due.hold), ..due }
+    // The table's reason comes first, so that no advice leads to a restart that would do harm.
+    due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
 }
 
 /// Whether a restart is due here that waits only for its turn.
@@ -64,7 +62,7 @@ pub fn is_due(seen: &Observed) -> bool {
     if seen.record.adopting().is_some() {
         return adoption::is_due(seen);
     }
-    is_barred(seen).is_none() && due(seen, role).any(|due| due.hold.is_none())
+    due(seen, role).any(|due| due.hold.is_none())
 }
 
 /// Whether this server requests its turn. It does not while it waits for something else, so that it blocks no
@@ -89,13 +87,11 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     if settings_are_back(seen) {
         return plan.acts.extend(restores_settings(seen, role));
     }
-    let due: Vec<Due> = due(seen, role).collect();
+    let admitted = |due: Due| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
+    let due: Vec<Due> = due(seen, role).map(admitted).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
-    let for_servers = || waits_for(seen, certificate, patience.filter(|_| role == Role::Server)?);
-    let waits = is_barred(seen)
-        .or_else(|| waits_for_trial(seen, patience?))
-        .or_else(for_servers)
-        .or_else(|| waits_for_unwell(seen, role, &due));
+    let waits =
+        patience.filter(|_| role == Role::Server).and_then(|patience| waits_for(seen, certificate, patience));
     if patience.is_some() && waits.is_none() {
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
@@ -116,34 +112,10 @@ pub(in crate::decide) fn waits_for_turn(
     role: Role,
     certificate: &Certificate,
 ) -> Option<Cow<'static, str>> {
-    let place = match role {
+    match role {
         Role::Server => waits_for(seen, certificate, Patience::All),
         _ => outside_its_slot(seen, role),
-    };
-    place.or_else(|| unwell_machine(seen, role))
-}
-
-/// The machine whose turn left it unhealthy, or through which the cluster cannot be read.
-fn waits_for_unwell(seen: &Observed, role: Role, due: &[Due]) -> Option<Cow<'static, str>> {
-    // A server that lacks a key for Secrets recovers only through these restarts.
-    let ready = || due.iter().filter(|due| due.hold.is_none());
-    if ready().all(|due| due.rule == Rule::SecretsKeyChanging)
-        || ready().any(|due| due.patience != Patience::All)
-    {
-        return None;
     }
-    unwell_machine(seen, role)
-}
-
-fn unwell_machine(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
-    if role == Role::Server {
-        let (name, unwell) =
-            seen.other_servers().find_map(|claim| Some((&claim.name, claim.restart.unwell.as_ref()?)))?;
-        return Some(format!("waits until {name} is well: {}", brief(&unwell.cause)).into());
-    }
-    let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
-    let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
-    Some(format!("waits until {} is well after its restart", agent.name).into())
 }
 
 /// Why this server may not restart now; `None` if it may.
@@ -166,10 +138,6 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
             return Some("waits until a majority votes without this server".into());
         }
         _ => {}
-    }
-    let leaves = |claim: &&Claim| claim.asks() == Some(Ask::Leaving) && lists(members, &claim.name);
-    if let Some(claim) = seen.other_servers().find(leaves).filter(|_| patience != Patience::Nobody) {
-        return Some(format!("waits for {}, which leaves the cluster", claim.name).into());
     }
     if let Some(hold) = third_server_is_coming(seen).filter(|_| patience == Patience::All) {
         return Some(hold);
@@ -195,41 +163,45 @@ const RENEWAL_SPREAD: i64 = 5 * 86_400;
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
     let left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
+    let (operation, patience) = match (left <= RENEW_NOW, left <= RENEW_SOON) {
+        (true, _) => (Operation::RenewNow, Patience::Nobody),
+        (_, true) => (Operation::RenewSoon, Patience::Majority),
+        _ => (Operation::Restart, Patience::All),
+    };
     (left <= RENEW_BEFORE - spread).then(|| Due {
+        operation,
         rule: Rule::CertificateRenewal,
         detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),
         cure: "k3s is restarted, which renews them; pods keep running",
         hold: restarted_within(seen, Duration::from_secs(86_400)).then_some(
             "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
         ),
-        patience: match (left <= RENEW_NOW, left <= RENEW_SOON) {
-            (true, _) => Patience::Nobody,
-            (_, true) => Patience::Majority,
-            _ => Patience::All,
-        },
-act: None,
+        patience,
+        act: None,
     })
 }
 
 /// A restart is due because k3s's startup settings have changed.
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
-    let changed = &seen.heal.restart.changed;
-    (!changed.is_empty()).then(|| Due {
+    let restart = &seen.heal.restart;
+    // An upgrade waits for the settings, so the person's order for it counts for them, too.
+    let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
+    let stops_api = role == Role::Server && voters(seen.own_members()).count() < 3;
+    (!restart.changed.is_empty()).then(|| Due {
+        operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
-        detail: format!("k3s was started before these settings were changed: {}", changed.join(", ")),
+        detail: format!("k3s was started before these settings were changed: {}", restart.changed.join(", ")),
         cure: "k3s is restarted, which applies them; pods keep running",
-        hold: if role == Role::Server && voters(seen.own_members()).count() < 3 {
+        hold: if stops_api && !order.is_some_and(|order| order.outage) {
             let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
             server_is_missing(seen).or(Some(by_hand.into()))
         } else {
-            let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server);
+            let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server && order.is_none());
             leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
         },
         patience: Patience::All,
-act: None,
+        act: None,
     })
-    // Never advise a restart that would do harm.
-    .map(|due| Due { hold: is_barred(seen).or(due.hold), ..due })
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::HealSeen;
+use super::admission::Operation;
 use super::due::{Due, Patience, just_restarted};
 use super::quorum::{has_vote, lists, voters};
 use crate::decide::observed::Observed;
@@ -223,6 +224,7 @@ pub(super) fn keys_change(seen: &Observed, role: Role) -> Option<Due> {
     let restart = &seen.heal.restart;
     let state = restart.keys.on_disk.as_ref().filter(|_| role == Role::Server)?;
     let due = |detail: &str, hold, step: Option<KeyStep>| Due {
+        operation: if step.is_some() { Operation::RotateKey } else { Operation::LoadKey },
         rule: Rule::SecretsKeyChanging,
         detail: detail.to_owned(),
         cure: if step.is_some() { "k3s takes the next step" } else { "k3s restarts; pods keep running" },

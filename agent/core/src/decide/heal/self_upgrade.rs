@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::admission::Operation;
 use super::due::{Due, Patience, outside_its_slot};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
@@ -122,6 +123,7 @@ fn report(own: &MusterProgress) -> Option<Why> {
 pub(super) fn other_muster(seen: &Observed, role: Role) -> Option<Due> {
     let own = seen.heal.restart.muster.as_ref().filter(|own| own.stage == MusterStage::Ready)?;
     Some(Due {
+        operation: Operation::UpgradeMuster,
         rule: Rule::MusterUpgrade,
         detail: format!("Muster {own}"),
         cure: "Muster restarts with it; k3s keeps running",
@@ -131,12 +133,6 @@ pub(super) fn other_muster(seen: &Observed, role: Role) -> Option<Due> {
     })
 }
 
-/// The new program must serve to pass, so a k3s that is down would count against it.
-pub(super) fn waits_for_trial(seen: &Observed, patience: Patience) -> Option<Cow<'static, str>> {
-    let is_tried = seen.heal.restart.muster.as_ref().is_some_and(|own| own.stage == MusterStage::Trial);
-    (is_tried && patience == Patience::All).then(|| "waits until the new Muster has passed its trial".into())
-}
-
 fn waits_for_others(seen: &Observed, role: Role, release: &MusterRelease) -> Option<Cow<'static, str>> {
     // A worker must not be able to hold the servers up.
     let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
@@ -144,7 +140,6 @@ fn waits_for_others(seen: &Observed, role: Role, release: &MusterRelease) -> Opt
         return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());
     }
     let text = seen.other_servers().find_map(|claim| match stage(claim, release) {
-        Some(MusterStage::Trial) => Some(format!("waits while {} tries it", claim.name)),
         Some(MusterStage::Fetching) => Some(format!("waits until {} has fetched it", claim.name)),
         None => Some(format!(
             "waits until {} knows it. If that server has Muster 0.1.0, upgrade it by hand",

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::RestartSeen;
+use super::admission::Operation;
 use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
@@ -50,6 +51,7 @@ pub(super) fn other_release(seen: &Observed, role: Role) -> Option<Due> {
     let ordered = || seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
     let by_hand = || leaves_it_to_a_person(seen).filter(|_| !ordered());
     Some(Due {
+        operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
         detail: format!("k3s {next} is downloaded, and {runs} is still running"),
         cure: "k3s is restarted with it; pods keep running",

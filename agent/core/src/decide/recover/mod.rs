@@ -26,7 +26,7 @@ pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
 
 use crate::config::Settings;
-use crate::decide::heal::admission::{Moment, Operation, admit, hazard};
+use crate::decide::heal::admission::{Operation, admit_now};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
@@ -196,7 +196,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
     if !is_member(seen, certificate) || seen.k3s.server_data.yes().is_none() {
         return refused("this machine holds no data of a server that was a member".to_owned());
     }
-    if let Err(refusal) = admit(Operation::Recover, Moment::Act, |one| hazard(seen, one)) {
+    if let Err(refusal) = admit_now(seen, Operation::Recover) {
         return refused(refusal.to_string());
     }
     if let Some(backup) = &request.restores {

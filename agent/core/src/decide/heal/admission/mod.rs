@@ -1,15 +1,17 @@
 //! The one table that says which operation may happen under which hazard.
 //!
-//! The facts come from three places: `running.rs` has the agent's, `wipe.rs` those of `muster reset` and
-//! `muster uninstall`, which work without the agent, and `removal.rs` those of `muster remove`.
+//! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
+//! What only one operation needs, such as its turn or a download, stays with that operation.
 
+pub mod adoption;
 pub mod removal;
 mod running;
 pub mod wipe;
 
 use std::fmt;
 
-pub use running::hazard;
+pub use running::{admit_now, hazard, refused_requests};
+pub(in crate::decide) use running::{waits, waits_to_ask};
 
 use crate::types::{Known, Rule, Why};
 
@@ -25,6 +27,12 @@ macro_rules! described {
         impl $name {
             pub const ALL: &[Self] = &[$(Self::$value),*];
 
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$value => stringify!($value),)*
+                }
+            }
+
             pub fn describe(self) -> &'static str {
                 match self {
                     $(Self::$value => $text,)*
@@ -37,14 +45,28 @@ macro_rules! described {
 described! {
     /// A change of a machine or of the cluster.
     Operation {
-        Leave "`leave`",
-        LeaveBroken "`leave` of a server that is not well",
-        LeaveUnattended "leaving at a power-off or a cloud's notice",
-        Remove "`remove`",
+        Restart "planned restarts",
+        RenewSoon "renewal of certificates with under 7 days left",
+        RenewNow "renewal with under 2 days left",
+        Reboot "reboots",
+        UpgradeK3s "`upgrade k3s`",
+        UpgradeMuster "`upgrade muster`",
+        RotateKey "`secrets rotate`",
+        LoadKey "restarts for a new key",
+        RotateToken "`token rotate`",
+        AddPasswords "new passwords",
+        Heal "replacements and promotions",
+        TakeOver "`adopt --take-over`",
+        Undo "`adopt --undo`",
+        Leave "`leave` of a healthy server",
+        LeaveAtOnce "other `leave`",
+        LeaveUnattended "unattended leaving",
+        Remove "`remove` of a silent machine",
         Wipe "`reset`, `uninstall`",
+        GiveUp "`--give-up-cluster`",
         DeleteDiscarded "`discarded --remove`",
         Recover "`recover`",
-        Repair "`fold`, `founding`, `secrets repair`, `drill`, `--give-up-cluster`",
+        Repair "`fold`, `founding`, `drill`, `secrets repair`, `token rotate --leaked`",
     }
 }
 
@@ -54,13 +76,24 @@ described! {
     Hazard {
         Watched "Muster only watches k3s on this machine",
         Recovery "this server recovers the cluster",
+        Split "the cluster may be split in two",
         KeysDiffer "this server may have the only key to some Secrets",
         ServerWatched "Muster only watches k3s on another server",
+        AgentWatched "Muster only watches k3s on an agent",
+        Unmanaged "a server has no Muster, or another tool may restart it",
+        Paused "the cluster is paused",
+        WouldNotStart "k3s would not start again with its files or its release",
         ServerLeaving "another server leaves",
         Needed "the cluster needs this machine, for its quorum or its data",
+        WouldFound "this machine would create a second cluster",
         MayRun "the machine to remove does not answer, and may still run",
         NotServing "this machine does not serve",
-        Unwell "another server restarts or is not well",
+        SettingsUntried "k3s has changed settings here that have not passed their trial",
+        K3sOnTrial "k3s has just restarted here, or is on trial",
+        MusterOnTrial "a new Muster is on trial here or on a server",
+        KeyChanging "the key for Secrets is being changed",
+        PasswordsChanging "k3s's passwords are being changed",
+        Unwell "another server or agent restarts or is not well",
         Budget "a disruption budget holds a pod of this machine",
     }
 }
@@ -81,22 +114,47 @@ impl Operation {
         let row: [Verdict; Hazard::ALL.len()] = match self {
             //                        Watched
             //                        |  Recovery
-            //                        |  |  KeysDiffer
-            //                        |  |  |  ServerWatched
-            //                        |  |  |  |  ServerLeaving
-            //                        |  |  |  |  |  Needed
-            //                        |  |  |  |  |  |  MayRun
-            //                        |  |  |  |  |  |  |  NotServing
-            //                        |  |  |  |  |  |  |  |  Unwell
-            //                        |  |  |  |  |  |  |  |  |  Budget
-            Self::Leave           => [R, W, W, A, W, W, A, A, W, W],
-            Self::LeaveBroken     => [R, W, W, A, W, W, A, A, A, W],
-            Self::LeaveUnattended => [R, W, W, A, W, W, A, A, A, A],
-            Self::Remove          => [R, R, A, A, A, A, R, A, A, A],
-            Self::Wipe            => [R, R, R, A, A, R, A, A, A, A],
-            Self::DeleteDiscarded => [A, R, A, A, A, A, A, R, A, A],
-            Self::Recover         => [R, A, A, R, A, A, A, A, A, A],
-            Self::Repair          => [R, A, A, A, A, A, A, A, A, A],
+            //                        |  |  Split
+            //                        |  |  |  KeysDiffer
+            //                        |  |  |  |  ServerWatched
+            //                        |  |  |  |  |  AgentWatched
+            //                        |  |  |  |  |  |  Unmanaged
+            //                        |  |  |  |  |  |  |  Paused
+            //                        |  |  |  |  |  |  |  |  WouldNotStart
+            //                        |  |  |  |  |  |  |  |  |  ServerLeaving
+            //                        |  |  |  |  |  |  |  |  |  |  Needed
+            //                        |  |  |  |  |  |  |  |  |  |  |  WouldFound
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  MayRun
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  NotServing
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  SettingsUntried
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  K3sOnTrial
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  MusterOnTrial
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  KeyChanging
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  PasswordsChanging
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Unwell
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Budget
+            Self::Restart         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
+            Self::RenewSoon       => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, A, A, A, A],
+            Self::RenewNow        => [R, W, W, W, A, A, A, A, W, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::Reboot          => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
+            Self::UpgradeK3s      => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, W, A, W, A, A, W, A],
+            Self::UpgradeMuster   => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, A, W, W, A, A, W, A],
+            Self::RotateKey       => [R, W, W, R, R, A, A, W, W, W, A, A, A, A, A, A, W, A, W, A, A],
+            Self::LoadKey         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, A, A],
+            Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::AddPasswords    => [R, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, W, A, A, A],
+            Self::Heal            => [R, W, W, W, W, A, A, W, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::TakeOver        => [A, W, A, A, A, A, R, W, R, W, A, A, A, A, A, A, A, A, A, W, A],
+            Self::Undo            => [A, R, A, A, A, A, A, A, R, A, A, A, A, A, A, R, A, A, A, A, A],
+            Self::Leave           => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, W, W],
+            Self::LeaveAtOnce     => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, W],
+            Self::LeaveUnattended => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, A],
+            Self::Remove          => [R, R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A],
+            Self::Wipe            => [R, R, A, R, A, A, A, A, A, A, R, R, A, A, A, A, A, A, A, A, A],
+            Self::GiveUp          => [R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A, A],
+            Self::DeleteDiscarded => [A, R, A, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A],
+            Self::Recover         => [R, A, A, A, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::Repair          => [R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
         };
         row[hazard as usize]
     }
@@ -157,13 +215,20 @@ fn found(why: Option<Why>) -> Known<Why> {
 }
 
 /// [`Hazard::Watched`], from whether k3s here belongs to another tool.
-pub fn watched(is_watched: Known<()>) -> Known<Why> {
+fn watched(is_watched: Known<()>) -> Known<Why> {
     let next = "to let Muster run it, on a server: muster adopt --take-over. To remove Muster here: muster adopt --undo";
     is_watched.map(|()| Why::new(Rule::AdoptionWatching, Hazard::Watched.describe(), next))
 }
 
+/// The check that every changing command passes first.
+pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
+    let only =
+        |hazard| if hazard == Hazard::Watched { watched(is_watched.clone()) } else { Known::default() };
+    admit(Operation::Repair, Moment::Request, only)
+}
+
 /// [`Hazard::Recovery`].
-pub fn recovery(data: &crate::ledger::Data) -> Known<Why> {
+fn recovery(data: &crate::ledger::Data) -> Known<Why> {
     let why = || {
         Why::new(Rule::Recovering, "a recovery is under way on this machine", "wait for its end: muster why")
     };

@@ -27,17 +27,14 @@ pub fn sign_of_life(ready: &Known<NodeReady>, muster_answers: bool) -> Option<&'
 impl SilentNode<'_> {
     /// Whether the server with this ledger may delete the Node.
     pub fn admit_deletion(&self, record: &Record) -> Result<(), Refusal> {
+        use Hazard::*;
         admit(Operation::Remove, Moment::Act, |hazard| match hazard {
-            Hazard::Watched => super::watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
-            Hazard::Recovery => recovery(&record.data),
-            Hazard::MayRun => found(self.may_run()),
-            Hazard::KeysDiffer
-            | Hazard::ServerWatched
-            | Hazard::ServerLeaving
-            | Hazard::Needed
-            | Hazard::NotServing
-            | Hazard::Unwell
-            | Hazard::Budget => Known::default(),
+            Watched => super::watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+            Recovery => recovery(&record.data),
+            MayRun => found(self.may_run()),
+            Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
+            | ServerLeaving | Needed | WouldFound | NotServing | SettingsUntried | K3sOnTrial
+            | MusterOnTrial | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
         })
     }
 

@@ -1,32 +1,88 @@
 //! The hazards as a running agent observes them.
 
-use super::{Hazard, found, recovery, watched};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
+use crate::decide::heal::due::{is_barred, just_restarted};
+use crate::decide::heal::own::split;
 use crate::decide::heal::quorum::{self, MemberChange};
-use crate::decide::heal::secrets::has_own_key;
+use crate::decide::heal::secrets::{has_own_key, is_driven};
+use crate::decide::heal::upgrade::has_given_up;
 use crate::decide::observed::Observed;
-use crate::gossip::{Ask, Claim};
-use crate::types::{Known, Rule, Why, brief};
+use crate::decide::pause;
+use crate::gossip::{Ask, Claim, Role};
+use crate::types::{Known, MusterProgress, MusterStage, Rule, Why, brief};
 
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
+    use Hazard::*;
     let is_server = seen.record.is_member_server();
+    let waits = |rule, next: Option<Cow<'static, str>>| {
+        found(next.map(|next| Why::new(rule, hazard.describe(), next)))
+    };
     match hazard {
-        Hazard::Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
-        Hazard::Recovery => recovery(&seen.record.data),
-        Hazard::ServerWatched => found(server_is_watched(seen)),
-        Hazard::Budget => found(budget_holds(seen)),
-        Hazard::KeysDiffer if is_server => has_own_key(seen),
-        Hazard::ServerLeaving if is_server => found(server_leaves(seen)),
-        Hazard::Needed if is_server => quorum_needs_it(seen),
-        Hazard::Unwell if is_server => found(server_is_unwell(seen)),
-        Hazard::KeysDiffer | Hazard::ServerLeaving | Hazard::Needed | Hazard::Unwell => Known::Absent,
+        Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+        Recovery => recovery(&seen.record.data),
+        Split if is_server => found(seen.record.certificate.as_ref().and_then(|ours| split(seen, ours))),
+        KeysDiffer if is_server => has_own_key(seen),
+        ServerWatched => found(first_watched(seen.other_servers())),
+        // A machine with a worker token takes no part in a change of the token.
+        AgentWatched => found(first_watched(
+            seen.live_in_own().filter(|one| one.role == Role::Agent && !one.token.worker),
+        )),
+        Paused => waits(Rule::Paused, pause::holds(seen)),
+        WouldNotStart => waits(Rule::K3sSettingsChanged, is_barred(seen)),
+        ServerLeaving if is_server => found(server_leaves(seen)),
+        Needed if is_server => quorum_needs_it(seen),
+        SettingsUntried => waits(Rule::K3sSettingsChanged, settings_are_untried(seen)),
+        K3sOnTrial => waits(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
+        MusterOnTrial => waits(Rule::MusterUpgrade, muster_is_on_trial(seen)),
+        KeyChanging => waits(
+            Rule::SecretsKeyChanging,
+            is_driven(seen).then(|| "continues when the key for Secrets is changed".into()),
+        ),
+        PasswordsChanging => passwords_change(seen),
+        Unwell if is_server => found(server_is_unwell(seen)),
+        Unwell => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
+        Budget => found(budget_holds(seen)),
+        Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
+        // The command has ruled it out before it gave the order.
+        Unmanaged => Known::Absent,
         // Only commands ask for these.
-        Hazard::MayRun | Hazard::NotServing => Known::default(),
+        WouldFound | MayRun | NotServing => Known::default(),
     }
 }
 
-fn server_is_watched(seen: &Observed) -> Option<Why> {
+pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
+    admit(operation, Moment::Act, |one| hazard(seen, one))
+}
+
+/// What an operation waits for.
+pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
+    admit_now(seen, operation).err().map(|refusal| refusal.why.next)
+}
+
+/// What an operation waits for before it asks for its turn. It keeps asking during another machine's turn, so
+/// that the order of the turns holds.
+pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
+    let find = |one| if one == Hazard::Unwell { Known::Absent } else { hazard(seen, one) };
+    admit(operation, Moment::Act, find).err().map(|refusal| refusal.why.next)
+}
+
+/// The requests that commands must not make on this server now, by the name of their operation. An unknown
+/// hazard lets a request in, and holds its act.
+pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
+    use Operation::{Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
+    let find = |one| found(hazard(seen, one).yes().cloned());
+    let refused =
+        |one: Operation| Some((one.name().to_owned(), admit(one, Moment::Request, find).err()?.why));
+    let requests = [UpgradeK3s, UpgradeMuster, RotateKey, RotateToken, Recover].into_iter();
+    requests.filter(|_| seen.record.is_member_server()).filter_map(refused).collect()
+}
+
+fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {
     let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|theirs| theirs.watched);
-    let name = &seen.other_servers().find(is_watched)?.name;
+    let name = &machines.find(is_watched)?.name;
     let next = format!("let Muster take it over: muster adopt --take-over. Or switch {name} off");
     Some(Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next))
 }
@@ -61,19 +117,59 @@ fn quorum_needs_it(seen: &Observed) -> Known<Why> {
     Known::Yes(Why::new(Rule::LeaveRefused, detail, "start another server first"))
 }
 
-/// A live member that is down for its restart, or has not passed the checks after it.
+/// One restart would apply them with the release, and a bad flag would then halt a good release. Nothing can
+/// separate the two once the binary is replaced.
+fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
+    let restart = &seen.heal.restart;
+    let is_untried = !restart.changed.is_empty() || restart.settings.tried.is_some();
+    (is_untried && !restart.release.replaced)
+        .then(|| "waits until k3s has worked with its changed settings".into())
+}
+
+/// k3s's downtime would count against a new Muster.
+fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
+    let is_tried =
+        seen.heal.since.tried.is_some() && !has_given_up(seen) || seen.heal.restart.settings.tried.is_some();
+    is_tried.then(|| "waits until k3s has passed its trial here".into()).or_else(|| just_restarted(seen))
+}
+
+fn muster_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
+    let others = seen.other_servers().map(|claim| (&claim.name, claim.restart.muster.as_deref()));
+    let is_tried = |own: &MusterProgress| own.stage == MusterStage::Trial;
+    let mut all = [(&seen.node.name, seen.heal.restart.muster.as_ref())].into_iter().chain(others);
+    let (name, _) = all.find(|(_, own)| own.is_some_and(is_tried))?;
+    Some(format!("waits while {name} tries a new Muster").into())
+}
+
+/// k3s cannot save a key for Secrets while etcd has an entry for each of two passwords.
+fn passwords_change(seen: &Observed) -> Known<Why> {
+    let Some(own) = &seen.heal.passwords else { return Known::Absent };
+    let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
+    let next = "waits until k3s's passwords are changed";
+    found(
+        (stored.len() > 1)
+            .then(|| Why::new(Rule::K3sPasswordsChanging, Hazard::PasswordsChanging.describe(), next)),
+    )
+}
+
+/// A live server that is down for its restart, or has not passed the checks after it.
 fn server_is_unwell(seen: &Observed) -> Option<Why> {
-    let mut members = seen.other_servers().filter(|claim| quorum::lists(seen.own_members(), &claim.name));
-    members.find_map(|claim| {
-        let name = &claim.name;
+    seen.other_servers().find_map(|claim| {
+        let (name, is_up) = (&claim.name, claim.serves() && claim.ready == Some(true));
         let next = match &claim.restart.unwell {
-            _ if !claim.serves() || claim.ready != Some(true) => {
+            _ if !is_up && quorum::lists(seen.own_members(), name) => {
                 format!("waits until {name} votes and is ready")
             }
             unwell => format!("waits until {name} is well: {}", brief(&unwell.as_ref()?.cause)),
         };
         Some(Why::new(Rule::MachineUnwell, format!("{name} is not well"), next))
     })
+}
+
+fn agent_is_unwell(seen: &Observed) -> Option<Cow<'static, str>> {
+    let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
+    let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
+    Some(format!("waits until {} is well after its restart", agent.name).into())
 }
 
 /// Every attempt evicts the other pods, so a held drain is repeated only after a while, and only while

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::adoption::{OldFiles, TakeOverFacts, admit_undo};
 use super::wipe::{Wipe, WipeFacts, admit_deletion};
 use super::*;
 use crate::decide::heal::tests::{healer, node};
@@ -12,7 +13,7 @@ use crate::decide::{Act, Observed};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Role, Unwell};
 use crate::ledger::{Data, RecoveryStep};
-use crate::types::KeyState;
+use crate::types::{Adoption, AdoptionClaim, AdoptionStep, KeyState, Switch};
 
 #[test]
 fn an_unknown_hazard_stops_what_a_present_one_stops() {
@@ -118,6 +119,55 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     assert_eq!(hazard(&seen, Hazard::Budget), Known::Absent, "the drain is tried again");
     seen.k3s.ready = Known::unknown("the Node", "no answer");
     assert!(hazard(&seen, Hazard::Budget).yes().is_some(), "an agent would leave without a drain");
+}
+
+#[test]
+fn a_watched_machine_refuses_the_requests_that_would_stall() {
+    let refused = |seen: &Observed| refused_requests(seen).into_keys().collect::<Vec<_>>();
+    let mut seen = one_of(4);
+    assert_eq!(refused(&seen), [""; 0]);
+    let claim = AdoptionClaim { order: 1, watched: true, switching: false, obstacle: None, failed: false };
+    claim_of(&mut seen, 4).adoption = Some(Box::new(claim));
+    assert_eq!(refused(&seen), ["Recover", "RotateKey", "RotateToken", "UpgradeK3s", "UpgradeMuster"]);
+    claim_of(&mut seen, 4).role = Role::Agent;
+    assert_eq!(refused(&seen), ["RotateToken"]);
+    claim_of(&mut seen, 4).token.worker = true;
+    assert_eq!(refused(&seen), [""; 0]);
+}
+
+#[test]
+fn a_take_over_needs_muster_on_every_server_and_no_rival() {
+    let stops = |facts: TakeOverFacts<'_>| facts.admit().err().map(|refusal| refusal.hazard);
+    let none = TakeOverFacts::default;
+    assert_eq!(stops(none()), None);
+    assert_eq!(stops(TakeOverFacts { obstacle: Some("a flag"), ..none() }), Some(Hazard::WouldNotStart));
+    assert_eq!(stops(TakeOverFacts { without_muster: vec!["node2"], ..none() }), Some(Hazard::Unmanaged));
+    assert_eq!(stops(TakeOverFacts { has_upgrade_plans: true, ..none() }), Some(Hazard::Unmanaged));
+}
+
+#[test]
+fn an_undo_needs_old_files_that_still_fit() {
+    let stops = |step: Option<AdoptionStep>, old| {
+        let mut record = crate::ledger::Record::clone(&one_of(3).record);
+        record.adoption = step.map(|step| Adoption { step, sqlite: false, order: 1, failed: None });
+        admit_undo(&record, &old).err().map(|refusal| refusal.hazard)
+    };
+    let differ_in =
+        |flags: &[&str]| Known::Yes(OldFiles::OfThisRole(flags.iter().map(ToString::to_string).collect()));
+    assert_eq!(stops(Some(AdoptionStep::Watching), Known::default()), None);
+    assert_eq!(stops(Some(AdoptionStep::Done), differ_in(&[])), None);
+    assert_eq!(stops(Some(AdoptionStep::Trying(Switch::Service)), differ_in(&[])), Some(Hazard::K3sOnTrial));
+    assert_eq!(stops(None, differ_in(&[])), Some(Hazard::WouldNotStart));
+    for old in [differ_in(&["tls-san"]), Known::Yes(OldFiles::OfOtherRole), Known::Absent, Known::default()] {
+        assert_eq!(stops(Some(AdoptionStep::Done), old), Some(Hazard::WouldNotStart));
+    }
+}
+
+#[test]
+fn a_reset_creates_no_second_cluster() {
+    let facts = WipeFacts { founds_alone: Some(String::new()), ..server_to_wipe() };
+    assert!(refusal(&facts, Wipe::Reset).contains("muster up --founders 10."));
+    assert!(facts.admit(Wipe::Reset, true).is_err());
 }
 
 fn addresses(count: u8) -> std::collections::BTreeSet<IpAddr> {

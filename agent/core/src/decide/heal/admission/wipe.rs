@@ -31,6 +31,8 @@ pub struct WipeFacts {
     pub has_data: bool,
     /// Whether the cluster is in an external database.
     pub is_external: bool,
+    /// Set if it would create a cluster as soon as it is a new node: the other flags that `muster up` needs to join.
+    pub founds_alone: Option<String>,
     /// The state of the keys for Secrets on this disk. Absent if it has none.
     pub keys: Known<KeyState>,
     /// Other servers that present the cluster's CA.
@@ -49,21 +51,30 @@ pub struct WipeFacts {
 
 impl WipeFacts {
     pub fn admit(&self, wipe: Wipe, gives_up_cluster: bool) -> Result<(), Refusal> {
-        let operation = if gives_up_cluster { Operation::Repair } else { Operation::Wipe };
+        use Hazard::*;
+        let operation = if gives_up_cluster { Operation::GiveUp } else { Operation::Wipe };
         admit(operation, Moment::Act, |hazard| match hazard {
-            Hazard::Watched => watched(self.is_watched.clone()),
-            Hazard::Recovery => self.ledger.as_ref().map_or(Known::Absent, recovery),
+            Watched => watched(self.is_watched.clone()),
+            Recovery => self.ledger.as_ref().map_or(Known::Absent, recovery),
             // There is nobody to differ from. The next hazard protects a last server's data.
-            Hazard::KeysDiffer if self.servers.is_empty() => Known::Absent,
-            Hazard::KeysDiffer => self.has_only_key(),
-            Hazard::Needed => found(self.is_needed(wipe)),
-            Hazard::ServerWatched
-            | Hazard::ServerLeaving
-            | Hazard::MayRun
-            | Hazard::NotServing
-            | Hazard::Unwell
-            | Hazard::Budget => Known::default(),
+            KeysDiffer if self.servers.is_empty() => Known::Absent,
+            KeysDiffer => self.has_only_key(),
+            Needed => found(self.is_needed(wipe)),
+            WouldFound => found(self.would_found()),
+            Split | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart | ServerLeaving
+            | MayRun | NotServing | SettingsUntried | K3sOnTrial | MusterOnTrial | KeyChanging
+            | PasswordsChanging | Unwell | Budget => Known::default(),
         })
+    }
+
+    fn would_found(&self) -> Option<Why> {
+        let (flags, other) = self.founds_alone.as_ref().zip(self.servers.first())?;
+        let next = format!("name a server of the cluster first: muster up --founders {other}{flags}");
+        Some(Why::new(
+            Rule::DataInUse,
+            "with founders = 1 this machine would create a cluster of its own",
+            next,
+        ))
     }
 
     /// A key that k3s made by itself is on that server only. Every rotated key is in the datastore.
@@ -124,6 +135,7 @@ impl WipeFacts {
 /// The check of `muster discarded --remove`: moved data may be the last copy of a cluster that does not serve.
 /// `serves` is whether the agent reports this machine as Ready, and a server as a voter.
 pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<(), Refusal> {
+    use Hazard::*;
     let not_serving = |serves: bool| {
         let why = || {
             Why::new(
@@ -135,15 +147,10 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<(), Refusal> 
         found((!serves || !matches!(data, Data::Member { .. })).then(why))
     };
     admit(Operation::DeleteDiscarded, Moment::Act, |hazard| match hazard {
-        Hazard::Recovery => recovery(data),
-        Hazard::NotServing => serves.clone().and_then(not_serving),
-        Hazard::Watched
-        | Hazard::KeysDiffer
-        | Hazard::ServerWatched
-        | Hazard::ServerLeaving
-        | Hazard::Needed
-        | Hazard::MayRun
-        | Hazard::Unwell
-        | Hazard::Budget => Known::default(),
+        Recovery => recovery(data),
+        NotServing => serves.clone().and_then(not_serving),
+        Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
+        | ServerLeaving | Needed | WouldFound | MayRun | SettingsUntried | K3sOnTrial | MusterOnTrial
+        | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
     })
 }

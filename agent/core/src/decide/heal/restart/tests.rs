@@ -415,17 +415,6 @@ fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
 }
 
 #[test]
-fn no_server_restarts_while_another_one_leaves_or_its_own_muster_is_on_trial() {
-    let mut seen = in_its_turn();
-    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
-    let leaves: Obstacle = ("a server leaves", |seen| peer(seen, 3).asks = Some(crate::gossip::Ask::Leaving));
-    let tries: Obstacle = ("it tries a new Muster", |seen| {
-        heal_of(seen).restart.muster = Some(muster(seen, MusterStage::Trial))
-    });
-    happens_unless(&seen, |act| matches!(act, Act::Restart { .. }), &[leaves, tries]);
-}
-
-#[test]
 fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     use crate::decide::release::{Aim, OwnRelease, choose};
     let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
@@ -454,9 +443,10 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
 
 #[test]
 fn the_survivor_of_a_recovery_keeps_its_ledger() {
-    use crate::decide::adoption::may_undo;
+    use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
     use crate::types::{Adoption, AdoptionStep, Recovery};
     let mut seen = in_its_turn();
+    let may_undo = |ledger: &_| admit_undo(ledger, &Known::Yes(OldFiles::OfThisRole(Vec::new())));
     let ledger = record(&mut seen);
     assert!(may_undo(ledger).is_err(), "it was never adopted");
     ledger.adoption = Some(Adoption { step: AdoptionStep::Done, sqlite: false, order: 1, failed: None });
@@ -476,4 +466,82 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
     let step = crate::ledger::RecoveryStep::Starting;
     ledger.data = Data::Recovering { cluster, number: 1, attempt: 1, step };
     assert!(may_undo(ledger).is_err(), "the recovery is under way");
+}
+
+const NEXT: &str = "v1.37.1+k3s1";
+
+/// A person has ordered an upgrade, and every server has the release.
+fn upgrading() -> Observed {
+    let mut seen = in_its_turn();
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    record(&mut seen).upgrade = Some(crate::types::Upgrade::new(1, NEXT, cluster));
+    let release = &mut heal_of(&mut seen).restart.release;
+    (release.runs, release.next) = (Some("v1.36.3+k3s1".into()), Some(NEXT.into()));
+    [2, 3].into_iter().for_each(|number| peer(&mut seen, number).restart.next = Some(NEXT.into()));
+    seen
+}
+
+fn upgrades(act: &Act) -> bool {
+    matches!(act, Act::Restart { next: true, .. })
+}
+
+#[test]
+fn no_server_restarts_while_another_one_leaves() {
+    happens_unless(
+        &upgrading(),
+        upgrades,
+        &[
+            ("it asks to leave", |seen| peer(seen, 3).asks = Some(crate::gossip::Ask::Leaving)),
+            ("its Node is being deleted", |seen| node3(seen).deleting = true),
+        ],
+    );
+}
+
+#[test]
+fn changed_settings_pass_their_trial_before_a_release_is_started() {
+    let changed: Obstacle =
+        ("settings have changed", |seen| heal_of(seen).restart.changed = vec!["tls-san".into()]);
+    let tried: Obstacle = ("they are on trial", |seen| heal_of(seen).restart.settings.tried = Some(seen.now));
+    let mut seen = upgrading();
+    happens_unless(&seen, upgrades, &[changed, tried]);
+
+    changed.1(&mut seen);
+    heal_of(&mut seen).restart.ready_since = Some(seen.now);
+    let applies = |seen: &Observed| acts(seen).contains(&Act::Restart { role: Role::Server, next: false });
+    assert!(applies(&seen), "the order for the upgrade ends the operator's time");
+    seen.k3s.members = Known::Yes(seen.own_members()[..2].to_vec());
+    view(&mut seen).peers.remove(&id(3));
+    assert!(!applies(&seen));
+    record(&mut seen).upgrade.as_mut().unwrap().outage = true;
+    assert!(applies(&seen), "the accepted outage counts for the settings");
+}
+
+#[test]
+fn k3s_and_muster_are_never_on_trial_together() {
+    happens_unless(
+        &upgrading(),
+        upgrades,
+        &[
+            ("Muster is on trial here", |seen| {
+                heal_of(seen).restart.muster = Some(muster(seen, MusterStage::Trial))
+            }),
+            ("it is on another server", |seen| {
+                peer(seen, 3).restart.muster = Some(Box::new(muster(seen, MusterStage::Trial)))
+            }),
+        ],
+    );
+    let mut seen = in_its_turn();
+    let ready = muster(&seen, MusterStage::Ready);
+    [2, 3]
+        .into_iter()
+        .for_each(|number| peer(&mut seen, number).restart.muster = Some(Box::new(ready.clone())));
+    heal_of(&mut seen).restart.muster = Some(ready);
+    happens_unless(
+        &seen,
+        |act| *act == Act::TryMuster,
+        &[
+            ("k3s has just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+            ("its release is on trial", |seen| heal_of(seen).since.tried = Some(seen.now)),
+        ],
+    );
 }

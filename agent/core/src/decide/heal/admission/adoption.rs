@@ -1,0 +1,104 @@
+//! The hazards of `muster adopt --take-over` and `muster adopt --undo`.
+
+use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery};
+use crate::gossip::Role;
+use crate::ledger::Record;
+use crate::types::{AdoptionStep, Known, Rule, Why, brief};
+
+#[derive(Debug, Clone, Default)]
+pub struct TakeOverFacts<'a> {
+    /// Why k3s would not run as before on some machine.
+    pub obstacle: Option<&'a str>,
+    /// The servers on which Muster does not answer.
+    pub without_muster: Vec<&'a str>,
+    /// Whether system-upgrade-controller has plans in the cluster.
+    pub has_upgrade_plans: bool,
+}
+
+impl TakeOverFacts<'_> {
+    pub fn admit(&self) -> Result<(), Refusal> {
+        use Hazard::*;
+        let blocked = |cause| {
+            Why::new(Rule::AdoptionBlocked, brief(cause), "see docs/adopt.md#if-a-machine-is-not-taken-over")
+        };
+        admit(Operation::TakeOver, Moment::Request, |hazard| match hazard {
+            Unmanaged => found(self.unmanaged()),
+            WouldNotStart => found(self.obstacle.map(blocked)),
+            Watched | Recovery | Split | KeysDiffer | ServerWatched | AgentWatched | Paused
+            | ServerLeaving | Needed | WouldFound | MayRun | NotServing | SettingsUntried | K3sOnTrial
+            | MusterOnTrial | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
+        })
+    }
+
+    fn unmanaged(&self) -> Option<Why> {
+        if !self.without_muster.is_empty() {
+            let detail =
+                format!("Muster does not answer on these servers: {}", self.without_muster.join(", "));
+            return Some(Why::new(
+                Rule::AdoptionBlocked,
+                detail,
+                "for each: muster invite | ssh root@ADDRESS sh",
+            ));
+        }
+        let detail = "system-upgrade-controller has plans in this cluster, and could restart a server in another one's turn";
+        let next = "delete them: muster upgrade k3s replaces them. To see them: kubectl get plans -A";
+        self.has_upgrade_plans.then(|| Why::new(Rule::AdoptionBlocked, detail, next))
+    }
+}
+
+/// The files that k3s had before Muster took it over. After an undo, k3s starts from them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OldFiles {
+    OfOtherRole,
+    /// With the flags in which they differ from those that k3s runs with.
+    OfThisRole(Vec<String>),
+}
+
+pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<(), Refusal> {
+    use Hazard::*;
+    let step = record.adoption.as_ref().map(|adoption| adoption.step);
+    let is_switching = step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
+    let switching = || {
+        let next = "wait until muster why no longer says adopting";
+        Why::new(Rule::Adopting, "k3s is being switched over on this machine", next)
+    };
+    let refused = |detail: String| {
+        Why::new(Rule::AdoptionRefused, detail, "keep Muster here, or remove it with k3s: muster uninstall")
+    };
+    // Adopted again, it would take its data for that from before the recovery, and give it up.
+    let was_recovered =
+        step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server) && record.recovery.is_some();
+    admit(Operation::Undo, Moment::Act, |hazard| match hazard {
+        Recovery if was_recovered => Known::Yes(refused(
+            "the cluster was recovered or restored since this server's adoption".to_owned(),
+        )),
+        Recovery => recovery(&record.data),
+        K3sOnTrial => found(is_switching.then(switching)),
+        WouldNotStart => misfit(record, step, old).map(refused),
+        Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | ServerLeaving
+        | Needed | WouldFound | MayRun | NotServing | SettingsUntried | MusterOnTrial | KeyChanging
+        | PasswordsChanging | Unwell | Budget => Known::default(),
+    })
+}
+
+/// Why k3s would not run as it does now with its old files.
+fn misfit(record: &Record, step: Option<AdoptionStep>, old: &Known<OldFiles>) -> Known<String> {
+    Known::Yes(match (step, record.role()) {
+        (None, Some(_)) => "this machine has joined again since its adoption".to_owned(),
+        (Some(AdoptionStep::Done), None) => "this machine is no member now".to_owned(),
+        (Some(AdoptionStep::Done), Some(_)) => match old {
+            Known::Unknown(unread) => return Known::Unknown(unread.clone()),
+            Known::Absent => "the copies of k3s's old files are gone".to_owned(),
+            Known::Yes(OldFiles::OfOtherRole) => "k3s's old files are for the other role".to_owned(),
+            Known::Yes(OldFiles::OfThisRole(changed)) if changed.is_empty() => return Known::Absent,
+            Known::Yes(OldFiles::OfThisRole(changed)) => {
+                format!(
+                    "k3s's old files would take back later changes of these flags: {}",
+                    changed.join(", ")
+                )
+            }
+        },
+        // k3s still has its own files, or is being switched.
+        (None, None) | (Some(_), _) => return Known::Absent,
+    })
+}
