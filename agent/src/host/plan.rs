@@ -43,6 +43,7 @@ use crate::gossip::WantedRole;
 use crate::host::facts::Scope;
 use crate::host::{HostFacts, K3sOptions, OpenPorts};
 use crate::k3s::Paths;
+use crate::k3s::config::config_file::is_false;
 use crate::k3s::config::own::{users_config, with_users_keys};
 use crate::ledger;
 use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
@@ -134,6 +135,9 @@ impl HostWanted {
                 skip.insert(row.to_owned());
             }
         }
+        // The servers' flag switches it on for workers, too.
+        let has_registry = options.is_set("embedded-registry")
+            || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
         // The mode needs its module.
         let mut modules = settings.host.modules.clone();
         if settings.k3s.flannel_backend == "wireguard-native" {
@@ -173,7 +177,7 @@ impl HostWanted {
             modules,
             ipv6: settings.k3s.cluster_cidr.contains(':') || settings.node_ips.iter().any(IpAddr::is_ipv6),
             packages,
-            opening: Some(OpenPorts::of(settings, balances)),
+            opening: Some(OpenPorts::of(settings, balances).with_registry(has_registry && !balances)),
             open_firewall: settings.host.open_firewall,
             ..Self::default()
         }

@@ -97,6 +97,12 @@ impl OpenPorts {
         )
     }
 
+    /// Adds the ports on which every node serves images with `embedded-registry`.
+    pub fn with_registry(mut self, is_on: bool) -> Self {
+        self.ports.extend([5001, 6443].map(|port| (Protocol::Tcp, port, port)).into_iter().filter(|_| is_on));
+        self
+    }
+
     /// The ports for a role. Each of `networks` is a comma-separated list.
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
         let wanted = PORTS.iter().filter(|port| port.on.to(role));
@@ -167,6 +173,17 @@ mod tests {
     fn a_balancer_opens_the_api_and_what_machines_ask_each_other() {
         let opening = OpenPorts::of(&settings(&[("MUSTER_ROLE", "balancer")]), true);
         assert_eq!(opening.ufw_rules(), ["6443/tcp", "7846/tcp", "7846/udp"]);
+    }
+
+    #[test]
+    fn a_worker_opens_the_ports_of_the_servers_registry() {
+        let mut worker = settings(&[("MUSTER_ROLE", "agent")]);
+        let ports = |settings: &Settings| {
+            crate::host::HostWanted::of(settings, false, true).opening.unwrap().describe()
+        };
+        assert!(ports(&worker).starts_with("TCP 7846"));
+        worker.k3s.server_config.insert("embedded-registry".into(), true.into());
+        assert!(ports(&worker).starts_with("TCP 5001, TCP 6443"));
     }
 
     #[test]

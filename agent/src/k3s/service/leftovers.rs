@@ -21,10 +21,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The prefixes of the paths at which containerd, the kubelet and the network plug-ins mount things.
 const MOUNTS: [&str; 4] =
     ["/run/k3s/", "/var/lib/kubelet/pods/", "/var/lib/kubelet/plugins/", "/run/netns/cni-"];
-/// The devices that flannel and kube-proxy make. Those of the pods go with their namespaces.
-const DEVICES: [&str; 6] = ["cni0", "flannel.1", "flannel-v6.1", "flannel-wg", "flannel-wg-v6", "kube-ipvs0"];
-/// The marks of the packet rules of Kubernetes, the network plug-ins and flannel.
-const RULE_MARKS: [&str; 4] = ["KUBE-", "CNI-", "FLANNEL", "flanneld"];
+/// The devices that kube-proxy, flannel, Cilium and Calico make. Those of the pods go with their namespaces.
+const DEVICES: &str = "cni0 kube-ipvs0 flannel.1 flannel-v6.1 flannel-wg flannel-wg-v6 cilium_host cilium_net \
+                       cilium_vxlan cilium_geneve cilium_wg0 vxlan.calico vxlan-v6.calico wireguard.cali wg-v6.cali";
+/// The marks of the packet rules of Kubernetes and the network plug-ins.
+const RULE_MARKS: [&str; 7] = ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", "cali-", "\"cali:"];
 
 /// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
@@ -33,7 +34,7 @@ pub async fn end(data_dir: &Path) -> Vec<String> {
     left.extend(end_pods(&programs).await.err().map(|cause| format!("pods may still run: {cause}")));
     left.extend(unmount().unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]));
     // `/sys` may show the devices of another network namespace.
-    for device in DEVICES.iter().filter(|name| if_nametoindex(**name).is_ok()) {
+    for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
         left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
     }
     for family in ["iptables", "ip6tables"] {
@@ -167,5 +168,8 @@ mod tests {
         let kept = "*filter\n:INPUT DROP [0:0]\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
         assert_eq!(other_rules(saved).as_deref(), Some(kept));
         assert_eq!(other_rules(kept), None);
+        let plug_ins = ":CILIUM_INPUT - [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j CILIUM_INPUT\n\
+                        -A FORWARD -m comment --comment \"cali:S93h\" -m mark --mark 0x10000 -j ACCEPT\nCOMMIT\n";
+        assert_eq!(other_rules(&kept.replace("COMMIT\n", plug_ins)).as_deref(), Some(kept));
     }
 }
