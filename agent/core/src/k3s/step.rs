@@ -94,19 +94,32 @@ pub fn step(from: &str, to: &str) -> Result<(), StepError> {
             "{to} has etcd 3.5, which cannot open the data of {from} with etcd 3.6; choose {FIRST_WITH_ETCD_36} or later"
         )));
     }
-    if new.has_etcd_36() && !old.leads_to_etcd_36() {
+    let skips = new.minor > old.minor + 1;
+    let way = if skips { format!(". The whole way: {}", way_up(from, to).join(", ")) } else { String::new() };
+    if new.has_etcd_36() && !old.leads_to_etcd_36() && old.minor >= 32 {
         return Err(StepError(format!(
             "{to} has etcd 3.6, which must not follow the etcd of {from}: members that were removed would come back; upgrade \
-             to {LAST_WITH_ETCD_35} first, and continue when all servers run it"
+             to {LAST_WITH_ETCD_35} first, and continue when all servers run it{way}"
         )));
     }
-    if new.minor > old.minor + 1 {
+    if skips {
         let next = old.minor + 1;
         return Err(StepError(format!(
-            "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it"
+            "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it{way}"
         )));
     }
     Ok(())
+}
+
+/// The stops of an upgrade: every later minor version, and the last release with etcd 3.5 where that is needed.
+pub fn way_up(from: &str, to: &str) -> Vec<String> {
+    let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Vec::new() };
+    let needs_35 = new.has_etcd_36() && !old.leads_to_etcd_36();
+    let stop = |minor: u32| match minor {
+        33 if needs_35 => Some(LAST_WITH_ETCD_35.to_owned()),
+        _ => (minor > old.minor).then(|| format!("v1.{minor}")),
+    };
+    (old.minor..=new.minor).filter_map(stop).collect()
 }
 
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without
@@ -162,6 +175,8 @@ mod tests {
             ("v1.33.1+k3s1", "v1.34.2+k3s1", "v1.33.10+k3s1 first"),
             ("v1.33.1+k3s1", "v1.36.3+k3s1", "v1.33.10+k3s1 first"),
             ("v1.32.3+k3s1", "v1.33.10+k3s1", ""),
+            ("v1.29.3+k3s1", "v1.36.3+k3s1", "a release of v1.30 first"),
+            ("v1.30.3+k3s1", "v1.35.6+k3s1", "way: v1.31, v1.32, v1.33.10+k3s1, v1.34, v1.35"),
             ("v1.33.7+k3s1", "v1.34.3+k3s1", "v1.33.10+k3s1 first"),
             ("v1.33.7+k3s3", "v1.34.3+k3s1", ""),
             ("v1.33.10+k3s1", "v1.34.9+k3s1", ""),
