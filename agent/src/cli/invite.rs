@@ -2,6 +2,7 @@
 //! the token.
 
 use std::fmt::Write;
+use std::io::IsTerminal;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -14,10 +15,11 @@ use zeroize::Zeroizing;
 use super::rollout::{ServingServer, refuse_old_machines};
 use super::up::METADATA_UNIT;
 use super::{DONE, FAILED, Invocation, output};
-use crate::config::{Env, ExplicitSetting, explicit_settings};
+use crate::config::{Env, ExplicitSetting, explicit_settings, plain_key};
 use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
 use crate::gossip::Role;
+use crate::k3s::config::config_file::digest_of;
 use crate::types::Secret;
 
 const SCRIPT: &str = include_str!("invite.sh");
@@ -35,6 +37,8 @@ const NOT_COPIED: [&str; 9] = [
     "state-dir",
     "run-dir",
 ];
+/// The flags of k3s that describe one machine.
+const FLAGS_NOT_COPIED: [&str; 3] = ["node-external-ip", "node-external-dns", "node-internal-dns"];
 /// The prefixes of the settings that only a server needs. These settings name its secrets.
 const ONLY_FOR_SERVERS: [&str; 3] = ["k3s.token-file", "k3s.datastore.", "backup."];
 
@@ -59,6 +63,15 @@ struct Invitation<'a> {
 }
 
 pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
+    print_invitation(ctx, args).inspect_err(|_| {
+        // A pipeline has the exit code of its last command, and an empty script succeeds.
+        if !args.cloud_init && !std::io::stdout().is_terminal() {
+            println!("echo 'muster: the server made no invitation. Nothing was changed' >&2; exit 1");
+        }
+    })
+}
+
+fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
     refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
     if let Some(why) = ctx.load()?.kept {
@@ -114,6 +127,9 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
 fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
     settings.retain(|setting| !NOT_COPIED.contains(&setting.key));
+    for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
+        [&mut table.value, &mut table.masked].into_iter().for_each(without_own_flags);
+    }
     if !worker {
         return settings;
     }
@@ -131,6 +147,14 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
         }
     }
     settings
+}
+
+fn without_own_flags(table: &mut Json) {
+    let Json::Object(flags) = table else { return };
+    let is_own =
+        |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));
+    flags.retain(|name, value| !FLAGS_NOT_COPIED.contains(&plain_key(name)) && !is_own(value));
+    flags.values_mut().filter_map(Json::as_array_mut).for_each(|list| list.retain(|one| !is_own(one)));
 }
 
 /// `muster.toml` for the new machine, and the files that it names.
@@ -177,7 +201,10 @@ fn quoted(text: &str) -> String {
 /// The files are passed as here-documents, so they appear on no command line.
 fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
     let Invitation { cluster, server, sum, files, adopts } = invitation;
+    let token =
+        files.iter().find(|(path, _)| path == Path::new(TOKEN_FILE)).map_or("", |(_, text)| text.trim_end());
     let values = [
+        ("@TOKEN_SUM@", digest_of(&Zeroizing::new(format!("{token}\n")))),
         ("@CLUSTER@", (*cluster).to_owned()),
         ("@HOST@", server.ip().to_string()),
         ("@PORT@", server.port().to_string()),
@@ -271,6 +298,14 @@ mod tests {
     }
 
     #[test]
+    fn the_flags_of_one_machine_stay_there() {
+        let config = "[k3s.server-config]\nnode-external-ip = \"192.0.2.7\"\nkubelet-arg = [\"provider-id=a://7\", \"v=2\"]\n";
+        for worker in [false, true] {
+            assert_eq!(json!(invited(config, worker).1.k3s.server_config), json!({ "kubelet-arg": ["v=2"] }));
+        }
+    }
+
+    #[test]
     fn a_network_from_the_files_of_k3s_is_passed_on() {
         let server = tempfile::tempdir().unwrap();
         put(server.path(), Path::new("/etc/rancher/k3s/config.yaml"), "cluster-cidr: 10.99.0.0/16\n");
@@ -305,7 +340,8 @@ mod tests {
             |start: &str, end: &str| &script[script.find(start).unwrap()..script.find(end).unwrap()];
         shell(
             "-ec",
-            &[between("  put() {", "  [ \"$(id -u)\""), between("  put '", "  umask 022\n")].concat(),
+            &[between("  put() {", "  [ \"$(id -u)\""), between("  put '", "  umask 022\n  \"$program")]
+                .concat(),
         )
         .await;
         assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some(text));

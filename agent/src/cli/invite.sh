@@ -12,6 +12,7 @@ muster_join() (
   url=@URL@
   sum=@SUM@
   processor=@PROCESSOR@
+  token_sum=@TOKEN_SUM@
 
   fail() {
     echo "muster: $*" >&2
@@ -42,9 +43,18 @@ muster_join() (
     mv "$1.new" "$1"
   }
 
-  [ "$(id -u)" = 0 ] || fail "run this invitation as root, for example with: sudo sh"
-  [ ! -e /var/lib/muster/ledger.json ] ||
-    fail "Muster has run on this machine before. Nothing was changed. To see its state: muster status. To start again: muster uninstall"
+  [ "$(id -u)" = 0 ] || fail "run this invitation as root. Nothing was changed. On the server:
+  muster invite | ssh USER@ADDRESS sudo sh
+If sudo asks for a password, save the invitation as a file first:
+  muster invite | ssh USER@ADDRESS 'umask 077; cat >invitation'
+  ssh -t USER@ADDRESS 'sudo sh invitation && rm invitation'"
+  if [ -e /var/lib/muster/ledger.json ]; then
+    [ "$(sha256sum /etc/muster/token 2>/dev/null | cut -d ' ' -f 1)" = "$token_sum" ] ||
+      fail "Muster has run on this machine before, with another token. Nothing was changed. To see its state: muster status. To start again: muster uninstall"
+    echo "This machine was invited before, and keeps its settings" >&2
+    umask 022
+    exec muster up --brief
+  fi
 
   if [ "$(uname -m)" = "$processor" ]; then
     # Not in /tmp, where programs may be forbidden to run.
