@@ -22,6 +22,9 @@ pub(super) struct LifeArgs {
     /// Play only these kinds of steps, as in `--only power-cut,restore`.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     only: Vec<Kind>,
+    /// Begin no step before the cluster has recovered from the last one.
+    #[arg(long)]
+    one_at_a_time: bool,
     #[command(flatten)]
     source: Source,
 }
@@ -48,8 +51,9 @@ impl LifeArgs {
             "{} minutes on k3s {}, --seed {seed}; upgrade: {upgrade}",
             self.minutes, binaries.version
         ));
-        let (schedule, time) =
-            (Schedule::new(seed, &self.only, can_upgrade), Duration::from_secs(self.minutes * 60));
+        let schedule = Schedule::new(seed, &self.only, can_upgrade);
+        let schedule = if self.one_at_a_time { schedule.one_at_a_time() } else { schedule };
+        let time = Duration::from_secs(self.minutes * 60);
         let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
         let report =
             runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| life::run(ctx, schedule, time));

@@ -4,6 +4,7 @@
 mod advice;
 mod client;
 mod disk;
+mod fault;
 pub mod schedule;
 mod steps;
 mod verdict;
@@ -18,7 +19,8 @@ use muster::types::lock;
 use serde_json::json;
 
 use self::client::Client;
-use self::schedule::{FIRST_MACHINES, GRACE_SECONDS, SERVERS, Schedule};
+use self::fault::Fault;
+use self::schedule::{FIRST_MACHINES, GRACE_SECONDS, SERVERS, Schedule, Step};
 use self::verdict::{Honesty, Writes};
 use self::volumes::Volumes;
 use self::watch::{Look, Shared};
@@ -79,6 +81,16 @@ struct Life<'a> {
     cluster: String,
     /// During a restore: the writes that must survive it.
     backed_up: Option<Writes>,
+    /// The faults in force, each with its end.
+    faults: Vec<(Instant, Fault)>,
+    /// The step that will overlap the present one, and when.
+    second: Option<(Instant, Step)>,
+    /// Whether a second step has begun.
+    is_overlapped: bool,
+    /// Whether all steps that run are planned ones, so that disruption budgets must hold.
+    keeps_budgets: bool,
+    /// The number of the machine that the first step handles.
+    affected: Option<u8>,
     honesty: Honesty,
     last: Look,
     began: Instant,
@@ -89,6 +101,10 @@ struct Life<'a> {
 impl Life<'_> {
     fn machines(&self) -> Vec<Host> {
         lock(&self.shared.machines).clone()
+    }
+
+    fn has(&self, host: &Host) -> bool {
+        lock(&self.shared.machines).iter().any(|other| other.index == host.index)
     }
 
     fn servers(&self) -> Vec<Host> {
@@ -105,12 +121,12 @@ impl Life<'_> {
         self.played.push(line);
     }
 
-    fn live(&mut self, schedule: Schedule, time: Duration) -> Result<()> {
+    fn live(&mut self, mut schedule: Schedule, time: Duration) -> Result<()> {
         self.recover()?;
         self.say("the cluster and its pods run");
         let first_step = Instant::now();
-        for step in schedule.take_while(|_| first_step.elapsed() < time) {
-            self.play(step)?;
+        while let Some(step) = schedule.next().filter(|_| first_step.elapsed() < time) {
+            self.play(step, schedule.next_during(step.kind))?;
             self.say("  all checks pass");
         }
         Ok(())
@@ -148,6 +164,11 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> 
         shared: &shared,
         cluster,
         backed_up: None,
+        faults: Vec::new(),
+        second: None,
+        is_overlapped: false,
+        keeps_budgets: true,
+        affected: None,
         honesty: Honesty::default(),
         last: Look::default(),
         began,

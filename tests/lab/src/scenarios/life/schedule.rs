@@ -1,6 +1,7 @@
 //! The events in a cluster's life, and their order. Only the seed decides them.
 
 use std::fmt;
+use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -14,6 +15,9 @@ pub const FIRST_MACHINES: u8 = 4;
 const MOST_MACHINES: u8 = 5;
 /// Muster's `healing.grace-s`. Outages are either well below or well above it.
 pub const GRACE_SECONDS: u64 = 90;
+
+/// How long after a step a second one may begin.
+const OVERLAP_SECONDS: [u64; 4] = [1, 5, 15, 30];
 
 /// A kind of event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -62,6 +66,22 @@ impl Kind {
         )
     }
 
+    /// Whether the checks can judge `second` while this kind runs.
+    fn may_overlap(self, second: Self) -> bool {
+        use Kind::*;
+        let is_excluded = |one, other| match one {
+            // The image would have the retired token.
+            Token => matches!(other, Add | Reimage),
+            // The backup would bring back the claims of volumes that are gone.
+            Restore => matches!(other, Remove | Reimage),
+            // Both would handle the same machine.
+            Blackout => !other.keeps_budgets() && other != Restore || other == Maintenance,
+            _ => false,
+        };
+        // A held reboot demands that all pods answer when it begins.
+        self != second && second != HeldReboot && !is_excluded(self, second) && !is_excluded(second, self)
+    }
+
     fn durations(self) -> &'static [u64] {
         match self {
             Self::PowerCut | Self::Partition => &[5, 30, GRACE_SECONDS + 60],
@@ -84,9 +104,10 @@ pub struct Step {
 }
 
 impl Step {
-    /// Chooses the machine that the step affects. There is at least one server.
+    /// Chooses the machine that the step affects. There is at least one.
     pub fn choose<'a, T>(&self, servers: &'a [T], agents: &'a [T]) -> &'a T {
-        let group = if self.prefers_server || agents.is_empty() { servers } else { agents };
+        let group =
+            if self.prefers_server && !servers.is_empty() || agents.is_empty() { servers } else { agents };
         &group[self.position % group.len()]
     }
 }
@@ -105,6 +126,7 @@ pub struct Schedule {
     kinds: Vec<Kind>,
     machines: u8,
     can_upgrade: bool,
+    overlaps: bool,
     /// The kinds since the last time that all possible ones had occurred.
     played: Vec<Kind>,
 }
@@ -118,8 +140,22 @@ impl Schedule {
             kinds,
             machines: FIRST_MACHINES,
             can_upgrade,
+            overlaps: true,
             played: Vec::new(),
         }
+    }
+
+    /// The same schedule, in which no step begins before the cluster has recovered from the last.
+    #[must_use]
+    pub fn one_at_a_time(self) -> Self {
+        Self { overlaps: false, ..self }
+    }
+
+    /// The step that begins while one of this kind runs, and its delay.
+    pub fn next_during(&mut self, first: Kind) -> Option<(Duration, Step)> {
+        let overlaps = self.overlaps;
+        let step = self.draw(|kind| overlaps && first.may_overlap(kind))?;
+        Some((Duration::from_secs(*OVERLAP_SECONDS.choose(&mut self.dice)?), step))
     }
 
     fn is_possible(&self, kind: Kind) -> bool {
@@ -130,16 +166,13 @@ impl Schedule {
             _ => true,
         }
     }
-}
 
-impl Iterator for Schedule {
-    type Item = Step;
-
-    fn next(&mut self) -> Option<Step> {
+    fn draw(&mut self, fits: impl Fn(Kind) -> bool) -> Option<Step> {
         // Steps take minutes, so no kind repeats before the others have had their turn.
-        let possible: Vec<Kind> = self.kinds.iter().copied().filter(|kind| self.is_possible(*kind)).collect();
+        let possible: Vec<Kind> =
+            self.kinds.iter().copied().filter(|kind| self.is_possible(*kind) && fits(*kind)).collect();
         if possible.iter().all(|kind| self.played.contains(kind)) {
-            self.played.clear();
+            self.played.retain(|kind| !fits(*kind));
         }
         let due: Vec<Kind> = possible.into_iter().filter(|kind| !self.played.contains(kind)).collect();
         let kind = *due.choose(&mut self.dice)?;
@@ -156,6 +189,14 @@ impl Iterator for Schedule {
             prefers_server: self.dice.random_ratio(3, 4),
             position: self.dice.random::<u8>().into(),
         })
+    }
+}
+
+impl Iterator for Schedule {
+    type Item = Step;
+
+    fn next(&mut self) -> Option<Step> {
+        self.draw(|_| true)
     }
 }
 
@@ -182,6 +223,22 @@ mod tests {
             let first: BTreeSet<Kind> = steps(seed, &[], true)[..all].iter().map(|step| step.kind).collect();
             assert_eq!(first.len(), all, "seed {seed}");
         }
+    }
+
+    #[test]
+    fn every_step_is_overlapped_and_every_pair_that_can_be_judged_occurs() {
+        let mut played = BTreeSet::new();
+        for seed in 0..300 {
+            let mut schedule = Schedule::new(seed, &[], true);
+            for _ in 0..20 {
+                let first = schedule.next().unwrap().kind;
+                played.insert((first, schedule.next_during(first).unwrap().1.kind));
+            }
+        }
+        let kinds = Kind::value_variants();
+        let pairs = kinds.iter().flat_map(|first| kinds.iter().map(|second| (*first, *second)));
+        assert_eq!(played, pairs.filter(|(first, second)| first.may_overlap(*second)).collect());
+        assert_eq!(Schedule::new(1, &[], true).one_at_a_time().next_during(Kind::Add), None);
     }
 
     #[test]

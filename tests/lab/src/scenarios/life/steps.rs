@@ -1,82 +1,154 @@
 //! Carries the steps out, with the commands of the manual.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use muster::types::lock;
 use serde_json::Value;
 
 use super::client::{WEB_PODS, budget};
+use super::fault::Fault;
 use super::schedule::{Kind, Step};
 use super::volumes::replace_command;
 use super::{DRAIN_SECONDS, Life, disk};
-use crate::host::Host;
+use crate::host::{Host, Running};
 use crate::run::last_lines;
 use crate::{faults, lab, pods};
 
 /// How long Muster may take for work that goes from machine to machine. A changed setting waits five minutes
 /// first.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
+/// How long an operator waits before repeating a command.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
 const REBOOT_REQUEST: &str = "touch /run/reboot-required";
 
 impl Life<'_> {
-    /// Plays one step, and waits until the cluster has recovered from it.
-    pub(super) fn play(&mut self, step: Step) -> Result<()> {
-        let servers = self.servers();
-        let mut agents = self.machines();
+    /// Plays a step, and a second one while the first still runs. Waits until the cluster has recovered.
+    pub(super) fn play(&mut self, first: Step, second: Option<(Duration, Step)>) -> Result<()> {
+        (self.keeps_budgets, self.is_overlapped, self.affected) = (true, false, None);
+        self.second = second.map(|(delay, step)| (Instant::now() + delay, step));
+        self.carry_out(first)?;
+        self.until("the faults have ended", ROLLOUT_TIMEOUT, |life| life.faults.is_empty())?;
+        // The cluster has yet to recover from the first step.
+        self.begin_second()?;
+        self.until("the faults have ended", ROLLOUT_TIMEOUT, |life| life.faults.is_empty())?;
+        self.recover()
+    }
+
+    /// Carries out the second step, unless it has begun. Muster continues the first meanwhile.
+    pub(super) fn begin_second(&mut self) -> Result<()> {
+        let Some((_, step)) = self.second.take() else { return Ok(()) };
+        self.is_overlapped = true;
+        self.carry_out(step)
+    }
+
+    fn carry_out(&mut self, step: Step) -> Result<()> {
+        let (mut servers, mut agents) = (self.servers(), self.machines());
         agents.retain(|host| servers.iter().all(|server| server.index != host.index));
-        let (host, server) = (step.choose(&servers, &agents), step.choose(&servers, &[]));
+        let server = &step.choose(&servers, &[]).clone();
+        // Two steps do not handle the same machine, as one would switch on what the other has switched off.
+        [&mut servers, &mut agents]
+            .into_iter()
+            .for_each(|group| group.retain(|host| Some(host.index) != self.affected));
+        let host = step.choose(&servers, &agents);
         let role = if agents.iter().any(|agent| agent.index == host.index) { "agent" } else { "server" };
-        self.announce(match step.kind {
+        let text = match step.kind {
             Kind::Add | Kind::Setting | Kind::Reboots | Kind::HeldReboot | Kind::Blackout => step.to_string(),
             Kind::Upgrade | Kind::Token | Kind::SecretsKey | Kind::Restore => {
                 format!("{step}, from {}", server.name)
             }
-            _ => format!("{step}: {role} {}", host.name),
-        });
-        self.demand_web_pods(if step.kind.keeps_budgets() { WEB_PODS - 1 } else { 0 });
+            _ => {
+                self.affected = Some(host.index);
+                format!("{step}: {role} {}", host.name)
+            }
+        };
+        self.announce(if self.is_overlapped { format!("meanwhile {text}") } else { text });
+        self.keeps_budgets &= step.kind.keeps_budgets();
+        self.demand_web_pods(WEB_PODS - 1);
         match step.kind {
             Kind::Add => self.add(),
             Kind::Remove => self.remove(host),
             Kind::Setting => self.change_setting(),
             Kind::Upgrade => self.upgrade(server),
             Kind::Token => self.change_token(server),
-            Kind::SecretsKey => self.command(server, "muster secrets rotate").map(drop),
+            Kind::SecretsKey => self.server_command(server, "muster secrets rotate").map(drop),
             Kind::Reboots => self.reboot_all(),
             Kind::HeldReboot => self.reboot_against_budget(server),
             Kind::Restore => self.restore(server),
             Kind::Maintenance => {
                 self.stop_k3s(host, if role == "agent" { "k3s-agent" } else { "k3s" }, step.seconds)
             }
-            Kind::PowerCut => self.cut_power(std::slice::from_ref(host), step.seconds),
-            Kind::Blackout => self.cut_power(&self.machines(), step.seconds),
+            Kind::PowerCut => self.cut_power(vec![host.clone()], step.seconds),
+            Kind::Blackout => self.cut_power(self.machines(), step.seconds),
             Kind::Partition => self.isolate(host, step.seconds),
             Kind::Reimage => self.reimage(host),
-            Kind::FullDisk => self.fill_disk(host, step.seconds),
+            Kind::FullDisk => {
+                disk::fill(host).map(|()| self.impose(Fault::FullDisk(host.clone()), step.seconds))
+            }
             Kind::LateDisk => self.mount_late(host, step.seconds),
-        }?;
-        self.recover()
+        }
     }
 
-    fn demand_web_pods(&self, count: usize) {
-        self.shared.min_available.store(count, Ordering::Relaxed);
+    pub(super) fn demand_web_pods(&self, count: usize) {
+        self.shared.min_available.store(if self.keeps_budgets { count } else { 0 }, Ordering::Relaxed);
     }
 
-    /// Runs a command that must succeed, and keeps checking meanwhile. Returns its standard output.
     fn command(&mut self, host: &Host, line: &str) -> Result<String> {
-        let (inside, owned) = (host.clone(), line.to_owned());
-        let thread = std::thread::spawn(move || inside.inside(&["sh", "-c", &owned], ROLLOUT_TIMEOUT));
-        self.until(&format!("`{line}` ends"), ROLLOUT_TIMEOUT, |_| thread.is_finished())?;
-        let done = thread.join().ok().context("the command's thread")??;
-        ensure!(
-            done.success(),
-            "`{line}` on {}: {}: {}",
-            host.name,
-            done.status,
-            last_lines(&done.stderr, 6)
-        );
-        Ok(done.stdout)
+        self.command_on(|_| host.clone(), line)
+    }
+
+    /// Runs a command on this server, or on another while this one does not answer as a server.
+    fn server_command(&mut self, server: &Host, line: &str) -> Result<String> {
+        let choose = |life: &Self| {
+            let servers = life.servers();
+            servers.iter().find(|other| other.index == server.index).unwrap_or(&servers[0]).clone()
+        };
+        self.command_on(choose, line)
+    }
+
+    /// Runs a command, and keeps checking meanwhile. Returns its standard output. It must succeed at once,
+    /// unless steps overlap: then Muster may refuse it or lose its machine, and the operator repeats it.
+    fn command_on(&mut self, choose: impl Fn(&Self) -> Host, line: &str) -> Result<String> {
+        let (began, mut last_error) = (Instant::now(), String::new());
+        loop {
+            let host = choose(self);
+            let (inside, owned) = (host.clone(), line.to_owned());
+            let thread = std::thread::spawn(move || inside.inside(&["sh", "-c", &owned], ROLLOUT_TIMEOUT));
+            self.until(&format!("`{line}` ends"), ROLLOUT_TIMEOUT, |_| thread.is_finished())?;
+            let cause = match thread.join().ok().context("the command's thread")? {
+                Ok(done) if done.success() => return Ok(done.stdout),
+                Ok(done) => format!("{}: {}", done.status, last_lines(&done.stderr, 6)),
+                Err(error) => format!("{error:#}"),
+            };
+            let error = format!("`{line}` on {}: {cause}", host.name);
+            if !self.is_overlapped || began.elapsed() > ROLLOUT_TIMEOUT {
+                bail!(error);
+            }
+            if error != last_error {
+                self.say(&format!("  to be repeated: {error}"));
+            }
+            last_error = error;
+            let failed = Instant::now();
+            self.until("the operator tries again", ROLLOUT_TIMEOUT, |_| failed.elapsed() > RETRY_DELAY)?;
+        }
+    }
+
+    /// Does something to each machine, as soon as it can be done there.
+    fn on_every_machine(&mut self, what: &str, act: impl Fn(&Self, &Host) -> Result<String>) -> Result<()> {
+        let mut left = self.machines();
+        self.until(what, ROLLOUT_TIMEOUT, |life| {
+            left.retain(|host| life.has(host) && (host.running().is_none() || act(life, host).is_err()));
+            left.is_empty()
+        })
+    }
+
+    /// Waits until each of these boots has given way to another, or its machine has left.
+    fn until_rebooted(&mut self, boots: &[(Host, Option<Running>)]) -> Result<()> {
+        self.until("the machines have rebooted", ROLLOUT_TIMEOUT, |life| {
+            let has_rebooted = |host: &Host, before| host.running().is_some_and(|now| Some(&now) != before);
+            boots.iter().all(|(host, before)| !life.has(host) || has_rebooted(host, before.as_ref()))
+        })
     }
 
     fn until_all_nodes(&mut self, what: &str, test: impl Fn(&Value) -> bool) -> Result<()> {
@@ -123,11 +195,10 @@ impl Life<'_> {
 
     fn change_setting(&mut self) -> Result<()> {
         self.image.max_pods += 1;
-        let machines = self.machines();
-        for host in &machines {
-            self.image.configure(host, &machines)?;
-            host.shell("systemctl restart muster")?;
-        }
+        self.on_every_machine("every machine has the new file", |life, host| {
+            life.image.configure(host, &life.machines())?;
+            host.shell("sync -f /etc && systemctl restart muster")
+        })?;
         let wanted = self.image.max_pods.to_string();
         self.until_all_nodes(&format!("every Node takes {wanted} pods"), |node| {
             node["status"]["capacity"]["pods"] == wanted
@@ -136,14 +207,14 @@ impl Life<'_> {
 
     fn upgrade(&mut self, server: &Host) -> Result<()> {
         let version = self.ctx.binaries.next.as_ref().context("there is no next release")?.version.clone();
-        self.command(server, &format!("muster upgrade k3s {version}"))?;
+        self.server_command(server, &format!("muster upgrade k3s {version}"))?;
         self.until_all_nodes(&format!("every Node runs {version}"), |node| {
             node["status"]["nodeInfo"]["kubeletVersion"] == version
         })
     }
 
     fn change_token(&mut self, server: &Host) -> Result<()> {
-        let token = self.command(server, "muster token rotate")?;
+        let token = self.server_command(server, "muster token rotate")?;
         self.until("every machine has the new token", ROLLOUT_TIMEOUT, |life| {
             life.machines()
                 .iter()
@@ -154,15 +225,9 @@ impl Life<'_> {
     }
 
     fn reboot_all(&mut self) -> Result<()> {
-        let machines = self.machines();
-        let before: Vec<_> = machines.iter().map(Host::running).collect();
-        machines.iter().try_for_each(|host| host.shell(REBOOT_REQUEST).map(drop))?;
-        self.until("every machine has rebooted", ROLLOUT_TIMEOUT, |_| {
-            machines
-                .iter()
-                .zip(&before)
-                .all(|(host, before)| host.running().is_some_and(|now| Some(now) != *before))
-        })
+        let boots = Vec::from_iter(self.machines().into_iter().map(|host| (host.clone(), host.running())));
+        self.on_every_machine("every machine asks for a reboot", |_, host| host.shell(REBOOT_REQUEST))?;
+        self.until_rebooted(&boots)
     }
 
     /// The budget allows no disruption for longer than a drain lasts. Then it allows one, and the machine
@@ -174,34 +239,31 @@ impl Life<'_> {
         pods::apply(server, &[budget(WEB_PODS)])?;
         self.demand_web_pods(WEB_PODS);
         host.shell(REBOOT_REQUEST)?;
-        self.hold(DRAIN_SECONDS + 45, || {
-            ensure!(
-                host.running() == before,
-                "{} rebooted although a disruption budget held its pod",
-                host.name
-            );
-            Ok(())
-        })?;
-        self.demand_web_pods(WEB_PODS - 1);
-        pods::apply(server, &[budget(WEB_PODS - 1)])?;
-        self.until(&format!("{} has rebooted", host.name), ROLLOUT_TIMEOUT, |_| {
-            host.running().is_some_and(|now| Some(now) != before)
-        })
+        self.impose(Fault::Budget(host.clone(), before), DRAIN_SECONDS + 45);
+        self.affected = Some(host.index);
+        self.until_rebooted(&[(host, before)])
     }
 
     fn restore(&mut self, server: &Host) -> Result<()> {
         self.backed_up = Some(lock(&self.client.acknowledged).clone());
-        let backup: Value = serde_json::from_str(&self.command(server, "muster backup now --output json")?)?;
+        let backup: Value =
+            serde_json::from_str(&self.server_command(server, "muster backup now --output json")?)?;
         let id = backup["id"].as_str().context("the backup has no name")?;
         let mistake = format!("mistake-{}", self.played.len());
-        self.client.create(&server.address(), "configmaps", &mistake)?;
-        self.command(server, &format!("muster recover --from {id} --yes"))?;
+        self.until("the mistake is made", ROLLOUT_TIMEOUT, |life| {
+            life.servers().iter().any(|host| {
+                life.client.create(&host.address(), "configmaps", &mistake).is_ok()
+                    || life.client.list(host, "configmaps").is_ok_and(|names| names.contains(&mistake))
+            })
+        })?;
+        self.server_command(server, &format!("muster recover --from {id} --yes"))?;
         let is_undone = |life: &Self, host: &Host| {
             life.client.list(host, "configmaps").is_ok_and(|names| !names.contains(&mistake))
         };
-        self.until("the server has undone the write after the backup", ROLLOUT_TIMEOUT, |life| {
-            is_undone(life, server)
+        self.until("a server has undone the write after the backup", ROLLOUT_TIMEOUT, |life| {
+            life.faults.is_empty() && life.servers().iter().any(|server| is_undone(life, server))
         })?;
+        self.begin_second()?;
         self.recover()?;
         ensure!(
             self.servers().iter().all(|host| is_undone(self, host)),
@@ -212,28 +274,25 @@ impl Life<'_> {
         Ok(())
     }
 
-    fn stop_k3s(&mut self, host: &Host, unit: &str, seconds: u64) -> Result<()> {
-        self.command(host, &format!("systemctl stop {unit}"))?;
-        self.hold(seconds, || {
-            let process = host.shell(&format!("systemctl show -P MainPID {unit}"))?;
-            ensure!(process.trim() == "0", "{unit} on {} was started against the operator's stop", host.name);
-            Ok(())
-        })?;
-        host.shell(&format!("systemctl start --no-block {unit}")).map(drop)
+    fn stop_k3s(&mut self, host: &Host, unit: &'static str, seconds: u64) -> Result<()> {
+        let boot = host.running();
+        host.inside(&["systemctl", "stop", unit], ROLLOUT_TIMEOUT)?;
+        self.impose(Fault::Stopped(host.clone(), unit, boot), seconds);
+        Ok(())
     }
 
-    fn cut_power(&mut self, hosts: &[Host], seconds: u64) -> Result<()> {
-        lab::all(hosts, Host::power_cut)?;
-        self.hold(seconds, || Ok(()))?;
-        self.lab.start(hosts)
+    fn cut_power(&mut self, hosts: Vec<Host>, seconds: u64) -> Result<()> {
+        lab::all(&hosts, Host::power_cut)?;
+        self.impose(Fault::Off(hosts), seconds);
+        Ok(())
     }
 
     fn isolate(&mut self, host: &Host, seconds: u64) -> Result<()> {
         let mut others = self.lab.numbers();
         others.retain(|index| *index != host.index);
         self.lab.set_faults(&faults::partition(&[vec![host.index], others]))?;
-        self.hold(seconds, || Ok(()))?;
-        self.lab.heal()
+        self.impose(Fault::Isolated, seconds);
+        Ok(())
     }
 
     fn reimage(&mut self, host: &Host) -> Result<()> {
@@ -243,16 +302,10 @@ impl Life<'_> {
         host.start().map(drop)
     }
 
-    fn fill_disk(&mut self, host: &Host, seconds: u64) -> Result<()> {
-        disk::fill(host)?;
-        self.hold(seconds, || Ok(()))?;
-        disk::free(host)
-    }
-
     fn mount_late(&mut self, host: &Host, seconds: u64) -> Result<()> {
         disk::set_mount_delay(host, seconds)?;
         host.reboot()?;
-        self.hold(seconds, || Ok(()))?;
-        disk::set_mount_delay(host, 0)
+        self.impose(Fault::LateDisk(host.clone()), seconds);
+        Ok(())
     }
 }

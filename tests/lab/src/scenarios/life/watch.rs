@@ -158,17 +158,8 @@ impl Life<'_> {
         lines.iter().map(|line| format!("\n    {line}")).collect()
     }
 
-    /// Keeps checking for this time. No advice is followed, because the step undoes its own fault.
-    pub(super) fn hold(&mut self, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-        let (began, time) = (Instant::now(), Duration::from_secs(seconds));
-        wait::until("the end of the step", time * 2, LOOK_INTERVAL, || {
-            self.look()?;
-            check()?;
-            Ok((began.elapsed() >= time).then_some(()))
-        })
-    }
-
-    /// Keeps checking, and follows advice, until `is_done`.
+    /// Keeps checking until `is_done`, and begins the second step when it is due. Advice is followed, but not
+    /// during a fault, which ends by itself.
     pub(super) fn until(
         &mut self,
         what: &str,
@@ -177,9 +168,16 @@ impl Life<'_> {
     ) -> Result<()> {
         let mut asked_since = BTreeMap::new();
         wait::until(what, within, LOOK_INTERVAL, || {
+            if self.second.is_some_and(|(due, _)| Instant::now() >= due) {
+                self.begin_second()?;
+            }
+            self.tend_faults()?;
             self.look()?;
             if is_done(self) {
                 return Ok(Some(()));
+            }
+            if !self.faults.is_empty() {
+                return Ok(None);
             }
             self.obey(&mut asked_since).map(|()| None)
         })
@@ -190,7 +188,7 @@ impl Life<'_> {
         self.until("all checks pass, and Muster reports no problem", RECOVERY_TIMEOUT, |life| {
             let is_content =
                 |host: &Host| life.last.health.get(&host.name).is_some_and(|health| health.code == 0);
-            life.last.failures.is_empty() && life.machines().iter().all(is_content)
+            life.faults.is_empty() && life.last.failures.is_empty() && life.machines().iter().all(is_content)
         })
     }
 
