@@ -14,6 +14,9 @@ use crate::types::brief;
 
 /// k3s's text in the place of a secret.
 const MASK: &str = "********";
+/// Stands for a word that is neither a flag nor a value, and has flags after it.
+const STRAY: &str = "(stray word)";
+const S3_SECRET: &str = "etcd-s3-config-secret";
 /// Short and old names, and variables whose name is not that of their flag.
 const ALIASES: [(&str, &str); 13] = [
     ("c", "config"),
@@ -73,8 +76,12 @@ fn long_name(name: &str) -> String {
 /// k3s has split each word that begins with a dash at its first `=`, even if it is the value of another flag.
 fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
     let (mut flags, mut words) = (BTreeMap::<_, Vec<_>>::new(), words.into_iter().peekable());
+    words.next_if(|role| !role.starts_with('-'));
     while let Some(word) = words.next() {
         let Some(name) = word.strip_prefix('-').map(|name| long_name(name.trim_start_matches('-'))) else {
+            if words.peek().is_some_and(|next| next.starts_with('-')) {
+                flags.insert(STRAY.to_owned(), vec!["true".to_owned()]);
+            }
             continue;
         };
         let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with('-'));
@@ -123,6 +130,12 @@ impl K3sFlags {
             }
         }
         Some(flags)
+    }
+
+    /// The full paths in the values of the flags that Muster hands on.
+    pub fn named_paths(&self) -> impl Iterator<Item = &str> {
+        let values = self.0.iter().filter(|(name, _)| is_for_operators(name)).flat_map(|(_, values)| values);
+        values.filter_map(|value| value.rsplit('=').next()).filter(|value| value.starts_with('/'))
     }
 
     /// The flags that the keys of a `config.yaml` give.
@@ -202,10 +215,20 @@ impl K3sFlags {
                 "keeps the cluster in an external datastore. Muster adopts only etcd and sqlite".into(),
             ];
         }
-        let keys = self.handed_on();
+        if self.has(STRAY) {
+            return vec![
+                "has a stray word in ExecStart of its unit, and k3s ignores every flag after it. To keep k3s as it runs, \
+                 delete that word and those flags"
+                    .into(),
+            ];
+        }
+        let mut keys = self.handed_on();
+        let s3 = self.s3_refusal();
+        keys.retain(|name, _| !name.starts_with("etcd-s3-"));
         let refused = refused_k3s_keys(&keys).into_iter();
-        let mut found: Vec<String> =
-            refused.map(|(name, reason)| format!("sets {}. {reason}", brief(name))).collect();
+        let refused =
+            refused.map(|(name, reason)| format!("sets {}. {}", brief(name), way_out(name, &reason)));
+        let mut found: Vec<String> = refused.chain(s3).collect();
         let is_masked =
             |name: &&String| is_for_operators(name) && self.values(name).iter().any(|one| one == MASK);
         let masked = keys.keys().filter(is_masked);
@@ -220,6 +243,44 @@ impl K3sFlags {
         }
         found
     }
+
+    /// k3s ignores its Secret next to any other flag for S3, except the retention (`pkg/etcd/s3`).
+    fn s3_refusal(&self) -> Option<String> {
+        let is_other =
+            |name: &&str| name.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(name);
+        let others: Vec<&str> = self.0.keys().map(String::as_str).filter(is_other).collect();
+        let has_key = others.iter().any(|name| name.ends_with("-key") || name.ends_with("-token"));
+        let cause = match (self.has(S3_SECRET) && !others.is_empty(), has_key) {
+            (true, _) => format!("sets {S3_SECRET}, which k3s ignores next to other etcd-s3-* flags"),
+            (false, true) => "has the keys for S3 in flags".to_owned(),
+            (false, false) => return None,
+        };
+        Some(format!(
+            "{cause}. Move ALL of these into a Secret in kube-system (https://docs.k3s.io/cli/etcd-snapshot): {}. Keep \
+             etcd-s3, and name the Secret in {S3_SECRET}. After the restart, test it: k3s etcd-snapshot save",
+            brief(&others.join(", "))
+        ))
+    }
+}
+
+/// How a running cluster gets rid of a flag. `reason` is what Muster says about it in its own settings.
+fn way_out(flag: &str, reason: &str) -> String {
+    match flag {
+        "bind-address" | "apiserver-bind-address" => {
+            "Muster needs k3s on all addresses. Remove the flag, and close port 6443 in a firewall where it must stay closed"
+        }
+        "https-listen-port" | "supervisor-port" | "apiserver-port" | "advertise-port" => {
+            "Muster needs port 6443. Remove the flag, and change the port in each node's server, in balancers and in kubeconfigs"
+        }
+        "disable-agent" | "disable-apiserver" | "disable-controller-manager" | "disable-etcd" | "disable-scheduler" => {
+            "Muster needs the whole control plane on every server. Add a server without that flag, then remove this one"
+        }
+        "write-kubeconfig" => "Remove the flag, and make that path a link to /etc/rancher/k3s/k3s.yaml",
+        "log" => "Remove the flag. k3s then logs to the journal, where Muster reads why it fails",
+        "vpn-auth" => "Move its value into a file with mode 0600, and set vpn-auth-file instead",
+        _ => return format!("{reason}. Remove it"),
+    }
+    .to_owned()
 }
 
 #[cfg(test)]
@@ -300,7 +361,15 @@ pub(super) mod tests {
             ("server --https-listen-port 7443", "https-listen-port"),
             ("server --disable-etcd", "control plane"),
             ("server --datastore-endpoint ********", "external datastore"),
-            ("server --etcd-s3-access-key ********", "the secret etcd-s3-access-key"),
+            ("server --etcd-s3-access-key ********", "ALL of these"),
+            (
+                "server --etcd-s3-secret-key ******** --etcd-s3-bucket 7443",
+                "etcd-s3-bucket, etcd-s3-secret-key.",
+            ),
+            ("server --etcd-s3-config-secret a --etcd-s3-bucket 7443", "which k3s ignores"),
+            ("server server --disable traefik", "stray word"),
+            ("agent --node-label a=b 7443 --docker", "stray word"),
+            ("server --bind-address 10.0.0.1", "Remove the flag"),
             ("server --node-external-ip 192.0.2.7", "advertise-address"),
             ("server --etcd-arg force-new-cluster=7443", "force-new-cluster"),
         ] {
@@ -310,6 +379,10 @@ pub(super) mod tests {
         let usual = "server --https-listen-port 6443 --disable-agent false --write-kubeconfig-mode 644 \
                      --node-external-ip 192.0.2.7 --advertise-address 10.0.0.1 --kube-controller-arg a=b";
         assert_eq!(plain(usual).refusals(), [""; 0]);
+        for s3 in ["--etcd-s3-config-secret a --etcd-s3-retention 3", "--etcd-s3-bucket of-the-instance-role"]
+        {
+            assert_eq!(plain(&format!("server --etcd-s3 {s3}")).refusals(), [""; 0]);
+        }
     }
 
     #[test]

@@ -1,11 +1,9 @@
 //! Gathers the facts from a running k3s server. It only reads.
 
-use std::path::{Path, PathBuf};
-
 use anyhow::{Context, anyhow};
 
 use super::flags::K3sFlags;
-use super::{Etcd, Found, Machine, Storage, service};
+use super::{Etcd, Found, Machine, Storage, running, service};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::k3s::etcd::EtcdApi;
@@ -13,21 +11,9 @@ use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{Known, NodeReady, brief};
 
-/// The data directory of the k3s server among these processes. k3s hides its flags from its command line, but
-/// works in the directory `server` there.
-fn running_data_dir(processes: &Path) -> Option<PathBuf> {
-    fs::known_names(processes).assume_absent("k3s's files name it, too")?.iter().find_map(|pid| {
-        let name = fs::read_text(&processes.join(pid).join("comm")).ok()??;
-        let working =
-            fs::known_link(&processes.join(pid).join("cwd")).assume_absent("k3s's files name it, too")?;
-        let is_server = name.starts_with("k3s") && working.ends_with("server");
-        working.parent().filter(|_| is_server).map(Path::to_owned)
-    })
-}
-
 /// These paths with the data directory that another tool's k3s uses.
 pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
-    let running = (role == K3sRole::Server).then(|| running_data_dir(Path::new("/proc"))).flatten();
+    let running = running::find(&paths).filter(|found| found.role == role).and_then(|found| found.data_dir);
     match running.or_else(|| service::data_dir(&paths, role)) {
         Some(data_dir) => Paths { data_dir, ..paths },
         None => paths,
@@ -95,26 +81,5 @@ async fn etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool
         alarms: Known::of_result("etcd's alarms", state.map(|state| state.alarms)),
         snapshots: Known::of_result("k3s's snapshots", snapshots),
         beside_sqlite,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_data_directory_is_where_the_server_works() {
-        let processes = tempfile::tempdir().unwrap();
-        let start = |pid: &str, name: &str, working: &str| {
-            let directory = processes.path().join(pid);
-            fs::create_directory(&directory, 0o700).unwrap();
-            fs::write_atomic(&directory.join("comm"), name.as_bytes(), 0o600).unwrap();
-            std::os::unix::fs::symlink(working, directory.join("cwd")).unwrap();
-        };
-        start("10", "bash\n", "/srv/game/server");
-        start("11", "k3s-agent\n", "/");
-        assert_eq!(running_data_dir(processes.path()), None);
-        start("12", "k3s-server\n", "/mnt/k3s/server");
-        assert_eq!(running_data_dir(processes.path()), Some("/mnt/k3s".into()));
     }
 }

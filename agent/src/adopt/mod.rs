@@ -1,27 +1,38 @@
 //! A k3s cluster that another tool has installed: what it consists of, what puts it at risk, and the files
 //! with which Muster takes it over. The rules are in `decide/adoption.rs`.
 
+mod command_line;
 pub mod flags;
 pub mod look;
 pub mod originals;
 pub mod risks;
+pub mod running;
 pub mod service;
 pub mod settings;
 pub mod sqlite;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
 use serde::Serialize;
 
+use crate::edge::fs;
 use crate::host::CertificateSeen;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::snapshots::Snapshot;
+use crate::k3s::step::{Release, way_up};
 use crate::k3s::{K3sRole, Paths};
-use crate::types::Known;
+use crate::types::{Known, url_host};
 use flags::K3sFlags;
+
+/// The oldest release of k3s with which an adoption may begin.
+const OLDEST_K3S: &str = "v1.29.0+k3s1";
 
 /// What one server of the cluster can see.
 #[derive(Debug, Clone)]
 pub struct Found {
-    pub data_dir: std::path::PathBuf,
+    pub data_dir: PathBuf,
     pub storage: Storage,
     pub machines: Vec<Machine>,
     /// Those of this machine.
@@ -61,7 +72,7 @@ pub struct Etcd {
 #[derive(Debug, Clone, Serialize)]
 pub struct Machine {
     pub name: String,
-    pub address: Option<std::net::IpAddr>,
+    pub address: Option<IpAddr>,
     pub server: bool,
     pub ready: bool,
     pub k3s_version: String,
@@ -79,10 +90,13 @@ pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<
     for one in &found.machines {
         let unlisted = || vec!["does not list its flags on its Node. Restart k3s there".to_owned()];
         let mut reasons = one.flags.as_ref().map_or_else(unlisted, K3sFlags::refusals);
+        reasons.extend(too_old(&one.k3s_version).into_iter().chain(other_etcd_address(found, one)));
         if one.name == name {
-            reasons.extend(match service::foreign_unit(paths, K3sRole::Server).into_result()? {
-                Some(_) => service::refusals(paths, K3sRole::Server)?,
-                None => vec!["does not run k3s as /etc/systemd/system/k3s.service".to_owned()],
+            let misnamed = running::find(paths).and_then(|found| found.refusal(paths));
+            reasons.extend(match (misnamed, service::foreign_unit(paths, K3sRole::Server).into_result()?) {
+                (Some(reason), _) => vec![reason],
+                (None, Some(_)) => service::refusals(paths, K3sRole::Server)?,
+                (None, None) => vec!["does not run k3s as /etc/systemd/system/k3s.service".to_owned()],
             });
             match &found.storage {
                 Storage::Sqlite => reasons.extend(sqlite::refusals(paths, &one.k3s_version)?),
@@ -93,4 +107,92 @@ pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<
         all.extend(reasons.iter().map(|reason| format!("{} {reason}", one.name)));
     }
     Ok(all)
+}
+
+fn too_old(release: &str) -> Option<String> {
+    (Release::parse(release)? < Release::parse(OLDEST_K3S)?).then(|| {
+        let way = way_up(release, OLDEST_K3S).join(", ");
+        format!(
+            "runs k3s {release}, which is too old for Muster. Upgrade it with the tool that installed it, servers first, \
+             to the last release of each: {way}"
+        )
+    })
+}
+
+/// Without `node-ip`, a VPN or a cloud controller may give the Node another address than etcd has. Muster would
+/// move etcd to that one, and k3s would not find its own member.
+fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
+    let Storage::Etcd(etcd) = &found.storage else { return None };
+    let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == one.member.as_ref())?;
+    let etcd: IpAddr = url_host(member.peer_urls.first()?).parse().ok()?;
+    let node: IpAddr = one.flags.as_ref()?.values("node-ip").first()?.parse().ok()?;
+    (etcd != node).then(|| {
+        format!("has the address {node} as a Node, and {etcd} in etcd. Muster needs one for both. Set node-ip to {etcd}")
+    })
+}
+
+/// What the servers rely on, and a machine that becomes a server later would lack.
+pub fn only_on_servers(found: &Found) -> Vec<String> {
+    let flags = found.machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
+    let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
+    // k3s makes the files in its data directory, and writes its logs.
+    files.retain(|path| !path.starts_with(&found.data_dir) && !path.starts_with("/var/log"));
+    files.retain(|path| fs::known_metadata(path).yes().is_some_and(std::fs::Metadata::is_file));
+    let manifests = found.data_dir.join("server/manifests");
+    let names = fs::known_names(&manifests).assume_absent("it only gives a warning").unwrap_or_default();
+    files.extend(names.iter().filter(|name| name.ends_with(".skip")).map(|name| manifests.join(name)));
+    files.iter().map(|path| path.display().to_string()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::k3s::facts::parse_members;
+    use flags::tests::plain;
+
+    fn found(words: &str, peer: &str, data_dir: PathBuf) -> Found {
+        let list = serde_json::json!({ "members": [{ "ID": 1, "name": "n1-0123abcd", "peerURLs": [peer] }] });
+        let members = Known::Yes(parse_members(list.to_string().as_bytes()).unwrap());
+        let etcd = Etcd { members, alarms: Known::Absent, snapshots: Known::Absent, beside_sqlite: false };
+        let machine = Machine {
+            name: "n1".into(),
+            address: None,
+            server: true,
+            ready: true,
+            k3s_version: "v1.36.3+k3s1".into(),
+            member: Some("n1-0123abcd".into()),
+            flags: Some(plain(words)),
+        };
+        Found { data_dir, storage: Storage::Etcd(etcd), machines: vec![machine], certificates: Known::Absent }
+    }
+
+    #[test]
+    fn another_server_is_refused_for_its_etcd_address_or_its_age() {
+        let root = tempfile::tempdir().unwrap();
+        let said = |found: &Found| refusals(found, &Paths::under(root.path()), "n2").unwrap().concat();
+        let mut sound = found("server", "https://10.0.0.1:2380", "/k3s".into());
+        assert_eq!(said(&sound), "");
+        assert!(
+            said(&found("server", "https://[fd00::7]:2380", "/k3s".into())).ends_with("node-ip to fd00::7")
+        );
+        sound.machines[0].k3s_version = "v1.26.4+k3s1".into();
+        assert!(said(&sound).ends_with("v1.27, v1.28, v1.29"), "{}", said(&sound));
+    }
+
+    #[test]
+    fn files_that_a_promoted_agent_would_lack_are_named() {
+        let root = tempfile::tempdir().unwrap();
+        let (policy, manifests) = (root.path().join("audit.yaml"), root.path().join("k3s/server/manifests"));
+        fs::create_directory(&manifests, 0o700).unwrap();
+        let skip = manifests.join("traefik.yaml.skip");
+        for path in [&policy, &skip, &manifests.join("traefik.yaml")] {
+            fs::write_atomic(path, b"", 0o600).unwrap();
+        }
+        let words = format!(
+            "server --kube-apiserver-arg audit-policy-file={} --etcd-snapshot-dir /",
+            policy.display()
+        );
+        let named = only_on_servers(&found(&words, "", root.path().join("k3s")));
+        assert_eq!(named, [policy, skip].map(|path| path.display().to_string()));
+    }
 }

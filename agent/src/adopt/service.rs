@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow};
 use x509_parser::pem::Pem;
 
+use super::command_line;
 use crate::config::texts;
 use crate::edge::fs;
 use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
@@ -53,15 +54,17 @@ pub fn remove_gate(paths: &Paths, role: K3sRole) -> anyhow::Result<()> {
 /// Lists what would be lost or harmed if Muster's unit replaced this one. Each text completes "NODE …".
 pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     let file = unit_file(paths, role);
-    let unit =
-        foreign_unit(paths, role).required(&format!("{} is gone", file.display()))?.replace("\\\n", " ");
+    let text = foreign_unit(paths, role).required(&format!("{} is gone", file.display()))?;
+    let unit = text.replace("\\\n", " ");
     let lines: Vec<(&str, &str)> = unit
         .lines()
         .filter(|line| !line.trim_start().starts_with(['#', ';']))
         .filter_map(|line| line.split_once('=').map(|(key, value)| (key.trim(), value.trim())))
         .collect();
     let is_usual = |(key, value): &&(&str, &str)| match *key {
-        "Wants" | "After" => *value == "network-online.target",
+        "Wants" | "After" => {
+            value.split_whitespace().all(|unit| ["network.target", "network-online.target"].contains(&unit))
+        }
         "ExecStartPre" => value.contains("modprobe") || value.contains("nm-cloud-setup"),
         "EnvironmentFile" => {
             let named = value.trim_start_matches('-').replace("%N", role.service());
@@ -72,8 +75,25 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         key => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
     };
     let (shown, binary) = (file.display(), paths.binary.display().to_string());
-    let lost = |(key, _): &(&str, &str)| {
-        format!("has {} in {shown}, which Muster replaces. Move that line into a drop-in", brief(key))
+    let place = |key: &str, value: &str| {
+        let start = value.split(' ').next().unwrap_or_default();
+        let at = text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(start));
+        format!("{shown}:{}", at.unwrap_or(0) + 1)
+    };
+    let lost = |(key, value): &(&str, &str)| {
+        if let Some(name) = variables_of(value).first() {
+            let config = paths.config();
+            return format!(
+                "sets {name} in {}. Move that setting into {}",
+                place(key, value),
+                config.display()
+            );
+        }
+        format!(
+            "has {} in {}, and Muster replaces that file. Move the line, with its [section], into {shown}.d/own.conf",
+            brief(key),
+            place(key, value)
+        )
     };
     let mut found: Vec<String> = lines.iter().filter(|line| !is_usual(line)).map(lost).collect();
     if !lines.contains(&("KillMode", "process")) {
@@ -81,15 +101,25 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
             "lacks KillMode=process in {shown}, so a restart of k3s would end its pods. Add it"
         ));
     }
-    if !lines.iter().any(|(key, value)| *key == "ExecStart" && value.split(' ').next() == Some(&binary)) {
-        found.push(format!("does not run k3s from {binary}. Install it there"));
+    let command = lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
+    let (words, at) = (command_line::words(command), place("ExecStart", command));
+    if words.first() != Some(&binary) {
+        found.push(format!(
+            "does not run k3s from {binary}. Copy k3s there, and begin the command in {at} with that path"
+        ));
     }
+    found.extend(command_line::stray_word(&words).map(|text| format!("has a mistake in {at}: {text}")));
     let gate = gate_drop_in(paths, role, false).path;
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
         if kind == ForeignKind::UnitDropIn && path != gate {
             let keys = variables_of(&text_for_k3s(&path).into_result()?.unwrap_or_default());
-            let says =
-                |key| format!("has {key} in {}, which would contradict Muster. Remove it", path.display());
+            let says = |key| {
+                format!(
+                    "has {key} in {}, which would contradict Muster. Move that setting into {}, and remove it there",
+                    path.display(),
+                    paths.config().display()
+                )
+            };
             found.extend(keys.into_iter().map(says));
         }
     }
@@ -139,6 +169,10 @@ mod tests {
         assert_eq!(said(&usual.replace('\n', "\r\n")), "");
         let proxy = said(&format!("{usual}Environment=HTTPS_PROXY=http://me:hunter2@proxy\n"));
         assert!(proxy.starts_with("has Environment in") && !proxy.contains("hunter2"), "{proxy}");
+        assert!(proxy.contains("k3s-agent.service:9,"), "{proxy}");
+        assert!(said(&usual.replace(" agent ", " agent agent ")).contains(".service:6: k3s ignores"));
+        assert_eq!(said(&format!("After=network.target\n{usual}")), "");
+        assert!(said(&format!("{usual}Environment=K3S_TOKEN=a\n")).ends_with("config.yaml"));
         assert!(said(&usual.replace("=process", "=mixed")).contains("end its pods"));
         assert!(said(&usual.replace("/usr/local/bin", "/opt")).contains("does not run k3s from"));
         fs::write_atomic(&gate.path.with_file_name("own.conf"), b"[Service]\nExecStart=\n", 0o644).unwrap();

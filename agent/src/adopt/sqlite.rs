@@ -9,6 +9,7 @@ use crate::backup::snapshot;
 use crate::edge::{clock, fs};
 use crate::k3s::Paths;
 use crate::k3s::release::fetch::sum_of_file;
+use crate::report::counted;
 
 /// sqlite's database, and its log of changes that are not in it yet.
 const FILES: [&str; 2] = ["state.db", "state.db-wal"];
@@ -21,9 +22,39 @@ const FIRST_REVISION: u64 = 100_000_000_000;
 const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
 /// etcd allocates two logs of 64 MB, and k3s needs room to work.
 const SPARE_BYTES: u64 = 256 << 20;
+/// A guess for an SSD and for an SD card. Each byte is read four times, and written once.
+const MIB_PER_SECOND: [u64; 2] = [50, 4];
 
 pub fn directory(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/db")
+}
+
+fn size(paths: &Paths) -> anyhow::Result<u64> {
+    let of = |name: &&str| {
+        Ok(fs::known_metadata(&directory(paths).join(name)).into_result()?.map_or(0, |file| file.len()))
+    };
+    FILES.iter().map(of).sum()
+}
+
+/// What the move costs, for the operator who must accept it.
+pub fn outage(paths: &Paths) -> anyhow::Result<String> {
+    let mib = size(paths)?.div_ceil(1 << 20);
+    let [fast, slow] = MIB_PER_SECOND
+        .map(|speed| counted((1 + mib / speed / 60).try_into().unwrap_or(usize::MAX), "minute"));
+    let time = if fast == slow { fast } else { format!("{fast} on an SSD, and {slow} on an SD card") };
+    Ok(format!(
+        "The move of {mib} MiB from sqlite to etcd stops the API for about {time}; pods keep running. Unlike sqlite, etcd \
+         needs this server to keep its address until the take-over"
+    ))
+}
+
+/// How much of an unfinished copy is written, in steps of 10 percent.
+pub fn percent_copied(paths: &Paths) -> Option<u64> {
+    let copy = directory(paths).join(COPY);
+    let names = fs::known_names(&copy).assume_absent("it only shows progress")?;
+    let copied: u64 =
+        names.iter().filter_map(|name| Some(fs::known_metadata(&copy.join(name)).yes()?.len())).sum();
+    Some((copied * 10).checked_div(size(paths).ok()?)? * 10).filter(|percent| *percent < 100)
 }
 
 /// Why the move would fail. Each text completes "NODE …".
@@ -33,11 +64,7 @@ pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
         found.push(format!("runs k3s {release}, which cannot move from sqlite to etcd. Upgrade it first"));
     }
     // The copy, etcd's database and etcd's log.
-    let mut size = 0;
-    for name in FILES {
-        size += fs::known_metadata(&db.join(name)).into_result()?.map_or(0, |file| file.len());
-    }
-    let (needed, system) = (3 * size + SPARE_BYTES, nix::sys::statvfs::statvfs(&db)?);
+    let (needed, system) = (3 * size(paths)? + SPARE_BYTES, nix::sys::statvfs::statvfs(&db)?);
     if u128::from(system.blocks_available()) * u128::from(system.fragment_size()) < needed.into() {
         found.push(format!(
             "needs {} MiB in {} to move from sqlite to etcd. Make room",
@@ -53,12 +80,15 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let member = db.join("etcd/member");
     ensure!(fs::known_there(&member.join("wal")).is_absent(), "{} has data of etcd already", db.display());
+    ensure!(fs::known_there(&db.join(FILES[0])).yes().is_some(), "{} has no {}", db.display(), FILES[0]);
+    // An interrupted copy leaves a part.
+    if fs::known_there(&db.join(COPY)).yes().is_some() {
+        fs::remove_tree(&db.join(COPY))?;
+    }
     fs::create_directory(&db.join(COPY), 0o700)?;
     for name in FILES {
         let (from, to) = (db.join(name), db.join(COPY).join(name));
-        fs::remove(&to)?;
         let sum = sum_of_file(&from).await?;
-        ensure!(sum.is_some() || name != FILES[0], "{} is gone", from.display());
         if sum.is_some() {
             let (source, target) = (from.clone(), to.clone());
             tokio::task::spawn_blocking(move || fs::copy_atomic(&source, &target, 0o600)).await??;
@@ -102,10 +132,27 @@ mod tests {
         take_back(&paths).unwrap();
         assert!(!is_there("etcd") && is_there("state.db"));
 
+        fs::write_atomic(&db.join(COPY).join("part"), b"obj", 0o600).unwrap();
         prepare(&paths).await.unwrap();
+        assert!(!is_there("sqlite-copy/part"));
         fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
         take_back(&paths).unwrap();
         assert!(is_there("etcd/member/snap/db"));
+    }
+
+    #[test]
+    fn the_announced_outage_grows_with_the_database() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&directory(&paths), 0o700).unwrap();
+        let file = fs::create_new(&directory(&paths).join("state.db")).unwrap();
+        assert!(outage(&paths).unwrap().contains("about 1 minute;"));
+        file.set_len(5 << 30).unwrap();
+        assert!(outage(&paths).unwrap().contains("2 minutes on an SSD, and 22 minutes on an SD card"));
+        let copy = directory(&paths).join(COPY);
+        fs::create_directory(&copy, 0o700).unwrap();
+        fs::create_new(&copy.join("part")).unwrap().set_len(1 << 30).unwrap();
+        assert_eq!(percent_copied(&paths), Some(20));
     }
 
     #[test]

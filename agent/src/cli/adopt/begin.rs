@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{FIRST_SERVER_LEASE, undo};
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{local_api, look, with_its_data};
-use crate::adopt::{Storage, refusals, service, settings};
+use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
 use crate::cli::terminal::screen::Detail;
 use crate::cli::{DONE, Invocation, required, runtime, up};
 use crate::config::{Env, Flags, TokenSource, load, load_without_token};
@@ -39,6 +39,9 @@ struct Installed {
 async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Installed>> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let usual = ctx.local_k3s().0;
+    if let Some(reason) = running::find(&usual).and_then(|found| found.refusal(&usual)) {
+        bail!("Muster cannot adopt this k3s yet. Nothing was changed. This machine {reason}. Then try again");
+    }
     for role in [K3sRole::Server, K3sRole::Agent] {
         let unit = service::foreign_unit(&usual, role).into_result()?;
         let state = init.state(role.service()).await.into_result()?;
@@ -59,7 +62,8 @@ async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Insta
             K3sFlags::of(&node).with_context(|| format!("the Node {name} does not list k3s's flags"))?;
         let pem =
             fs::known_bytes(&paths.data_dir.join("agent/server-ca.crt")).required("k3s has no CA here")?;
-        return Ok(Some(Installed { role, paths, name, ca: CaBundle::from_pem(pem)?.hash().clone(), flags }));
+        let ca = CaBundle::from_pem(pem)?.hash().clone();
+        return Ok(Some(Installed { role, paths, name, ca, flags }));
     }
     Ok(None)
 }
@@ -68,7 +72,8 @@ fn refuse(reasons: &[String]) -> anyhow::Result<()> {
     let list: String = reasons.iter().map(|reason| format!("\n- {reason}.")).collect();
     ensure!(
         reasons.is_empty(),
-        "Muster cannot adopt this k3s. Nothing was changed. A changed flag counts once k3s has restarted.{list}"
+        "Muster cannot adopt this k3s. Nothing was changed. Flags are in k3s's unit or below /etc/rancher/k3s. \
+         After a change, run systemctl daemon-reload, and restart k3s.{list}"
     );
     Ok(())
 }
@@ -83,16 +88,16 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
     }
     let (http, runtime) = (Http::new(), runtime()?);
     let here = runtime.block_on(installed(ctx, &http))?.filter(|here| here.role == K3sRole::Server).context(
-        "Muster adopts a cluster from a server whose k3s runs as /etc/systemd/system/k3s.service, and this machine has \
-         none. Nothing was changed",
+        "no k3s server runs here under systemd. Nothing was changed. Run this command on a server",
     )?;
     let found = runtime.block_on(look(&http, &here.paths))?;
     refuse(&refusals(&found, &here.paths, &here.name)?)?;
     let sqlite = matches!(found.storage, Storage::Sqlite);
     ensure!(
         !sqlite || accepts_outage,
-        "this cluster is in sqlite, and Muster needs etcd. The move stops the API for up to a minute; pods keep running. \
-         Nothing was changed. To begin: muster adopt --yes --accept-outage"
+        "this cluster is in sqlite, and Muster needs etcd. {}. Nothing was changed. To begin: muster adopt --yes \
+         --accept-outage",
+        sqlite::outage(&here.paths)?
     );
 
     let mut document = settings::of_group(&found, &here.flags);
@@ -122,7 +127,7 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
 
 pub(super) fn invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
     let Some(here) = runtime()?.block_on(installed(ctx, &Http::new()))? else { return Ok(DONE) };
-    let mut reasons = [here.flags.refusals(), service::refusals(&here.paths, here.role)?].concat();
+    let mut reasons = [service::refusals(&here.paths, here.role)?, here.flags.refusals()].concat();
     if here.ca != *ca {
         reasons = vec!["belongs to another cluster than this invitation".to_owned()];
     } else if is_worker && here.role == K3sRole::Server {

@@ -9,7 +9,7 @@ use anyhow::anyhow;
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, require_root};
-use crate::adopt::service;
+use crate::adopt::{service, sqlite};
 use crate::decide::adoption::AdoptRequest;
 use crate::decide::heal::admission;
 use crate::edge::fs;
@@ -85,9 +85,12 @@ pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
 
 /// Follows this machine until Muster watches a k3s that serves.
 pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
+    let paths = ctx.local_k3s().0;
     follow(ctx, |status| {
         let serves = status.phase == Phase::Serving;
-        let note = status.why.first().filter(|_| !serves).map(|why| why.detail.to_string());
+        let copied =
+            sqlite::percent_copied(&paths).map(|percent| format!(": {percent} %")).unwrap_or_default();
+        let note = status.why.first().filter(|_| !serves).map(|why| format!("{}{copied}", why.detail));
         let text = format!(
             "Muster watches k3s on {}, and backs the cluster up. Next, on a server:\n  \
              muster invite | ssh root@ADDRESS sh    for each other machine\n  \

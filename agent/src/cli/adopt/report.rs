@@ -4,14 +4,14 @@ use anyhow::ensure;
 
 use crate::adopt::look::{look, with_its_data};
 use crate::adopt::risks::Assessment;
-use crate::adopt::{Found, Storage, refusals, service};
+use crate::adopt::{Found, Storage, only_on_servers, refusals, service, sqlite};
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, Invocation, PARKED, WAITING, runtime};
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::k3s::K3sRole;
 use crate::k3s::config::config_file::is_musters;
 use crate::k3s::config::extra_files::text_for_k3s;
+use crate::k3s::{K3sRole, Paths};
 use crate::report::{counted, wrap, yes_or_no};
 use crate::types::columns;
 
@@ -26,8 +26,11 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     let value = serde_json::json!({
         "datastore": found.storage.name(), "data_dir": found.data_dir, "nodes": found.machines,
         "risks": assessment.risks, "unchecked": assessment.unchecked, "refusals": refusals,
+        "only_on_servers": only_on_servers(&found),
     });
-    ctx.print(&value, || text(&found, &assessment, screen::width()) + &outlook(ctx, &found, &refusals))?;
+    ctx.print(&value, || {
+        text(&found, &assessment, screen::width()) + &outlook(ctx, &paths, &found, &refusals)
+    })?;
     Ok(match (assessment.risks.is_empty(), assessment.unchecked.is_empty()) {
         (false, _) => PARKED,
         (true, false) => WAITING,
@@ -58,15 +61,28 @@ fn text(found: &Found, assessment: &Assessment, width: usize) -> String {
 }
 
 /// Whether Muster can adopt the cluster, and how.
-fn outlook(ctx: &Invocation, found: &Found, refusals: &[String]) -> String {
+fn outlook(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) -> String {
     if !refusals.is_empty() {
         let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());
     }
+    let (files, mut notes) = (only_on_servers(found), String::new());
+    if !files.is_empty() {
+        let text = format!(
+            "After the take-over, any agent may become a server. Copy these files to every machine first: {}",
+            files.join(", ")
+        );
+        notes += &wrap(&text, "", "  ", screen::width());
+    }
     let command = match found.storage {
-        _ if super::is_watched(ctx) => return "Muster watches this cluster. See: muster status\n".to_owned(),
-        Storage::Sqlite => "muster adopt --yes --accept-outage",
+        _ if super::is_watched(ctx) => return notes + "Muster watches this cluster. See: muster status\n",
+        Storage::Sqlite => {
+            notes.extend(
+                sqlite::outage(paths).map(|text| wrap(&format!("{text}."), "", "  ", screen::width())),
+            );
+            "muster adopt --yes --accept-outage"
+        }
         Storage::Etcd(_) | Storage::External => "muster adopt --yes",
     };
-    format!("To let Muster look after this cluster: {command}\n")
+    format!("{notes}To let Muster look after this cluster: {command}\n")
 }

@@ -62,7 +62,8 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     let is_open = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);
     for (text, names) in [
         (
-            "/etc/rancher/k3s/k3s.yaml becomes private to root on",
+            "/etc/rancher/k3s/k3s.yaml becomes private to root. For other users, run muster kubeconfig --user NAME, or \
+             set write-kubeconfig-group. This concerns",
             names(&|node| K3sFlags::of(node).is_some_and(is_open)),
         ),
         ("These agents follow when you invite them", names(&lacks_muster)),

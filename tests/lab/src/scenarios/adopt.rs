@@ -360,11 +360,27 @@ fn take_over(ctx: &mut Context, lab: &Lab, first: &Host, running: &[String]) -> 
     Ok(())
 }
 
+/// An agent in a unit of another name is refused, and the advised commands lead to the usual files.
+fn renames_its_unit(agent: &Host) -> Result<()> {
+    let before = files(agent)?;
+    run(
+        agent,
+        "cd /etc/systemd/system && systemctl disable --now k3s-agent && sed -i s/k3s-agent/k3s-node/ k3s-agent.service && \
+         for end in service service.env; do mv k3s-agent.$end k3s-node.$end; done && systemctl daemon-reload && \
+         systemctl enable --now k3s-node",
+    )?;
+    let said = run(agent, "! muster adopt --yes 2>&1")?;
+    run(agent, said.split('`').nth(1).with_context(|| format!("no command in: {said}"))?)?;
+    ensure!(files(agent)? == before, "the advice has left other files: {}", files(agent)?);
+    Ok(())
+}
+
 fn undo(ctx: &mut Context) -> Result<()> {
     let lab = bare(ctx, 4)?;
     Tool::Installer.install(&lab)?;
     let running = with_pods(ctx, &lab)?;
     lab.hosts[..2].iter().try_for_each(|host| surround(ctx, host))?;
+    renames_its_unit(&lab.hosts[3])?;
     let before = lab.hosts.iter().map(files).collect::<Result<Vec<_>>>()?;
     let [one, other] = std::thread::scope(|scope| {
         let begin = |nth: usize| {

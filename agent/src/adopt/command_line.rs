@@ -1,0 +1,83 @@
+//! Finds the word of a unit's `ExecStart` at which k3s silently stops reading flags (Go's `flag` package).
+
+use crate::types::brief;
+
+/// The flags of `k3s server` and `k3s agent` that take no value (`pkg/cli/cmds`).
+const SWITCHES: &str = "alsologtostderr cluster-init cluster-reset debug disable-agent disable-apiserver \
+    disable-apiserver-lb disable-cloud-controller disable-controller-manager disable-default-registry-endpoint \
+    disable-etcd disable-helm-controller disable-kube-proxy disable-network-policy disable-scheduler docker \
+    embedded-registry enable-pprof etcd-disable-snapshots etcd-expose-metrics etcd-s3 etcd-s3-insecure \
+    etcd-s3-skip-ssl-verify etcd-snapshot-compress flannel-external-ip flannel-ipv6-masq kine-tls nonroot-devices \
+    prefer-bundled-bin protect-kernel-defaults rootless secrets-encryption selinux supervisor-metrics \
+    tls-san-security with-node-id";
+
+/// Splits a command as systemd does.
+pub(super) fn words(command: &str) -> Vec<String> {
+    let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut characters = command.chars();
+    while let Some(next) = characters.next() {
+        match next {
+            '\\' => word.get_or_insert_default().extend(characters.next()),
+            '"' | '\'' if quote.is_none() => (quote, word) = (Some(next), word.or(Some(String::new()))),
+            _ if quote == Some(next) => quote = None,
+            _ if quote.is_none() && next.is_whitespace() => all.extend(word.take()),
+            _ => word.get_or_insert_default().push(next),
+        }
+    }
+    all.extend(word);
+    all
+}
+
+/// Describes a stray word that makes k3s run with other flags than its Node lists, and the fix. It quotes no
+/// value, because any may be a secret.
+pub(super) fn stray_word(words: &[String]) -> Option<String> {
+    let name = |word: &String| brief(word.split('=').next().unwrap_or_default());
+    let mut rest = words.iter().skip_while(|word| *word != "server" && *word != "agent");
+    let (mut last, mut is_switch) = (name(rest.next()?), false);
+    // A variable may stand for any number of words.
+    while let Some(word) = rest.next().filter(|word| !word.starts_with('$')) {
+        if word.starts_with('-') {
+            let (flag, has_value) = (word.trim_start_matches('-'), word.contains('='));
+            (last, is_switch) = (name(word), SWITCHES.split_whitespace().any(|switch| switch == flag));
+            if !is_switch && !has_value {
+                rest.next();
+            }
+            continue;
+        }
+        let ignored: Vec<String> = rest.filter(|word| word.starts_with("--")).map(name).collect();
+        if !ignored.is_empty() {
+            return Some(format!(
+                "k3s ignores every flag after the stray word that follows {last}. To keep k3s as it runs, delete that \
+                 word and these flags: {}",
+                ignored.join(", ")
+            ));
+        }
+        let text = format!("k3s ignores the word after {last}, and that switch is on. Delete the word");
+        return (is_switch && word != "true").then_some(text);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_that_k3s_never_read_are_named() {
+        for (command, ending) in [
+            ("k3s server '--disable' 'traefik' --node-label \"a=b c\" --kubelet-arg --v=2 --debug", ""),
+            ("k3s --debug agent --selinux=false -t hunter2 $MORE x --docker", ""),
+            ("k3s server --disable traefik --secrets-encryption true", ""),
+            ("k3s agent --server https://a agent", ""),
+            ("k3s server server --disable traefik --token=hunter2", "flags: --disable, --token"),
+            ("k3s server --etcd-expose-metrics true --disable local-storage", "flags: --disable"),
+            ("k3s server --disable traefik hunter2 --cluster-cidr 10.52.0.0/16", "flags: --cluster-cidr"),
+            ("k3s server '' --docker", "flags: --docker"),
+            ("k3s agent --selinux false", "after --selinux, and that switch is on. Delete the word"),
+        ] {
+            let said = stray_word(&words(command)).unwrap_or_default();
+            assert!(said.ends_with(ending) && said.is_empty() == ending.is_empty(), "{command}: {said}");
+            assert!(!said.contains("hunter2"), "{said}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Finds k3s by its process, whatever its unit is called.
+
+use std::path::{Path, PathBuf};
+
+use super::service::unit_file;
+use crate::edge::fs;
+use crate::k3s::config::render::shell_word;
+use crate::k3s::{K3sRole, Paths};
+
+/// The directories of systemd's units, in its order.
+const UNIT_DIRECTORIES: [&str; 3] = ["etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Running {
+    pub role: K3sRole,
+    /// The name of its unit, without `.service`.
+    pub service: String,
+    /// k3s hides its flags from its command line, but a server works in the directory `server` of its data.
+    pub data_dir: Option<PathBuf>,
+}
+
+/// The k3s that a service runs on this machine. One in a container belongs to another cluster.
+pub fn find(paths: &Paths) -> Option<Running> {
+    let processes = paths.root.join("proc");
+    fs::known_names(&processes).assume_absent("k3s's unit shows it, too")?.iter().find_map(|pid| {
+        let process = processes.join(pid);
+        let read = |name: &str| fs::read_text(&process.join(name)).ok().flatten();
+        read("comm").filter(|name| name.starts_with("k3s"))?;
+        let role = match read("cmdline")?.split(['\0', ' ']).skip(1).find(|word| !word.starts_with('-'))? {
+            "server" => K3sRole::Server,
+            "agent" => K3sRole::Agent,
+            _ => return None,
+        };
+        let groups = read("cgroup")?;
+        let service = groups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"))?;
+        let working = fs::known_link(&process.join("cwd")).assume_absent("k3s's files name it, too");
+        let working = working.filter(|working| role == K3sRole::Server && working.ends_with("server"));
+        let data_dir = working.and_then(|working| working.parent().map(Path::to_owned));
+        Some(Running { role, service: service.to_owned(), data_dir })
+    })
+}
+
+impl Running {
+    /// Why Muster cannot adopt this unit, with the commands that give it the usual name and place. The text
+    /// completes "NODE …".
+    pub fn refusal(&self, paths: &Paths) -> Option<String> {
+        let (role, old, new) = (self.role, &self.service, self.role.service());
+        let is_there = |path: &PathBuf| !fs::known_entry(path).is_absent();
+        let wanted = unit_file(paths, role);
+        let places = UNIT_DIRECTORIES.map(|place| paths.root.join(place).join(format!("{old}.service")));
+        let needs = format!("runs k3s {role} as {old}.service, and Muster needs {}", wanted.display());
+        let Some(unit) = places.iter().find(|path| is_there(path)) else {
+            return Some(format!("{needs}. Write that unit with the same command, and start it instead"));
+        };
+        if *unit == wanted {
+            return None;
+        }
+        let (word, target) = (shell_word(Path::new(old)), shell_word(&wanted));
+        let mut steps = vec![format!("systemctl disable --now {word}")];
+        // A package's file stays. One in /etc wins over it.
+        steps.push(format!(
+            "{} -b {} {target}",
+            if *unit == places[0] { "mv" } else { "cp" },
+            shell_word(unit)
+        ));
+        for pattern in
+            ["systemd/system/@.service.env", "systemd/system/@.service.d", "default/@", "sysconfig/@"]
+        {
+            let [from, to] = [old, new].map(|name| paths.root.join("etc").join(pattern.replace('@', name)));
+            if from != to && is_there(&from) {
+                steps.push(format!("mv -bT {} {}", shell_word(&from), shell_word(&to)));
+                if pattern.ends_with(".env") {
+                    steps.push(format!("sed -i s/{word}.service.env/{new}.service.env/ {target}"));
+                }
+            }
+        }
+        steps.extend(["systemctl daemon-reload".to_owned(), format!("systemctl enable --now {new}")]);
+        Some(format!("{needs}. Run `{}`, which restarts k3s while pods keep running", steps.join(" && ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn put(paths: &Paths, name: &str, text: &str) {
+        let path = paths.root.join(name);
+        fs::create_directory(fs::directory_of(&path), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+    }
+
+    fn start(paths: &Paths, pid: u8, name: &str, command: &str, group: &str) {
+        for (file, text) in [("comm", name), ("cmdline", command), ("cgroup", &format!("0::{group}\n"))] {
+            put(paths, &format!("proc/{pid}/{file}"), text);
+        }
+        std::os::unix::fs::symlink("/mnt/k3s/server", paths.root.join(format!("proc/{pid}/cwd"))).unwrap();
+    }
+
+    #[test]
+    fn only_the_k3s_of_a_service_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        start(&paths, 10, "game\n", "game\0server\0", "/system.slice/game.service");
+        start(&paths, 11, "k3s-server\n", "/bin/k3s server\0", "/system.slice/docker-1.scope");
+        start(&paths, 12, "k3s\n", "k3s\0kubectl\0logs\0agent\0", "/system.slice/cron.service");
+        assert_eq!(find(&paths), None);
+        start(&paths, 13, "k3s-server\n", "/opt/k3s server\0\0", "/system.slice/k3s.service");
+        let found = find(&paths).unwrap();
+        assert_eq!((found.role, &found.data_dir), (K3sRole::Server, &Some("/mnt/k3s".into())));
+        put(&paths, "usr/lib/systemd/system/k3s.service", "");
+        assert!(found.refusal(&paths).unwrap().contains("cp -b"));
+        put(&paths, "etc/systemd/system/k3s.service", "");
+        assert_eq!(found.refusal(&paths), None);
+    }
+
+    #[tokio::test]
+    async fn the_advised_commands_rename_a_unit_with_all_its_files() {
+        for old in ["k3s-node", "k3s"] {
+            let root = tempfile::tempdir().unwrap();
+            let paths = Paths::under(root.path());
+            start(&paths, 10, "k3s-agent\n", "k3s agent\0", &format!("/system.slice/{old}.service"));
+            let files = |name: &str| {
+                let unit = format!("etc/systemd/system/{name}.service");
+                [
+                    (format!("{unit}.env"), "K3S_URL=a".to_owned()),
+                    (format!("{unit}.d/proxy.conf"), "[Service]".to_owned()),
+                    (format!("etc/default/{name}"), "A=1".to_owned()),
+                    (unit.clone(), format!("EnvironmentFile=-/{unit}.env\n")),
+                ]
+            };
+            files(old).iter().for_each(|(name, text)| put(&paths, name, text));
+            let said = find(&paths).unwrap().refusal(&paths).unwrap();
+            let script = format!("systemctl() {{ :; }}; {}", said.split('`').nth(1).unwrap());
+            crate::edge::exec::run("sh", &["-c", &script], Duration::from_secs(20)).await.unwrap();
+            for ((before, _), (after, text)) in files(old).into_iter().zip(files("k3s-agent")) {
+                assert!(fs::known_there(&paths.root.join(before)).is_absent());
+                assert_eq!(fs::read_text(&paths.root.join(after)).unwrap(), Some(text));
+            }
+        }
+    }
+}
