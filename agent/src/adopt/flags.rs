@@ -132,6 +132,12 @@ impl K3sFlags {
         Some(flags)
     }
 
+    /// Whether k3s was told its address. Otherwise it chooses one at each start.
+    pub fn pins_address(node: &NodeInfo) -> bool {
+        let words = node.annotations.get(NODE_ARGUMENTS).and_then(|text| serde_json::from_str(text).ok());
+        Self::spelled(parse(words.unwrap_or_default())).has("node-ip")
+    }
+
     /// The full paths in the values of the flags that Muster hands on.
     pub fn named_paths(&self) -> impl Iterator<Item = &str> {
         let values = self.0.iter().filter(|(name, _)| is_for_operators(name)).flat_map(|(_, values)| values);

@@ -2,6 +2,7 @@
 //! settings, which new machines get, too. The rest stays with its machine.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use super::flags::K3sFlags;
 use super::{Found, Machine};
 use crate::config::{K3sSettings, is_for_agents};
+use crate::edge::fs::state::StateFile;
 use crate::k3s::K3sRole;
 
 /// The drop-in with the translated settings.
@@ -16,11 +18,14 @@ pub const DROP_IN: &str = "/etc/muster/conf.d/40-adopt.toml";
 pub const SERVER_TOKEN: &str = "/etc/muster/k3s-token";
 pub const AGENT_TOKEN: &str = "/etc/muster/k3s-agent-token";
 
+/// The addresses that k3s had chosen by itself. The machine keeps them for as long as it has them.
+pub(crate) const ADDRESSES: StateFile<Vec<IpAddr>> =
+    StateFile::json("adopted-addresses.json", "Muster then chooses the address by itself");
+
 /// The settings that keep a machine's Node and data where they are.
 pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
     json!({
         "node-name": flags.values("node-name").join(""),
-        "node-ip": flags.values("node-ip").join(","),
         "k3s": { "data-dir": data_dir },
     })
 }
@@ -110,6 +115,7 @@ mod tests {
             "server --kubelet-arg v=2 --kubelet-arg provider-id=2 --node-taint a:NoExecute --tls-san b",
             "agent --node-label disk=ssd --snapshotter native",
         ]);
+        assert_eq!(all.get("node-ip"), None, "k3s chose its address by itself");
         assert_eq!((&all["servers"], &all["k3s"]["tls-san"]), (&json!(3), &json!(["a", "b"])));
         assert_eq!(
             all["k3s"]["server-config"],

@@ -81,7 +81,18 @@ impl Real {
 
     pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let step = lock(&self.ledger).record().adopting().context("no adoption is under way")?;
-        let done = self.change_files(step, wanted).await;
+        // A copy of gigabytes takes longer than the watchdog allows for a tick.
+        let copied =
+            if step == Switching(Switch::Datastore) { self.sqlite_copy.poll() } else { Some(Ok(())) };
+        let done = match copied {
+            Some(Ok(())) => self.change_files(step, wanted).await,
+            Some(Err(cause)) => Err(cause),
+            None => {
+                let paths = self.k3s.paths.clone();
+                self.sqlite_copy.begin(&self.wake, async move { sqlite::prepare(&paths).await });
+                return Ok(Outcome::Begun);
+            }
+        };
         self.adoption_work = Some((step, done.as_ref().map(drop).map_err(|cause| format!("{cause:#}"))));
         done
     }
@@ -90,7 +101,6 @@ impl Real {
         let (paths, role) = (&self.k3s.paths.clone(), K3sRole::of(wanted.role()).context("it has no role")?);
         match step {
             Switching(Switch::Service) => self.replace_service(role, wanted).await?,
-            Switching(Switch::Datastore) => sqlite::prepare(paths).await?,
             Reverting(Switch::Service) => {
                 Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
             }

@@ -26,6 +26,7 @@ pub(crate) use super::token::old_tokens::gossip_keys;
 use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
+use crate::adopt::settings::ADDRESSES;
 use crate::config::{Seed, Settings, SweepNetwork};
 use crate::decide::{Memory, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
@@ -115,6 +116,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         reboot_began: None,
         reboot_ordered: false,
         adoption_work: None,
+        sqlite_copy: Job::default(),
         claim: None,
         supervisors: Supervisors::new(&http),
         http,
@@ -145,6 +147,9 @@ fn no_address(error: &AddressError) -> Why {
     let next = match error {
         AddressError::NoRoute => {
             return Why::new(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE);
+        }
+        AddressError::NotHere(..) => {
+            "give the machine that address, or change or delete node-ip: muster config show names its file and line"
         }
         AddressError::Late(_) => {
             "continues when the interface is up, or a minute after the boot. Or set interface"
@@ -183,7 +188,8 @@ fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, Addre
 /// that changed its address would have to join again.
 fn kept_address(settings: &Settings) -> Vec<IpAddr> {
     let file = kept_file(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
-    file.as_ref().map(addresses).unwrap_or_default()
+    let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("its damage is reported");
+    file.as_ref().map(addresses).or_else(adopted).unwrap_or_default()
 }
 
 fn addresses(file: &ConfigFile) -> Vec<IpAddr> {
@@ -366,6 +372,7 @@ async fn start_gossip(
 
 /// Starts discovery in the background. It greets peers over gossip, and wakes the loop on news.
 fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed: &Arc<Notify>) -> Discovery {
+    let role = lock(ledger).record().role();
     let ledger = Arc::clone(ledger);
     let memory =
         move || Ok(lock(&ledger).record().peers.values().map(|peer| peer.address).collect::<Vec<_>>());
@@ -378,10 +385,12 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
     };
     // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
     let dice = || clock::random().map_or(0, u64::from_be_bytes);
+    let joins = !settings.may_found(gossip.address().ip()) && role != Some(crate::gossip::Role::Server);
     let around = DiscoveryInputs {
         own: gossip.address(),
         size: GroupSize {
-            founders: settings.founders,
+            // Even in a cluster of one server, a machine that joins must find that server.
+            founders: if joins { settings.founders.max(2) } else { settings.founders },
             listed: !settings.listed_founders.is_empty(),
             servers: settings.servers,
         },

@@ -24,6 +24,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &crate::drill::record::LAST,
     &crate::config::sources::inherited::FILE,
     &crate::adopt::originals::FILE,
+    &crate::adopt::settings::ADDRESSES,
     &super::heal::leave_order::LAST_ORDER,
 ];
 

@@ -33,6 +33,7 @@ struct Installed {
     name: String,
     ca: CaHash,
     flags: K3sFlags,
+    pins_address: bool,
 }
 
 /// `None` if this machine has no such service.
@@ -62,8 +63,8 @@ async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Insta
             K3sFlags::of(&node).with_context(|| format!("the Node {name} does not list k3s's flags"))?;
         let pem =
             fs::known_bytes(&paths.data_dir.join("agent/server-ca.crt")).required("k3s has no CA here")?;
-        let ca = CaBundle::from_pem(pem)?.hash().clone();
-        return Ok(Some(Installed { role, paths, name, ca, flags }));
+        let (ca, pins_address) = (CaBundle::from_pem(pem)?.hash().clone(), K3sFlags::pins_address(&node));
+        return Ok(Some(Installed { role, paths, name, ca, flags, pins_address }));
     }
     Ok(None)
 }
@@ -168,7 +169,14 @@ fn prepare(
     sqlite: bool,
 ) -> anyhow::Result<()> {
     undo::note_existing(&here.paths)?;
-    write(Path::new("/"), document, secrets)?;
+    let (mut document, addresses) = (document.clone(), here.flags.values("node-ip"));
+    if here.pins_address {
+        document["node-ip"] = addresses.join(",").into();
+    } else {
+        let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        settings::ADDRESSES.write(&here.paths.state_dir, &addresses)?;
+    }
+    write(Path::new("/"), &document, secrets)?;
     let role = if here.role == K3sRole::Server { Role::Server } else { Role::Agent };
     requests::leave(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
 }

@@ -282,6 +282,7 @@ fn surround(ctx: &Context, host: &Host) -> Result<()> {
 fn sqlite(ctx: &mut Context) -> Result<()> {
     let both = bare(ctx, 2)?;
     let (lab, host, new) = (both.part(&both.hosts[..1]), &both.hosts[0], &both.hosts[1]);
+    host.shell(&format!("sed -i /^node-ip/d {CONFIG}"))?;
     install_as(host, "server", "", "")?;
     surround(ctx, host)?;
     let (running, before) = (with_pods(ctx, &lab)?, files(host)?);
@@ -299,6 +300,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
 
     let client = Writer::start(&lab.net(), host, api(host)?)?;
     ctx.fact("moved", run(host, "muster adopt --yes --accept-outage 2>&1")?);
+    host.shell("! grep -r node-ip /etc/muster")?;
     let outage = client.stop(&[])?.outage();
     ctx.fact("outage_seconds", outage);
     let list: Value = serde_json::from_str(&host.shell("kubectl get --raw /api/v1/nodes")?)?;
