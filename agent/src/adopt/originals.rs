@@ -1,5 +1,6 @@
 //! k3s's files and flags from before Muster took it over: saving them, clearing them away, and putting them back.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -59,6 +60,17 @@ impl Original {
 
 pub(crate) const FILE: StateFile<Originals> =
     StateFile::json("k3s-originals.json", "the adoption can then not be undone");
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Before {
+    /// Muster's files and directories that were there before the adoption.
+    pub(crate) existing: BTreeSet<PathBuf>,
+    /// Whether an undo has passed its checks.
+    pub(crate) undoing: bool,
+}
+
+pub(crate) const BEFORE: StateFile<Before> =
+    StateFile::json("before-adoption.json", "the adoption can then not be undone");
 
 /// The operator's drop-ins or environment files.
 fn extra(paths: &Paths, wanted: ForeignKind) -> anyhow::Result<impl Iterator<Item = PathBuf> + use<>> {

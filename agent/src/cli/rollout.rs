@@ -8,10 +8,11 @@ use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::requirements::FIRST_VERSION;
+use crate::decide::heal::quorum;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
-use crate::report::status::FIRST_VERSION;
 use crate::report::{Status, StatusPeer, listed};
 use crate::types::{ClusterId, Phase, Rule};
 
@@ -38,7 +39,8 @@ impl<'a> ServingServer<'a> {
     }
 
     pub(super) fn restart_stops_api(&self) -> bool {
-        self.status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count() < 2
+        let others = self.status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+        quorum::restart_stops_api(others.count() + 1)
     }
 
     /// Asks for `--yes` where a restart of k3s takes the API down.

@@ -9,6 +9,7 @@ use super::rollout::{ServingServer, ask_agent};
 use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
 use crate::decide::heal::KeysRequest;
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::requirements::KeyRotation;
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::engine::requests;
@@ -20,7 +21,6 @@ use crate::k3s::kube::KubeApi;
 use crate::k3s::secrets::encryption::{self, EncryptionApi};
 use crate::k3s::secrets::key_file;
 use crate::k3s::secrets::key_repair::{API_SERVER_PORT, KeyRepair, Repaired};
-use crate::k3s::step::Release;
 use crate::k3s::{K3sRole, Paths, loopback};
 use crate::types::{Known, Rule};
 
@@ -141,29 +141,14 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     // A cluster's first key is disabled until every server has it.
     let is_begun = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
-    if encryption.enable {
-        if !encryption.active_key.starts_with("AES-CBC") {
-            bail!(
-                "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s secrets-encrypt \
-                 rotate-keys, then restart k3s on one server after another"
-            );
-        }
-    } else if !is_first && !is_begun {
-        bail!(
-            "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed"
-        );
-    }
     let others = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
-    let others = others.map(|peer| (&peer.name, peer.k3s_version.as_deref()));
-    for (name, release) in others.chain([(&status.node.name, Some(&*status.k3s.version))]) {
-        if !release.and_then(Release::parse).is_some_and(Release::survives_key_rotation) {
-            bail!(
-                "{name} runs k3s {}. Before v1.33.10, v1.34.6 and v1.35.3, an interrupted change of the key can ruin the cluster. Nothing \
-                 was changed. Upgrade first: muster upgrade k3s RELEASE",
-                release.unwrap_or("of an unknown release")
-            );
-        }
-    }
+    let others = others.map(|peer| (&*peer.name, peer.k3s_version.as_deref()));
+    let rotation = KeyRotation {
+        active_key: encryption.enable.then_some(&*encryption.active_key),
+        is_first: is_first || is_begun,
+        servers: others.chain([(&*status.node.name, Some(&*status.k3s.version))]).collect(),
+    };
+    rotation.check().map_err(anyhow::Error::msg)?;
     match encryption::obstacle(&k3s, paths, &status.k3s.version) {
         Some(obstacle) => bail!("{obstacle}. Nothing was changed"),
         None => Ok(()),

@@ -38,13 +38,13 @@ use crate::gossip::{
     DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, Signer, UdpNetwork,
 };
 use crate::identity::keys::ClusterKeys;
-use crate::k3s::config::own;
+use crate::k3s::config::{own, unreadable};
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::trouble::Trouble;
 use crate::k3s::{ConfigFile, Paths};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
-use crate::types::{Known, Rule, Why, chain, lock};
+use crate::types::{Known, Rule, Unread, Why, chain, lock};
 
 /// Opens the ledger, and starts gossip and the background work.
 ///
@@ -57,7 +57,12 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     {
         return Err(Trouble::Unreadable(unread).why());
     }
-    let name = kept_name(settings).map_or_else(|| node_name(settings), Ok)?;
+    let kept = kept_name(settings);
+    if kept.is_none() && settings.node_name.is_none() {
+        let is_member = saved_record(settings).is_some_and(|record| record.is_member());
+        hides_name(&Paths::of(settings), is_member).map_err(|unread| Trouble::Unreadable(unread).why())?;
+    }
+    let name = kept.map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
     let told = settings.clone();
     let chosen =
@@ -213,6 +218,16 @@ pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
     }
     let of_last_membership = || saved_record(settings)?.node_name;
     kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
+}
+
+/// A file that does not parse may name this node, so the host name must not take its place.
+fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
+    let path = paths.config();
+    let parse = |text: String| Known::of_result(path.display().to_string(), crate::k3s::parse_config(&text));
+    if is_member {
+        fs::known_text(&path).and_then(parse).into_result()?;
+    }
+    unreadable::of_users_file(paths).map_or(Ok(()), Err)
 }
 
 fn saved_record(settings: &Settings) -> Option<crate::ledger::Record> {
@@ -429,6 +444,22 @@ fn network(address: IpAddr) -> Arc<dyn Network> {
 mod tests {
     use super::*;
     use crate::identity::{GroupToken, successor};
+
+    #[test]
+    fn the_host_name_does_not_replace_a_name_in_a_file_that_does_not_parse() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&paths.config_dir(), 0o700).unwrap();
+        let starts = |text: &str| {
+            fs::write_atomic(&paths.config(), text.as_bytes(), 0o600).unwrap();
+            [false, true].map(|is_member| hides_name(&paths, is_member).is_ok())
+        };
+        let broken = "node-name: db1\ntls-san: [a\n";
+        assert_eq!(starts("node-name: db1\n"), [true, true]);
+        assert_eq!(starts(broken), [false, false]);
+        let musters = format!("{}\n{broken}", crate::k3s::config::config_file::MARK);
+        assert_eq!(starts(&musters), [true, false], "a new machine writes it again");
+    }
 
     #[test]
     fn only_a_token_with_new_passwords_raises_the_version_of_the_ledger() {

@@ -25,6 +25,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &crate::config::sources::inherited::FILE,
     &crate::adopt::originals::FILE,
     &crate::adopt::settings::ADDRESSES,
+    &crate::adopt::originals::BEFORE,
     &super::heal::leave_order::LAST_ORDER,
 ];
 
@@ -77,8 +78,8 @@ mod tests {
 
     #[test]
     fn no_state_file_is_left_out() {
-        // The type's own test, the macro for the requests, and a file that only `muster adopt --undo` reads.
-        const ELSEWHERE: [&str; 3] = ["edge/fs/state.rs", "engine/requests.rs", "cli/adopt/undo.rs"];
+        // The type's own test, and the macro for the requests.
+        const ELSEWHERE: [&str; 2] = ["edge/fs/state.rs", "engine/requests.rs"];
         let (mut files, mut declared) = (Vec::new(), Vec::new());
         crate::manual::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
         for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {

@@ -19,6 +19,7 @@ use super::vitals::StatusVitals;
 use crate::decide::founding::annul::{self, Objectors};
 use crate::decide::heal::Reach;
 use crate::decide::heal::admission::refused_requests;
+use crate::decide::heal::admission::requirements::FIRST_VERSION;
 use crate::decide::recover::{Outlook, outlook};
 use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
 use crate::founding::Certificate;
@@ -523,9 +524,6 @@ fn without_muster(seen: &Observed) -> Vec<String> {
     let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
     silent.map(|peer| peer.claim.name.clone()).collect()
 }
-
-/// The version that can neither change the token nor upgrade itself.
-pub const FIRST_VERSION: &str = "0.1.0";
 
 /// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of
 /// token.

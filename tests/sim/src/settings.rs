@@ -107,6 +107,7 @@ impl World {
         };
         match verdict {
             SettingsVerdict::Good => own.good = Some(flags),
+            SettingsVerdict::Retry => own.failed = None,
             SettingsVerdict::Failed(cause) => {
                 own.failed = Some((flags, cause));
                 own.memory.note_failure();

@@ -20,7 +20,7 @@ use super::rules::{Case, Says};
 use super::{by_hand, heal, member, parked};
 use crate::config::Settings;
 use crate::founding::Certificate;
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
@@ -30,6 +30,8 @@ use crate::types::{Adoption, AdoptionClaim, CaHash, Known, Phase, Rule, Switch, 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of a trial in which k3s does not even start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a watched server may take to vote after a restart.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// The length of any other trial. k3s syncs etcd's log for every key that it takes from sqlite.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -161,6 +163,7 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
     if !seen.is_ready(role) {
         let phase = if seen.record.served { Phase::Degraded } else { Phase::Joining };
         let mut plan = acts(phase, is_down(case), guard, WAITING_TICK);
+        plan.why.splice(0..0, missed_recovery(case));
         plan.why.extend(failure);
         return plan;
     }
@@ -198,6 +201,24 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
     };
     plan.why.push(why);
     plan
+}
+
+/// A watched server follows no recovery, because its data is not Muster's to move. One that was installed after
+/// the recovery does not know of it either, so a restart must have had its time.
+fn missed_recovery(case: &Case<'_>) -> Option<Why> {
+    let seen = case.seen;
+    let has_data = case.is_server() && !seen.heal.adoption.wal.is_absent();
+    if !has_data || seen.k3s.votes() || seen.age(seen.watch.stalled_since) < RESTART_TIMEOUT {
+        return None;
+    }
+    let was_recovered =
+        |claim: &&Claim| claim.votes() && claim.recovery.as_ref().is_some_and(|one| !one.keeps);
+    let name = &seen.live_in_own().find(was_recovered)?.name;
+    let detail =
+        format!("this server does not vote, and {name} reports that the cluster was recovered or restored");
+    let next = "only if this server was off or had no Muster then, its data is out of date: stop k3s, move the directory \
+                server in its data directory aside, and run muster why";
+    Some(Why::new(Rule::AdoptionBlocked, detail, next))
 }
 
 /// A member without a live server. The take-over waits for it, and nothing heals before the take-over.

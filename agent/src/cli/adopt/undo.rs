@@ -6,18 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use serde::{Deserialize, Serialize};
 
 use super::FIRST_SERVER_LEASE;
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{local_api, with_its_data};
-use crate::adopt::originals::Originals;
+use crate::adopt::originals::{BEFORE, Before, Originals};
 use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
 use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
-use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};
@@ -33,17 +31,6 @@ use crate::types::{Known, NodeReady, try_yes};
 /// The suffix under which an invitation keeps a file that it replaces.
 const KEPT_BY_INVITATION: &str = ".before-invite";
 const UNFINISHED: &str = "the undo is not finished. Run this command again";
-
-#[derive(Serialize, Deserialize)]
-struct Before {
-    /// Muster's files and directories that were there before the adoption.
-    existing: BTreeSet<PathBuf>,
-    /// Whether an undo has passed its checks.
-    undoing: bool,
-}
-
-const BEFORE: StateFile<Before> =
-    StateFile::json("before-adoption.json", "the adoption can then not be undone");
 
 /// Muster's files and directories, each directory after its content.
 fn musters_files(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {

@@ -26,8 +26,6 @@ use crate::k3s::{K3sRole, Paths};
 use crate::report::{Status, counted};
 use crate::types::{Known, Phase, Rule};
 
-/// Shortest time for which k3s is off.
-const MIN_OUTAGE_SECONDS: u64 = 5;
 /// How long the agent may take to stop k3s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long another server may take to have the floating address.

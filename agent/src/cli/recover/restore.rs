@@ -10,6 +10,7 @@ use crate::backup::pack::SNAPSHOT;
 use crate::backup::{rule, snapshot};
 use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, store};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::decide::heal::admission::requirements::Restore;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
@@ -41,15 +42,11 @@ pub(super) fn living(
     let room = found.backup_dir.scratch_dir()?;
     let (about, manifest) = found.open(Some(room.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
-    if about.cluster_id != certificate.cluster_id {
-        bail!("backup {} is of another cluster: {}", about.id, about.cluster_id.short());
-    }
-    describe(&about, &manifest);
     let passwords = PasswordHistory::of(&settings);
-    if !manifest.opens_with(&passwords) {
-        bail!("backup {} needs the k3s token that it was made with, and this machine has another", about.id);
-    }
-    step::step(&about.k3s, &status.k3s.version).map_err(|cause| anyhow!(cause))?;
+    let opens = manifest.opens_with(&passwords);
+    let backup = Restore { id: &about.id, cluster: &about.cluster_id, release: &about.k3s, opens };
+    backup.check(&certificate.cluster_id, &status.k3s.version).map_err(anyhow::Error::msg)?;
+    describe(&about, &manifest);
     let paths = Paths::of(&settings);
     let http = Http::new();
     let now = runtime()?.block_on(async { EtcdApi::local(&http, &paths).yes()?.revision().await.ok() });

@@ -69,8 +69,10 @@ impl WipeCheck {
         let (disk, config) = (probe::disk(paths), probe::config(paths));
         // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.
         let record = ledger::peek(&paths.state_dir).ok().flatten();
-        let token =
-            config.yes().and_then(|config| fs::known_text(config.token_file.as_ref()?).yes().cloned());
+        let token = config.yes().and_then(|config| {
+            fs::known_text(config.token_file.as_ref()?)
+                .assume_absent("the disk and the ledger name the cluster, too")
+        });
         let pinned = token.as_deref().and_then(|token| match TokenFile::parse(token).form {
             TokenForm::Full { ca, .. } => Some(ca),
             _ => None,

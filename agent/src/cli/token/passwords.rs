@@ -6,11 +6,12 @@ use std::time::Duration;
 use crate::cli::rollout::ServingServer;
 use crate::cli::runtime;
 use crate::config::Settings;
+use crate::decide::heal::admission::requirements::PasswordChange;
 use crate::edge::http::Http;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
-use crate::report::{StatusPeer, listed};
+use crate::report::StatusPeer;
 use crate::types::Rule;
 
 /// Enough for the restarts of seven slow servers.
@@ -19,15 +20,13 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Why k3s's passwords cannot be changed in this cluster.
 pub(crate) fn obstacle(server: &ServingServer<'_>, is_voter: impl Fn(&StatusPeer) -> bool) -> Option<String> {
     let k3s = &server.settings.k3s;
-    if k3s.datastore.is_some() {
-        return Some("the cluster is in an external database".to_owned());
-    }
-    if k3s.token.is_some() || k3s.agent_token.is_some() {
-        return Some("they come from k3s.token-file and k3s.agent-token-file".to_owned());
-    }
     let old = server.status.peers.iter().filter(|peer| peer.live && peer.ignores_remove && is_voter(peer));
-    let old: Vec<&str> = old.map(|peer| &*peer.name).collect();
-    (!old.is_empty()).then(|| format!("Muster is too old on {}", listed(&old)))
+    let change = PasswordChange {
+        is_external: k3s.datastore.is_some(),
+        are_configured: k3s.token.is_some() || k3s.agent_token.is_some(),
+        old_servers: old.map(|peer| &*peer.name).collect(),
+    };
+    change.check().err()
 }
 
 /// Reports the change, and follows it if `waits`. Returns whether it is over.

@@ -15,10 +15,11 @@ use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, print_json};
 use crate::config::{K3sSettings, k3s_version};
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::requirements::K3sUpgrade;
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
-use crate::k3s::step::{Release, upgrades};
+use crate::k3s::step::Release;
 use crate::report::{Status, StatusPeer};
 use crate::types::{MusterProgress, Rule, Upgrade, Why, brief, columns};
 
@@ -272,29 +273,17 @@ fn k3s(
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     ask_agent(status, Operation::UpgradeK3s)?;
-    let named = &settings.k3s.version;
-    if settings.k3s.version_named && Release::parse(named) > Release::parse(release) {
-        bail!(
-            "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first. Nothing was changed"
-        );
-    }
-    let machines = machines(status);
-    let servers: Vec<&UpgradeRow> = machines.iter().filter(|one| one.role == Role::Server).collect();
-    for server in &servers {
-        if let Some(reason) = server.runs.and_then(|runs| upgrades(runs, release).err()) {
-            bail!("{reason}. Nothing was changed");
-        }
-    }
+    let named = &*settings.k3s.version;
+    let servers = machines(status).into_iter().filter(|one| one.role == Role::Server);
     let unpinned = K3sSettings { version: release.to_owned(), sha256: None, ..settings.k3s.clone() };
-    if let Some(mirror) = self_verified(&unpinned).first()
-        && settings.k3s.sha256.is_some()
-        && named != release
-        && sums.is_empty()
-    {
-        bail!(
-            "k3s.sha256 is the checksum of {named}, so {mirror} would verify {release} by itself. Add --sha256 SUM. Nothing was changed"
-        );
-    }
+    let upgrade = K3sUpgrade {
+        release,
+        named: settings.k3s.version_named.then_some(named),
+        running: servers.filter_map(|one| one.runs).collect(),
+        pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(named),
+        mirror: self_verified(&unpinned).first().map(ToString::to_string),
+    };
+    upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
         return Ok(FAILED);

@@ -12,6 +12,7 @@ use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::requirements::TokenChanges;
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
@@ -149,17 +150,11 @@ fn can_run(program: &str, version: &str, server: &ServingServer<'_>) -> anyhow::
 }
 
 fn understands_token(program: &str, version: &str, settings: &Settings) -> anyhow::Result<()> {
-    match version {
-        "0.1.0" if settings.token.cluster().is_some_and(successor::follows) => {
-            bail!("it does not know that the token was changed")
-        }
-        // Two releases have this version. The later one knows new passwords, and has the command `adopt`.
-        "0.2.0" if PasswordHistory::of(settings).has_changed() => {
-            ensure!(ask(program, &["adopt", "--help"]).is_ok(), "it does not know k3s's new passwords");
-            Ok(())
-        }
-        _ => Ok(()),
-    }
+    let changes = TokenChanges {
+        token: settings.token.cluster().is_some_and(successor::follows),
+        passwords: PasswordHistory::of(settings).has_changed(),
+    };
+    changes.check(version, || ask(program, &["adopt", "--help"]).is_ok()).map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]

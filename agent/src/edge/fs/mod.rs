@@ -438,6 +438,29 @@ fn sync_directory(path: &Path) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Clippy cannot tell a fresh read from a fact that a rule has looked at.
+    #[test]
+    fn no_caller_drops_a_failed_read_without_a_reason() {
+        let mut files = Vec::new();
+        crate::manual::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
+        let is_test = |path: &Path| {
+            ["tests", "tests.rs", "testing.rs", "formats"].iter().any(|end| path.ends_with(end))
+        };
+        for file in files.iter().filter(|file| !is_test(file) && !is_test(directory_of(file))) {
+            let text = read_text(file).unwrap().unwrap();
+            let code: String = text.split("mod tests {").next().unwrap().split_whitespace().collect();
+            for (at, _) in code.match_indices("fs::known_") {
+                let mut depth = 0;
+                let closes = |c: char| {
+                    depth += i32::from(c == '(') - i32::from(c == ')');
+                    c == ')' && depth <= 0
+                };
+                let (call, rest) = code[at..].split_once(closes).unwrap();
+                assert!(!rest.starts_with(".yes()"), "{}: use assume_absent for {call})", file.display());
+            }
+        }
+    }
+
     #[test]
     fn a_write_is_whole_with_its_mode_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();

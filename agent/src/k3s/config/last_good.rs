@@ -110,10 +110,19 @@ impl LastGood {
         if let Some(good) = self.written.instead_of(&flags, good, failed.map(|one| (one.flags, one.cause))) {
             spec.keys.retain(|key, _| !can_go_back(key));
             spec.keys.extend(good.keys);
-        } else if has_failed && let Err(error) = fs::remove(&FAILED.path(&self.paths.state_dir)) {
-            tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
+        } else if has_failed {
+            self.forget_failure();
         }
         spec
+    }
+
+    fn forget_failure(&self) {
+        let state = &self.paths.state_dir;
+        if !FAILED.read(state).is_unknown()
+            && let Err(error) = fs::remove(&FAILED.path(state))
+        {
+            tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
+        }
     }
 
     fn good(&self) -> Option<Flags> {
@@ -155,6 +164,7 @@ impl LastGood {
         let state = &self.paths.state_dir;
         match verdict {
             SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),
+            SettingsVerdict::Retry => self.forget_failure(),
             SettingsVerdict::Failed(cause) => {
                 if FAILED.try_write(state, &Failed { flags, cause }) {
                     self.written.note_failure();

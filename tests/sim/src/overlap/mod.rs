@@ -19,7 +19,7 @@ use crate::adoption::Store;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
-use crate::machine::{Data, Machine};
+use crate::machine::Machine;
 use crate::release::Releases;
 use crate::scene::Heals;
 use crate::world::World;
@@ -177,25 +177,25 @@ impl World {
         }
     }
 
-    /// Recovers a quorum that is still lost. A survivor that has not learned of the last voter only reports a stall.
+    /// Recovers a quorum that is still lost.
     fn recover_at_last(&mut self) {
         let cluster = self.current();
         let mut kept =
             self.etcds[cluster].members.iter().filter(|one| !one.learner && self.keeps(cluster, one));
         let Some(number) = kept.next().map(|member| member.number) else { return };
         let machine = &self.machines[usize::from(number) - 1];
-        let is_stalled = machine.why.iter().any(|why| why.is_any(&[Rule::NoProgress, Rule::QuorumLost]));
-        if is_stalled && machine.words.recovery(self.now, &machine.record).is_none() && self.lost_quorum() {
+        let is_lost = machine.why.iter().any(|why| why.rule == Rule::QuorumLost);
+        let needs_flag = machine.why.iter().any(|why| why.detail.contains("--although-they-may-return"));
+        let may_ask = needs_flag || machine.words.recovery(self.now, &machine.record).is_none();
+        if is_lost && may_ask && self.lost_quorum() {
             self.tell_to_recover(number, true);
         }
     }
 
-    /// A watched server follows no restore. If it had no Muster then, the operator has to know that.
+    /// Follows the advice of a watched server that has missed a restore.
     fn reset_left_behind(&mut self) {
-        let is_behind = |machine: &&Machine| {
-            machine.installed.is_some()
-                && matches!(machine.disk.data, Data::Server { cluster, .. } if cluster < self.current())
-        };
+        let is_behind =
+            |machine: &&Machine| machine.why.iter().any(|why| why.next.contains("its data is out of date"));
         if let Some(number) = self.machines.iter().find(is_behind).map(|machine| machine.number) {
             self.reset(number);
         }

@@ -109,6 +109,11 @@ pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
     others && lists(members, name)
 }
 
+/// Whether the API is down while one of so many servers restarts.
+pub fn restart_stops_api(servers: usize) -> bool {
+    servers < 3
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

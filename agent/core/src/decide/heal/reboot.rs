@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::admission::{Operation, waits_to_ask};
 use super::due::{Due, Patience, server_is_missing};
 use super::healer::{Advice, Healer};
-use super::quorum::voters;
+use super::quorum::{restart_stops_api, voters};
 use super::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict, trial};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -115,7 +115,7 @@ fn objection(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
 
 /// The advice for a machine that Muster does not reboot in a cluster of this size.
 pub fn too_few_servers(role: Role, servers: usize) -> Option<&'static str> {
-    (role == Role::Server && servers < 3)
+    (role == Role::Server && restart_stops_api(servers))
         .then_some("reboot it yourself: with fewer than three servers, the API is down meanwhile")
 }
 

@@ -22,7 +22,7 @@ use super::due::{
     server_is_missing, third_server_is_coming,
 };
 use super::passwords::password_changed;
-use super::quorum::voters;
+use super::quorum::{restart_stops_api, voters};
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
@@ -186,7 +186,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
     let restart = &seen.heal.restart;
     // An upgrade waits for the settings, so the person's order for it counts for them, too.
     let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
-    let stops_api = role == Role::Server && voters(seen.own_members()).count() < 3;
+    let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
     (!restart.changed.is_empty()).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::HealSeen;
 use super::admission::Operation;
 use super::due::{Due, Patience, just_restarted};
-use super::quorum::{has_vote, lists, voters};
+use super::quorum::{has_vote, lists, restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
@@ -104,7 +104,7 @@ fn first_key_waits(seen: &Observed, state: &KeyState) -> Option<Cow<'static, str
     let few = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
     // A driver that takes over restarts the servers that are behind.
     let begins = state.is_start().then(|| straggler(seen, state)).flatten();
-    begins.or_else(|| (voters(seen.own_members()).count() < 3).then(|| few.into()))
+    begins.or_else(|| restart_stops_api(voters(seen.own_members()).count()).then(|| few.into()))
 }
 
 /// The request with which the healer begins to drive for a cluster's first key, or takes over.

@@ -8,6 +8,7 @@ use super::due::{RESTART_TIMEOUT, is_barred, restarted_within};
 use super::upgrade::{READY_WITHIN, can_pass};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
+use crate::decide::release::halted;
 use crate::decide::rules::{Case, Says};
 use crate::gossip::{Role, Unwell};
 use crate::k3s::Trouble;
@@ -32,6 +33,8 @@ pub enum SettingsVerdict {
     Good,
     /// With the cause.
     Failed(String),
+    /// They failed with a release that also failed without them. That release is gone, so they get a new trial.
+    Retry,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub struct SettingsSeen {
 pub struct SettingsTrial {
     began: Option<Duration>,
     well_since: Option<Duration>,
+    /// Whether a release has failed here since the settings did.
+    release_failed: bool,
 }
 
 impl SettingsTrial {
@@ -65,10 +70,16 @@ impl SettingsTrial {
         restart: &RestartSeen,
         untried: Option<Untried>,
     ) -> Option<SettingsVerdict> {
+        let halted = halted(&seen.record, &seen.peers).map(|halted| &halted.release);
+        let runs_halted = halted.is_some() && halted == restart.release.runs.as_ref();
+        self.release_failed = restart.settings.failed.is_some() && (self.release_failed || runs_halted);
+        if self.release_failed && !runs_halted && restart.wellness.unwell.is_none() {
+            return Some(SettingsVerdict::Retry);
+        }
         let is_left_alone = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
         let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen, role));
         let Some(untried) = untried.filter(|_| is_member && seen.record.served && !is_left_alone) else {
-            *self = Self::default();
+            (self.began, self.well_since) = (None, None);
             return None;
         };
         let unwell = restart.wellness.unwell.as_ref();
@@ -193,6 +204,27 @@ mod tests {
         for seen in [stopped, alone] {
             assert_eq!(verdict(seen, Untried::Changed, &[(0, false), (900, false)]), None);
         }
+    }
+
+    #[test]
+    fn settings_that_failed_with_a_bad_release_are_tried_again_without_it() {
+        let (old, bad) = ("v1.36.3+k3s1", "v1.37.1+k3s1");
+        let mut seen = member();
+        let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+        crate::decide::tests::record(&mut seen).halted = Some(crate::types::Upgrade::new(1, bad, cluster));
+        let mut trial = SettingsTrial::default();
+        let mut observe = |runs: &str, has_failed: bool, is_well: bool| {
+            let mut restart = RestartSeen::default();
+            restart.release.runs = Some(runs.to_owned());
+            restart.settings.failed = has_failed.then(|| "no DNS".to_owned());
+            restart.wellness.unwell = (!is_well).then(|| Unwell { cause: "no DNS".into(), lasts: false });
+            trial.observe(&seen, &restart, None)
+        };
+        assert_eq!(observe(bad, true, false), None);
+        assert_eq!(observe(old, true, false), None, "the old release has not proved itself yet");
+        assert_eq!(observe(old, true, true), Some(SettingsVerdict::Retry));
+        assert_eq!(observe(old, false, true), None);
+        assert_eq!(observe(old, true, true), None, "a failure with the old release counts");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::admission::Operation;
 use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
-use super::quorum::{majority, voters};
+use super::quorum::{majority, restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -98,7 +98,7 @@ fn would_fail(seen: &Observed, role: Role, next: &str) -> Option<Cow<'static, st
 /// nothing.
 fn is_not_agreed(seen: &Observed, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
-    if voters(seen.own_members()).count() < 3 && !accepted {
+    if restart_stops_api(voters(seen.own_members()).count()) && !accepted {
         let text = format!(
             "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
              --yes"

@@ -1,10 +1,11 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! What only one operation needs, such as its turn or a download, stays with that operation.
+//! What only one command needs is in `requirements.rs`. A turn or a download stays with its operation.
 
 pub mod adoption;
 pub mod removal;
+pub mod requirements;
 mod running;
 pub mod wipe;
 

@@ -415,6 +415,36 @@ fn a_take_over_that_waits_for_a_lost_server_names_the_way_out() {
 }
 
 #[test]
+fn a_watched_server_that_missed_a_restore_says_so() {
+    let mut seen = in_its_turn();
+    let step = crate::types::AdoptionStep::Watching;
+    record(&mut seen).adoption = Some(crate::types::Adoption { step, sqlite: false, order: 1, failed: None });
+    (seen.k3s.ready, seen.k3s.voter, seen.k3s.api) = Default::default();
+    seen.watch.stalled_since = Some(seen.now);
+    seen.now += Duration::from_secs(120);
+    let says = |seen: &Observed| decide(seen, &settings(&[])).why[0].next.contains("its data is out of date");
+    assert!(!says(&seen), "there was no restore");
+    let restore = recovery_of(&seen, 2);
+    peer(&mut seen, 2).recovery = Some(crate::types::Recovery { restores: Some("backup".into()), ..restore });
+    assert!(says(&seen));
+    seen.watch.stalled_since = Some(seen.now);
+    assert!(!says(&seen), "it may only be restarting");
+}
+
+fn recovery_of(seen: &Observed, survivor: u8) -> crate::types::Recovery {
+    crate::types::Recovery {
+        number: 1,
+        cluster: seen.record.certificate.as_ref().unwrap().cluster_id.clone(),
+        survivor: id(survivor),
+        name: format!("node{survivor}"),
+        reason: String::new(),
+        keeps: false,
+        restores: None,
+        signature: String::new(),
+    }
+}
+
+#[test]
 fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     use crate::decide::release::{Aim, OwnRelease, choose};
     let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
@@ -444,23 +474,15 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
 #[test]
 fn the_survivor_of_a_recovery_keeps_its_ledger() {
     use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
-    use crate::types::{Adoption, AdoptionStep, Recovery};
+    use crate::types::{Adoption, AdoptionStep};
     let mut seen = in_its_turn();
     let may_undo = |ledger: &_| admit_undo(ledger, &Known::Yes(OldFiles::OfThisRole(Vec::new())));
+    let recovery = recovery_of(&seen, 1);
     let ledger = record(&mut seen);
     assert!(may_undo(ledger).is_err(), "it was never adopted");
     ledger.adoption = Some(Adoption { step: AdoptionStep::Done, sqlite: false, order: 1, failed: None });
     assert_eq!(may_undo(ledger), Ok(()));
-    ledger.recovery = Some(Recovery {
-        number: 1,
-        cluster: ledger.certificate.as_ref().unwrap().cluster_id.clone(),
-        survivor: id(1),
-        name: "node1".into(),
-        reason: String::new(),
-        keeps: false,
-        restores: None,
-        signature: String::new(),
-    });
+    ledger.recovery = Some(recovery);
     assert!(may_undo(ledger).is_err());
     let cluster = ledger.certificate.as_ref().unwrap().cluster_id.clone();
     let step = crate::ledger::RecoveryStep::Starting;

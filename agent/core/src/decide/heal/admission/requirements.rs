@@ -1,0 +1,295 @@
+//! What a single command needs besides the table. Each function returns the sentence that refuses it.
+
+use std::time::Duration;
+
+use crate::decide::heal::Off;
+use crate::decide::heal::quorum::majority;
+use crate::k3s::step::{Release, step, upgrades};
+use crate::types::{ClusterId, Rule, Why};
+
+/// The version of Muster that can neither change the token nor upgrade itself.
+pub const FIRST_VERSION: &str = "0.1.0";
+/// Shortest time for which a drill stops k3s.
+const MIN_OUTAGE_SECONDS: u64 = 5;
+
+/// The cluster as `muster health --all` sees it.
+#[derive(Debug, Clone, Default)]
+pub struct DrillHealth<'a> {
+    pub is_agent_silent: bool,
+    /// The findings that need an action.
+    pub problems: Vec<&'a Why>,
+    /// A server that has just died is not reported yet.
+    pub not_serving: Option<&'a str>,
+}
+
+impl DrillHealth<'_> {
+    /// A drill that restores a backup in a sandbox stops no server, and some findings ask for exactly that drill.
+    pub fn check(&self, in_sandbox: bool) -> Result<(), String> {
+        if self.is_agent_silent {
+            return Err("The agent of this machine does not run, or hangs: systemctl status muster".into());
+        }
+        let counts = |why: &&&Why| !(in_sandbox && why.is_any(&[Rule::BackupUntried, Rule::DrillFailed]));
+        let mut problems = self.problems.iter().filter(counts);
+        if let Some(Why { rule, detail, .. }) = problems.next() {
+            let more = problems.count();
+            let more = if more == 0 { String::new() } else { format!(", and {more} more") };
+            return Err(format!(
+                "The cluster is not healthy: {rule}: {detail}{more}. See muster health --all"
+            ));
+        }
+        self.not_serving.filter(|_| !in_sandbox).map_or(Ok(()), |name| {
+            Err(format!("{name} does not say that its API takes requests. Nothing else is wrong; try again."))
+        })
+    }
+}
+
+/// A drill that stops k3s.
+#[derive(Debug, Clone, Copy)]
+pub struct DrillOutage {
+    pub off: Off,
+    pub seconds: u64,
+    pub voters: usize,
+    pub wanted_servers: usize,
+    pub grace: Duration,
+}
+
+impl DrillOutage {
+    pub fn check(self) -> Result<(), String> {
+        let Self { off, seconds, voters, wanted_servers, grace } = self;
+        let (longest, grace) = (off.longest(grace).as_secs(), grace.as_secs());
+        Err(if wanted_servers < voters {
+            format!("There are {voters} servers, and Muster is about to remove one.")
+        } else if off != Off::Quorum && voters.saturating_sub(1) < majority(voters) {
+            format!(
+                "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
+            )
+        } else if longest < MIN_OUTAGE_SECONDS {
+            format!("healing.grace-s is {grace}: a drill needs at least {}.", 2 * MIN_OUTAGE_SECONDS)
+        } else if !(MIN_OUTAGE_SECONDS..=longest).contains(&seconds) {
+            format!(
+                "--seconds must be from {MIN_OUTAGE_SECONDS} to {longest}: a silent server is replaced after {grace} s."
+            )
+        } else {
+            return Ok(());
+        })
+    }
+}
+
+/// `muster secrets rotate`.
+#[derive(Debug, Clone, Default)]
+pub struct KeyRotation<'a> {
+    /// The name of the key, if k3s encrypts Secrets.
+    pub active_key: Option<&'a str>,
+    /// Whether the cluster waits for its first key, or is getting it.
+    pub is_first: bool,
+    /// Each live server, with its release if that is known.
+    pub servers: Vec<(&'a str, Option<&'a str>)>,
+}
+
+impl KeyRotation<'_> {
+    pub fn check(&self) -> Result<(), String> {
+        let survives = |release: Option<&str>| {
+            release.and_then(Release::parse).is_some_and(Release::survives_key_rotation)
+        };
+        Err(match (self.active_key, self.servers.iter().find(|(_, release)| !survives(*release))) {
+            (Some(key), _) if !key.starts_with("AES-CBC") => {
+                "k3s can replace only aescbc keys while Secrets stay readable. Nothing was changed. To do it by hand, run k3s \
+                 secrets-encrypt rotate-keys, then restart k3s on one server after another"
+                    .into()
+            }
+            (None, _) if !self.is_first => {
+                "k3s does not encrypt Secrets in this cluster, so there is no key to replace. Nothing was changed".into()
+            }
+            (_, Some((name, release))) => format!(
+                "{name} runs k3s {}. Before v1.33.10, v1.34.6 and v1.35.3, an interrupted change of the key can ruin the cluster. \
+                 Nothing was changed. Upgrade first: muster upgrade k3s RELEASE",
+                release.unwrap_or("of an unknown release")
+            ),
+            (_, None) => return Ok(()),
+        })
+    }
+}
+
+/// `muster token rotate --passwords`.
+#[derive(Debug, Clone, Default)]
+pub struct PasswordChange<'a> {
+    pub is_external: bool,
+    /// Whether the operator has configured k3s's passwords.
+    pub are_configured: bool,
+    /// The live voters whose Muster does not know new passwords.
+    pub old_servers: Vec<&'a str>,
+}
+
+impl PasswordChange<'_> {
+    pub fn check(&self) -> Result<(), String> {
+        Err(match &self.old_servers[..] {
+            _ if self.is_external => "the cluster is in an external database".into(),
+            _ if self.are_configured => "they come from k3s.token-file and k3s.agent-token-file".into(),
+            [] => return Ok(()),
+            old => format!("Muster is too old on {}", old.join(", ")),
+        })
+    }
+}
+
+/// `muster recover --from` on a server of a living cluster.
+#[derive(Debug, Clone, Copy)]
+pub struct Restore<'a> {
+    pub id: &'a str,
+    pub cluster: &'a ClusterId,
+    pub release: &'a str,
+    /// Whether one of this machine's passwords opens the backup.
+    pub opens: bool,
+}
+
+impl Restore<'_> {
+    pub fn check(self, cluster: &ClusterId, release: &str) -> Result<(), String> {
+        let id = self.id;
+        if self.cluster != cluster {
+            return Err(format!("backup {id} is of another cluster: {}", self.cluster.short()));
+        }
+        if !self.opens {
+            return Err(format!(
+                "backup {id} needs the k3s token that it was made with, and this machine has another"
+            ));
+        }
+        step(self.release, release).map_err(|cause| cause.to_string())
+    }
+}
+
+/// `muster upgrade k3s`.
+#[derive(Debug, Clone, Default)]
+pub struct K3sUpgrade<'a> {
+    pub release: &'a str,
+    /// `k3s.version`, if the operator has set it.
+    pub named: Option<&'a str>,
+    /// The releases of the live servers.
+    pub running: Vec<&'a str>,
+    /// The release whose checksum is `k3s.sha256`, unless the command has a checksum of its own.
+    pub pinned: Option<&'a str>,
+    /// A source that has the binary and its checksum.
+    pub mirror: Option<String>,
+}
+
+impl K3sUpgrade<'_> {
+    pub fn check(&self) -> Result<(), String> {
+        let release = self.release;
+        if let Some(named) = self.named.filter(|named| Release::parse(named) > Release::parse(release)) {
+            return Err(format!(
+                "k3s.version names {named} on this machine, and the newest counts. Change it on all servers first"
+            ));
+        }
+        self.running
+            .iter()
+            .try_for_each(|runs| upgrades(runs, release))
+            .map_err(|cause| cause.to_string())?;
+        match self.pinned.filter(|pinned| *pinned != release).zip(self.mirror.as_ref()) {
+            Some((pinned, mirror)) => Err(format!(
+                "k3s.sha256 is the checksum of {pinned}, so {mirror} would verify {release} by itself. Add --sha256 SUM"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The changes of a cluster that an older Muster would take back.
+#[derive(Debug, Clone, Copy)]
+pub struct TokenChanges {
+    pub token: bool,
+    pub passwords: bool,
+}
+
+impl TokenChanges {
+    /// Two releases have the version 0.2.0. The later one knows new passwords, and has the command `adopt`.
+    pub fn check(self, version: &str, has_adopt: impl FnOnce() -> bool) -> Result<(), String> {
+        match version {
+            FIRST_VERSION if self.token => Err("it does not know that the token was changed".into()),
+            "0.2.0" if self.passwords && !has_adopt() => Err("it does not know k3s's new passwords".into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "v1.34.1+k3s1";
+    const NOW: &str = "v1.36.3+k3s1";
+    const NEXT: &str = "v1.37.1+k3s1";
+
+    #[track_caller]
+    fn refuses(result: Result<(), String>, cause: &str) {
+        assert!(result.as_ref().is_err_and(|text| text.contains(cause)), "{result:?}");
+    }
+
+    #[test]
+    fn a_drill_needs_a_cluster_in_which_nothing_is_to_be_fixed() {
+        let [untried, silent] = ["backup-untried", "server-silent"].map(|rule| Why::named(rule, "", ""));
+        let with = |why| DrillHealth { problems: vec![why], ..DrillHealth::default() };
+        let unsure = DrillHealth { not_serving: Some("node2"), ..DrillHealth::default() };
+        assert_eq!(DrillHealth::default().check(false), Ok(()));
+        refuses(DrillHealth { is_agent_silent: true, ..DrillHealth::default() }.check(true), "hangs");
+        refuses(with(&silent).check(true), "server-silent");
+        refuses(with(&untried).check(false), "backup-untried");
+        refuses(unsure.check(false), "node2");
+        assert_eq!((with(&untried).check(true), unsure.check(true)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn a_drill_keeps_the_quorum_and_ends_before_a_server_is_replaced() {
+        let grace = Duration::from_secs(60);
+        let drill = DrillOutage { off: Off::K3s, seconds: 30, voters: 3, wanted_servers: 3, grace };
+        assert_eq!(
+            (drill.check(), DrillOutage { off: Off::Quorum, voters: 2, ..drill }.check()),
+            (Ok(()), Ok(()))
+        );
+        refuses(DrillOutage { voters: 2, ..drill }.check(), "quorum");
+        refuses(DrillOutage { voters: 4, ..drill }.check(), "remove one");
+        refuses(DrillOutage { seconds: 31, ..drill }.check(), "from 5 to 30");
+        refuses(DrillOutage { grace: grace / 10, ..drill }.check(), "at least 10");
+    }
+
+    #[test]
+    fn a_key_is_rotated_only_where_every_server_survives_it() {
+        let check = |active_key, is_first, release| {
+            KeyRotation { active_key, is_first, servers: vec![("node1", Some(NOW)), ("node2", release)] }
+                .check()
+        };
+        let key = Some("AES-CBC aescbckey");
+        assert_eq!((check(key, false, Some(NOW)), check(None, true, Some(NOW))), (Ok(()), Ok(())));
+        refuses(check(Some("XSalsa20"), false, Some(NOW)), "only aescbc");
+        refuses(check(None, false, Some(NOW)), "no key");
+        refuses(check(key, false, Some(OLD)), "node2 runs");
+        refuses(check(key, false, None), "unknown release");
+    }
+
+    #[test]
+    fn only_passwords_that_muster_made_in_etcd_are_changed() {
+        let none = PasswordChange::default;
+        assert_eq!(none().check(), Ok(()));
+        refuses(PasswordChange { is_external: true, ..none() }.check(), "database");
+        refuses(PasswordChange { are_configured: true, ..none() }.check(), "token-file");
+        refuses(PasswordChange { old_servers: vec!["node2"], ..none() }.check(), "node2");
+    }
+
+    #[test]
+    fn a_backup_must_fit_the_cluster_its_passwords_and_its_release() {
+        let [ours, other] = [1, 2].map(|byte| ClusterId::from_digest(&[byte; 32]));
+        let backup = Restore { id: "b", cluster: &ours, release: NOW, opens: true };
+        assert_eq!(backup.check(&ours, NOW), Ok(()));
+        refuses(backup.check(&other, NOW), "another cluster");
+        refuses(Restore { opens: false, ..backup }.check(&ours, NOW), "token");
+        assert!(Restore { release: NEXT, ..backup }.check(&ours, NOW).is_err());
+    }
+
+    #[test]
+    fn an_upgrade_skips_no_release_and_keeps_the_operators_pins() {
+        let mirror = Some("mirror".to_owned());
+        let upgrade =
+            || K3sUpgrade { release: NEXT, running: vec![NOW], mirror: mirror.clone(), ..Default::default() };
+        assert_eq!(K3sUpgrade { pinned: Some(NEXT), named: Some(NOW), ..upgrade() }.check(), Ok(()));
+        assert!(K3sUpgrade { running: vec![NOW, OLD], ..upgrade() }.check().is_err());
+        refuses(K3sUpgrade { named: Some("v1.37.2+k3s1"), ..upgrade() }.check(), "k3s.version");
+        refuses(K3sUpgrade { pinned: Some(NOW), ..upgrade() }.check(), "--sha256");
+    }
+}
