@@ -683,6 +683,26 @@ fn a_lost_quorum_names_who_is_missing() {
 }
 
 #[test]
+fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
+    let ours = settings(&[]);
+    let (mut seen, _) = member(&ours);
+    record(&mut seen).voters.retain(|name, _| name == "node1");
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
+    seen.k3s.voter = Known::Yes(false);
+    view(&mut seen).peers.remove(&id(3));
+    view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
+    let mut says = |silent, stalled, now| {
+        let at = std::time::Duration::from_secs;
+        heal_of(&mut seen).since.silent.insert(id(2), at(silent));
+        (seen.watch.stalled_since, seen.now) = (Some(at(stalled)), at(now));
+        rule(&decide(&seen, &ours)) == "quorum-lost"
+    };
+    assert!(says(1_005, 1_000, 1_060));
+    assert!(!says(1_005, 1_000, 1_030), "it may only be starting");
+    assert!(!says(500, 1_000, 1_060), "it has voted without that server");
+}
+
+#[test]
 fn two_clusters_under_one_certificate_freeze_both_sides() {
     let ours = settings(&[]);
     let (seen, born) = healer(&ours);
