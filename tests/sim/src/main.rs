@@ -229,6 +229,12 @@ fn main() -> ExitCode {
     if cli.controls {
         return controls(&cli, threads);
     }
+    if cli.control.kind() == Kind::Overlapping {
+        let caught = overlap::catch(cli.script(cli.seed));
+        let found = caught.as_ref().map(|history| format!("caught: {}", history.verdict()));
+        println!("{:?}: {}", cli.control, found.as_deref().unwrap_or("not caught"));
+        return if caught.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     report::run(&cli, threads)
 }
 

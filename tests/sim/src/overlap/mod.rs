@@ -16,6 +16,7 @@ use procedure::{Procedure, Run};
 use unknown::Fact;
 
 use crate::adoption::Store;
+use crate::control::Control;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
@@ -54,6 +55,20 @@ pub fn describe(seed: u64) -> String {
     let ([(first, _), (second, _)], fact) = choose(seed);
     let unknown = fact.map_or_else(String::new, |fact| format!(", {fact:?} unknown"));
     format!("{first:?}, then {second:?}{unknown}")
+}
+
+/// The first history in which a broken agent does harm and the real one does not. Only the pair that needs the
+/// missing care is played.
+pub fn catch(script: Script) -> Option<History> {
+    let second = if script.control == Control::NoAdmission { Procedure::Reset } else { Procedure::Keys };
+    let is_pair = |seed: &u64| choose(*seed).0.map(|(one, _)| one) == [Procedure::Replace, second];
+    let is_caught = |history: &History| {
+        history.violation.is_some() && {
+            let real = run(Script { seed: history.seed, control: Control::None, ..script });
+            real.violation.is_none() && !real.stuck
+        }
+    };
+    (script.seed..).filter(is_pair).take(20).map(|seed| run(Script { seed, ..script })).find(is_caught)
 }
 
 pub fn run(script: Script) -> History {
@@ -231,32 +246,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::control::Control;
-    use crate::history::Kind;
 
     #[test]
     fn the_passes_play_every_pair_with_every_fact() {
         let count = PAIRS * (Fact::ALL.len() + 1);
         let played: BTreeSet<String> = (7..).take(count).map(describe).collect();
         assert_eq!(played.len(), count);
-    }
-
-    /// Checks that a pair ends well, and that a broken agent does harm in it.
-    fn needs_care(pair: [Procedure; 2], control: Control) {
-        let seeds = || (0..).filter(|seed| choose(*seed).0.map(|(procedure, _)| procedure) == pair);
-        let play = |control, seed| run(Script { kind: Kind::Overlapping, control, ..Script::of(seed) });
-        let caught = seeds().take(20).find(|seed| play(control, *seed).violation.is_some());
-        let history = play(Control::None, caught.expect("the control is caught"));
-        assert!(history.formed_at.is_some(), "{}", history.verdict());
-    }
-
-    #[test]
-    fn restarts_wait_for_the_replacement_of_a_server() {
-        needs_care([Procedure::Replace, Procedure::Keys], Control::HastyRestart);
-    }
-
-    #[test]
-    fn a_reset_beside_a_dead_server_is_refused() {
-        needs_care([Procedure::Replace, Procedure::Reset], Control::NoAdmission);
     }
 }
