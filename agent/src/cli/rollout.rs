@@ -7,8 +7,8 @@ use anyhow::bail;
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
-use crate::decide::heal::admission::Operation;
 use crate::decide::heal::admission::requirements::FIRST_VERSION;
+use crate::decide::heal::admission::{Operation, admit_by_status};
 use crate::decide::heal::quorum;
 use crate::edge::clock;
 use crate::gossip::Role;
@@ -96,7 +96,17 @@ impl<'a> ServingServer<'a> {
 
 /// Passes on the agent's refusal of a request.
 pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
-    match status.against.as_ref().and_then(|against| against.refusals.get(operation.name())) {
+    let refusal = match status.against.as_ref().and_then(|against| against.refusals.as_ref()) {
+        Some(refusals) => refusals.get(operation.name()).cloned(),
+        None => {
+            let is_watched =
+                |peer: &&StatusPeer| peer.live && peer.adoption.as_ref().is_some_and(|one| one.watched);
+            let watched: Vec<_> =
+                status.peers.iter().filter(is_watched).map(|peer| (peer.role, &*peer.name)).collect();
+            admit_by_status(operation, &watched).err().map(|refusal| refusal.why)
+        }
+    };
+    match refusal {
         Some(why) => bail!("{}. Nothing was changed. Next: {}", why.detail, why.next),
         None => Ok(()),
     }
@@ -164,5 +174,30 @@ mod tests {
         let mut status = cluster();
         status.peers[0].version = None;
         assert_eq!(refusal(&status), None);
+    }
+
+    #[test]
+    fn a_status_without_refusals_does_not_admit_every_request() {
+        let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), 0);
+        let admits = |status: &Status| {
+            [Operation::UpgradeMuster, Operation::Recover, Operation::RotateKey]
+                .map(|one| ask_agent(status, one).is_ok())
+        };
+        assert_eq!(admits(&status), [true, true, false], "the keys are unknown");
+        let claim = crate::types::AdoptionClaim {
+            order: 0,
+            watched: true,
+            switching: false,
+            obstacle: None,
+            failed: false,
+        };
+        let own = status.machines().remove(0);
+        status.peers.push(StatusPeer {
+            live: true,
+            role: Role::Server,
+            adoption: Some(Box::new(claim)),
+            ..own
+        });
+        assert_eq!(admits(&status), [false; 3]);
     }
 }

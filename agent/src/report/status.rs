@@ -135,9 +135,9 @@ pub struct StatusObjections {
     /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Outlook>,
-    /// The requests that this server refuses now, by operation.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub refusals: BTreeMap<String, Why>,
+    /// The requests that this server refuses now, by operation. `None` from an older agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusals: Option<BTreeMap<String, Why>>,
 }
 
 /// The holder of the floating address.
@@ -507,7 +507,7 @@ pub fn status(
         against: Some(StatusObjections {
             annulment: annul::stands(seen),
             recovery: outlook(seen),
-            refusals: refused_requests(seen),
+            refusals: Some(refused_requests(seen)),
         }),
         discovery: seen.discovery.sources.clone(),
         timeline: timeline.passed(seen.now),

@@ -82,9 +82,29 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
 
 fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {
     let is_watched = |claim: &&Claim| claim.adoption.as_ref().is_some_and(|theirs| theirs.watched);
-    let name = &machines.find(is_watched)?.name;
+    Some(watched_elsewhere(&machines.find(is_watched)?.name))
+}
+
+fn watched_elsewhere(name: &str) -> Why {
     let next = format!("let Muster take it over: muster adopt --take-over. Or switch {name} off");
-    Some(Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next))
+    Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
+}
+
+/// Admits a request to an agent that lists no refusals, such as an older one. Its status still has the other
+/// machines that are watched.
+pub fn admit_by_status(operation: Operation, watched: &[(Role, &str)]) -> Result<(), Refusal> {
+    let first = |role| found(watched.iter().find(|one| one.0 == role).map(|one| watched_elsewhere(one.1)));
+    admit(operation, Moment::Request, |hazard| match hazard {
+        // Every changing command has checked it.
+        Hazard::Watched => Known::Absent,
+        Hazard::ServerWatched => first(Role::Server),
+        Hazard::AgentWatched => first(Role::Agent),
+        _ => Known::Yes(Why::new(
+            Rule::RemedyFailed,
+            format!("the running agent does not report whether {}", hazard.describe()),
+            "if it is older than this program: muster up. Otherwise see muster why",
+        )),
+    })
 }
 
 /// Of two servers that want to leave, one that is already being removed goes first, or else the lower identity.
