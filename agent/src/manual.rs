@@ -48,14 +48,35 @@ fn the_page_holds_the_generated_tables() {
 
 #[test]
 fn the_page_holds_what_may_happen_together() {
+    use Operation::*;
+    // The first that fits counts.
+    let groups: [(&str, &[Operation]); 6] = [
+        ("restarts", &[Restart, Reboot, UpgradeK3s, UpgradeMuster]),
+        ("upgrades", &[UpgradeK3s, UpgradeMuster]),
+        ("renewals", &[RenewSoon, RenewNow]),
+        ("new keys", &[RotateKey, LoadKey]),
+        ("all leaving", &[Leave, LeaveAtOnce, LeaveUnattended]),
+        ("`leave`", &[Leave, LeaveAtOnce]),
+    ];
+    let list = |mut left: Vec<Operation>| {
+        let mut names = Vec::new();
+        while let Some(&first) = left.first() {
+            let fits = |(_, group): &&(&str, &[Operation])| {
+                group[0] == first && group.iter().all(|one| left.contains(one))
+            };
+            let alone = [first];
+            let (name, group) = groups.iter().find(fits).copied().unwrap_or((first.describe(), &alone[..]));
+            names.push(name);
+            left.retain(|one| !group.contains(one));
+        }
+        names.join(", ")
+    };
     let mut text = String::from("| while | these wait | these are refused |\n|---|---|---|\n");
     for &hazard in Hazard::ALL {
         let cell = |verdict| {
             let (these, others): (Vec<Operation>, _) =
                 Operation::ALL.iter().partition(|one| one.under(hazard) == verdict);
-            let list =
-                |all: &[Operation]| all.iter().map(|one| one.describe()).collect::<Vec<_>>().join(", ");
-            if others.len() < 5 { format!("all except {}", list(&others)) } else { list(&these) }
+            if others.len() < 5 { format!("all except {}", list(others)) } else { list(these) }
         };
         let _ =
             writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));

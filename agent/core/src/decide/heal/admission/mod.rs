@@ -11,7 +11,7 @@ pub mod wipe;
 
 use std::fmt;
 
-pub use running::{admit_now, hazard, refused_requests};
+pub use running::{admit_by_status, admit_now, hazard, refused_requests};
 pub(in crate::decide) use running::{waits, waits_to_ask};
 
 use crate::types::{Known, Rule, Why};
@@ -46,23 +46,23 @@ macro_rules! described {
 described! {
     /// A change of a machine or of the cluster.
     Operation {
-        Restart "planned restarts",
-        RenewSoon "renewal of certificates with under 7 days left",
-        RenewNow "renewal with under 2 days left",
+        Restart "restarts for settings",
+        RenewSoon "early renewals",
+        RenewNow "late renewals",
         Reboot "reboots",
         UpgradeK3s "`upgrade k3s`",
         UpgradeMuster "`upgrade muster`",
         RotateKey "`secrets rotate`",
-        LoadKey "restarts for a new key",
+        LoadKey "loading keys",
         RotateToken "`token rotate`",
         AddPasswords "new passwords",
-        Heal "replacements and promotions",
+        Heal "healing",
         TakeOver "`adopt --take-over`",
         Undo "`adopt --undo`",
         Leave "`leave` of a healthy server",
         LeaveAtOnce "other `leave`",
         LeaveUnattended "unattended leaving",
-        Remove "`remove` of a silent machine",
+        Remove "`remove`",
         Wipe "`reset`, `uninstall`",
         GiveUp "`--give-up-cluster`",
         DeleteDiscarded "`discarded --remove`",
