@@ -137,7 +137,9 @@ pub fn only_on_servers(found: &Found) -> Vec<String> {
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
     // k3s makes the files in its data directory, and writes its logs.
     files.retain(|path| !path.starts_with(&found.data_dir) && !path.starts_with("/var/log"));
-    files.retain(|path| fs::known_metadata(path).yes().is_some_and(std::fs::Metadata::is_file));
+    files.retain(|path| {
+        fs::known_metadata(path).assume_absent("it only gives a warning").is_some_and(|about| about.is_file())
+    });
     let manifests = found.data_dir.join("server/manifests");
     let names = fs::known_names(&manifests).assume_absent("it only gives a warning").unwrap_or_default();
     files.extend(names.iter().filter(|name| name.ends_with(".skip")).map(|name| manifests.join(name)));

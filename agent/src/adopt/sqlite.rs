@@ -52,8 +52,9 @@ pub fn outage(paths: &Paths) -> anyhow::Result<String> {
 pub fn percent_copied(paths: &Paths) -> Option<u64> {
     let copy = directory(paths).join(COPY);
     let names = fs::known_names(&copy).assume_absent("it only shows progress")?;
+    let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
     let copied: u64 =
-        names.iter().filter_map(|name| Some(fs::known_metadata(&copy.join(name)).yes()?.len())).sum();
+        files.filter_map(|file| Some(file.assume_absent("it only shows progress")?.len())).sum();
     Some((copied * 10).checked_div(size(paths).ok()?)? * 10).filter(|percent| *percent < 100)
 }
 
@@ -80,9 +81,14 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let member = db.join("etcd/member");
     ensure!(fs::known_there(&member.join("wal")).is_absent(), "{} has data of etcd already", db.display());
-    ensure!(fs::known_there(&db.join(FILES[0])).yes().is_some(), "{} has no {}", db.display(), FILES[0]);
+    ensure!(
+        fs::known_there(&db.join(FILES[0])).into_result()?.is_some(),
+        "{} has no {}",
+        db.display(),
+        FILES[0]
+    );
     // An interrupted copy leaves a part.
-    if fs::known_there(&db.join(COPY)).yes().is_some() {
+    if fs::known_there(&db.join(COPY)).into_result()?.is_some() {
         fs::remove_tree(&db.join(COPY))?;
     }
     fs::create_directory(&db.join(COPY), 0o700)?;
