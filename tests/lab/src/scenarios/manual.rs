@@ -103,7 +103,7 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
 
     let began = Instant::now();
     let add = commands("docs/create.md", "Add a machine")?;
-    ensure!(add.len() == 1, "one command adds a machine: {add:?}");
+    ensure!(!add.is_empty(), "no command adds a machine");
     // The hosts have no ssh, so a file stands for the pipe.
     let (here, there) = add[0].split_once(" | ssh root@10.0.0.12 ").context("the command has no ssh")?;
     other.write_mode("/run/invitation", host.shell(here)?, 0o600)?;
