@@ -12,6 +12,8 @@ tests:
         values: 0+60x300
       - series: muster_frozen{instance="a"}
         values: 0x300
+      - series: muster_repairs{instance="a"}
+        values: 1x300
       - series: muster_backup_timestamp_seconds{instance="a"}
         values: 0+60x300
     alert_rule_test:
@@ -22,6 +24,7 @@ tests:
       - {eval_time: 3h, alertname: MusterStandsStill}
       - {eval_time: 3h, alertname: MusterNeedsYou}
       - {eval_time: 3h, alertname: MusterFixTakesLong}
+      - {eval_time: 3h, alertname: MusterRepairsRepeat}
       - {eval_time: 3h, alertname: MusterBackupOld}
   - name: everything is wrong
     interval: 1m
@@ -32,6 +35,8 @@ tests:
         values: 0x600
       - series: muster_frozen{instance="a"}
         values: 1x600
+      - series: muster_repairs{instance="a"}
+        values: 2x600
       - series: muster_why{instance="a", rule="quorum-lost"}
         values: 1x600
       - series: muster_etcd_alarm{instance="a", alarm="NOSPACE"}
@@ -55,6 +60,7 @@ tests:
           # Two machines report the same finding, which gives one alert.
           - {labels: '{alertname="MusterNeedsYou"}', value: 1}
           - {labels: '{alertname="MusterFixTakesLong"}', value: 1}
+          - {labels: '{alertname="MusterRepairsRepeat"}', value: 1}
           - {labels: '{alertname="MusterBackupOld"}', value: 1}
   - name: no series at all
     interval: 1m

@@ -120,12 +120,23 @@ enum Root {
     Inline(Vec<u8>),
 }
 
+impl Root {
+    /// Reads the value of a bucket's element.
+    fn of(value: &[u8]) -> Result<Self, BoltError> {
+        match u64_at(value, 0).zip(value.get(16..)).ok_or(BoltError::Damaged("a bucket has no root"))? {
+            (0, page) => Ok(Self::Inline(page.to_vec())),
+            (id, _) => Ok(Self::Page(id)),
+        }
+    }
+}
+
 /// A database opened for reading.
 pub struct Bolt {
     file: File,
     length: u64,
     page: u64,
     root: u64,
+    transaction: u64,
 }
 
 impl Bolt {
@@ -147,11 +158,39 @@ impl Bolt {
         // The second metadata page starts one page in, but only the first one gives the page size.
         let sizes = (9..=16).map(|power| 1_u64 << power);
         let found = sizes.filter_map(|at| meta(at).filter(|(_, page, _)| *page == at)).chain(meta(0)).max();
-        let (_, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
+        let (transaction, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
         if !page.is_power_of_two() || !(512..=65_536).contains(&page) {
             return Err(BoltError::Damaged("its pages have no size that pages have"));
         }
-        Ok(Self { file, length, page, root })
+        Ok(Self { file, length, page, root, transaction })
+    }
+
+    /// The number of the last commit.
+    pub fn transaction(&self) -> u64 {
+        self.transaction
+    }
+
+    /// Reads every page of every bucket, however deeply nested.
+    pub fn check(&self) -> Result<(), BoltError> {
+        let mut roots = std::collections::BTreeSet::new();
+        let mut open = vec![Root::Page(self.root)];
+        while let Some(root) = open.pop() {
+            if matches!(root, Root::Page(id) if !roots.insert(id)) {
+                return Err(BoltError::Damaged("its pages lead in a circle"));
+            }
+            self.walk(self.root_page(&root)?, &mut |(is_bucket, _, value)| {
+                open.extend(is_bucket.then(|| Root::of(value)).transpose()?);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn root_page(&self, root: &Root) -> Result<Page, BoltError> {
+        match root {
+            Root::Page(id) => self.page(*id),
+            Root::Inline(bytes) => Ok(Page(bytes.clone())),
+        }
     }
 
     fn page(&self, id: u64) -> Result<Page, BoltError> {
@@ -162,6 +201,10 @@ impl Bolt {
         };
         let mut bytes = vec![0_u8; self.page as usize];
         self.file.read_exact_at(&mut bytes, at)?;
+        // A page of zeros would otherwise pass as an empty one.
+        if u64_at(&bytes, 0) != Some(id) || !matches!(u16_at(&bytes, 8), Some(BRANCH | LEAF)) {
+            return Err(BoltError::Damaged("a page was overwritten"));
+        }
         let more = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
         if more > 0 {
             if more > MAX_PAGE_BYTES || at + self.page + more > self.length {
@@ -178,10 +221,7 @@ impl Bolt {
         let mut found = Vec::new();
         self.walk(self.page(self.root)?, &mut |element| {
             let (true, name, value) = element else { return Ok(()) };
-            let broken = || BoltError::Damaged("a bucket has no root");
-            let (root, sequence) =
-                (u64_at(value, 0).ok_or_else(broken)?, u64_at(value, 8).ok_or_else(broken)?);
-            let root = if root == 0 { Root::Inline(value[16..].to_vec()) } else { Root::Page(root) };
+            let (root, sequence) = (Root::of(value)?, u64_at(value, 8).unwrap_or_default());
             found.push(BoltBucket { name: name.to_vec(), sequence, root });
             Ok(())
         })?;
@@ -190,11 +230,7 @@ impl Bolt {
 
     /// Calls a function for every key of a bucket with its value, in order.
     pub fn each(&self, bucket: &BoltBucket, each: Each<'_>) -> Result<(), BoltError> {
-        let root = match &bucket.root {
-            Root::Page(id) => self.page(*id)?,
-            Root::Inline(bytes) => Page(bytes.clone()),
-        };
-        self.walk(root, &mut |(_, key, value)| each(key, value))
+        self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
     }
 
     fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {

@@ -74,6 +74,13 @@ impl Real {
                 Some(role) => self.restart(role, next).await?,
                 None => Outcome::AlreadySo,
             },
+            Act::Repair { role, why } => match K3sRole::of(role) {
+                Some(role) => {
+                    self.floating.stop().await;
+                    self.k3s.repair(role, &why).await?
+                }
+                None => undecided(),
+            },
             // A drill simulates a crash, so clients get no warning.
             Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => {

@@ -17,6 +17,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &started::FILE,
     &started::RELEASES,
     &data_mounts::RECORD,
+    &super::k3s::repair::REPAIRS,
     &super::database::REVISION,
     &super::restart::trial::WORKING,
     &super::restart::recent_reboots::FILE,

@@ -61,6 +61,7 @@ impl Real {
         self.host.run_probes(&self.settings);
         self.backups.run_probes(seen);
         self.steer_trial(seen);
+        self.k3s.check_files(seen.now, &seen.record);
         self.k3s.stage_images(seen.now);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
         // Gossip must use a token before the claim says so.

@@ -129,6 +129,8 @@ pub struct Lacking {
     pub name: String,
     /// How many pods are not there or not ready.
     pub pods: u64,
+    /// Kubernetes's reason, such as an image that cannot be pulled.
+    pub cause: Option<String>,
 }
 
 /// The Deployments or DaemonSets of a list that lack pods.
@@ -143,6 +145,7 @@ pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Erro
     let lacks = list.items.into_iter().map(|item| Lacking {
         name: format!("{kind}/{}", item.metadata.name),
         pods: item.status.unavailable_replicas.max(item.status.number_unavailable),
+        cause: None,
     });
     Ok(lacks.filter(|one| one.pods > 0).collect())
 }
@@ -171,8 +174,31 @@ pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
         }
         all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body))));
     }
+    if !all.is_empty()
+        && let Ok(pods) =
+            api.get("/api/v1/namespaces/kube-system/pods?resourceVersion=0", MAX_METRICS_BYTES).await
+    {
+        all.iter_mut().for_each(|one| one.cause = cause(&one.name, &pods.body));
+    }
     all.sort();
     Known::Yes(all)
+}
+
+/// Why a pod of this workload does not run: one of its containers waits, or it has no Node.
+fn cause(workload: &str, pods: &[u8]) -> Option<String> {
+    let list: List<Object<IgnoredAny, serde_json::Value>> = serde_json::from_slice(pods).ok()?;
+    let begin = format!("{}-", workload.split_once('/')?.1);
+    list.items.iter().filter(|pod| pod.metadata.name.starts_with(&begin)).find_map(|pod| {
+        let each = |key: &str| pod.status[key].as_array().into_iter().flatten();
+        let waiting = each("containerStatuses").map(|one| &one["state"]["waiting"]);
+        let unplaced = each("conditions").filter(|one| one["type"] == "PodScheduled");
+        waiting.chain(unplaced).find_map(|one| {
+            let reason = one["reason"].as_str()?;
+            Some(crate::types::brief(
+                &one["message"].as_str().map_or(reason.into(), |text| format!("{reason}: {text}")),
+            ))
+        })
+    })
 }
 
 #[cfg(test)]
@@ -194,6 +220,21 @@ etcd_cluster_version{cluster_version=\"3.6\"} 1
 etcd_cluster_version{cluster_version=\"3.0\"} 0
 go_goroutines 99
 ";
+
+    #[test]
+    fn a_workload_without_a_pod_gets_the_reason_of_its_own_pod() {
+        let waits = |name: &str, reason: &str| {
+            let state = serde_json::json!({ "waiting": { "reason": reason, "message": "not found" } });
+            serde_json::json!({ "metadata": { "name": name }, "status": { "containerStatuses": [{ "state": state }] } })
+        };
+        let pods =
+            serde_json::json!({ "items": [waits("other-1", "Error"), waits("coredns-1", "ErrImagePull")] });
+        let of = |workload| cause(workload, pods.to_string().as_bytes());
+        assert_eq!(
+            (of("deployment/coredns").as_deref(), of("deployment/none")),
+            (Some("ErrImagePull: not found"), None)
+        );
+    }
 
     #[test]
     fn etcds_metrics_are_read_as_go_prints_them() {

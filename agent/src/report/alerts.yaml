@@ -66,6 +66,15 @@ groups:
           summary: 'Muster has not fixed this within an hour: {{ $labels.rule }}.'
           description: muster health --all says what it does, and what it waits for.
           runbook: docs/troubleshooting.md#the-clusters-health
+      - alert: MusterRepairsRepeat
+        expr: muster_repairs > 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} was damaged more than once within a week.'
+          description: Check its disk and its power supply. muster log names the files.
+          runbook: docs/recovery.md#a-damaged-machine
       - alert: MusterBackupOld
         expr: time() - max by (cluster) (muster_backup_timestamp_seconds) > 21600 or absent(muster_backup_timestamp_seconds)
         for: 1h

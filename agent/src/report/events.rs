@@ -66,6 +66,7 @@ impl EventQueue {
                 Act::RemoveNode { name, .. } => {
                     Some((&**name, "Replaced", format!("a new machine replaces {name}")))
                 }
+                Act::Repair { why, .. } => Some((own, "Repaired", format!("{}; {}", why.detail, why.next))),
                 Act::ChangeKeys { step } => {
                     Some((own, "SecretsKeyChanging", format!("the key for Secrets changes: {step:?}")))
                 }

@@ -19,6 +19,9 @@ pub struct StatusVitals {
     /// Parts of Kubernetes that have stopped working, such as `kube-scheduler`, and for how many seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, u64>,
+    /// How often this machine was damaged and repaired in the last week.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repairs: Option<usize>,
     /// When each certificate of k3s expires, in seconds since 1970, by its file in k3s's data directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<String, i64>,
@@ -75,5 +78,8 @@ pub struct StatusLacking {
     pub name: String,
     /// How many pods are missing or not ready.
     pub pods: u64,
+    /// Kubernetes's reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
     pub seconds: u64,
 }

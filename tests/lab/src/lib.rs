@@ -11,6 +11,7 @@ pub mod cgroup;
 pub mod check;
 pub mod cli;
 pub mod conf;
+pub mod damage;
 pub mod database;
 pub mod disk;
 pub mod faults;

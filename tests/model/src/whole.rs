@@ -351,6 +351,8 @@ impl State {
             peers: Arc::new(peers),
             shared: Arc::clone(shared),
             watch: Watch {
+                hung_since: None,
+                useless_since: None,
                 stalled_since: None,
                 failed_joins: 0,
                 discarded_at: Duration::ZERO,
@@ -442,6 +444,7 @@ impl State {
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
+            damage: Default::default(),
             learner: None,
             server_unit: Known::Yes(unit),
             agent_unit: Known::Yes(UnitSeen::Inactive),

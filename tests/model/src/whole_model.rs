@@ -70,6 +70,7 @@ impl Whole {
                 | Act::HoldDatabase { .. }
                 | Act::FreeDatabase
                 | Act::Halt
+                | Act::Repair { .. }
                 | Act::RaiseDatabase
                 | Act::Seal { .. } => {}
             }

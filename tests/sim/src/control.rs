@@ -49,6 +49,8 @@ pub enum Control {
     VolumesOverlooked,
     /// Healing: a server keeps the floating address while it cannot ask whose it is.
     AddressKept,
+    /// Healing: a damaged server takes every other one for healthy.
+    DamageAlike,
     /// Upgrades: the next release takes its place at once, and whatever starts k3s starts it.
     EarlyRelease,
     /// Upgrades: the healer overlooks an agent that reboots.
@@ -95,6 +97,7 @@ impl Control {
         Control::FreesSilent,
         Control::VolumesOverlooked,
         Control::AddressKept,
+        Control::DamageAlike,
     ];
 
     /// Every control of recoveries.

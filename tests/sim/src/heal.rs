@@ -61,6 +61,14 @@ impl One<'_> {
                 peer.claim_mut().api = Some(true);
             }
         }
+        if control == Control::DamageAlike && seen.k3s.damage.of_etcd().is_some() {
+            let peers = std::sync::Arc::make_mut(&mut seen.peers);
+            for peer in peers.peers.values_mut().filter(|peer| peer.claim.role == Role::Server) {
+                let claim = peer.claim_mut();
+                (claim.voter, claim.api, claim.no_vote) = (Some(true), Some(true), None);
+                claim.phase = muster_core::types::Phase::Serving;
+            }
+        }
         seen.discovery.terminated = self.terminated(seen);
         let members = seen.k3s.members.yes();
         let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();

@@ -167,9 +167,13 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
         }
         return;
     }
+    if script.control == Control::DamageAlike {
+        return world.damage_servers(2);
+    }
     // Chosen by the seed, not by the dice, so that all other seeds keep their histories.
     match script.seed % 16 {
         6 => world.play(Scene::StoppedByHand, false),
+        10 if script.control == Control::None => world.damage_servers(1 + (script.seed / 16 % 2) as usize),
         14 => world.play(Scene::DiskLate, false),
         _ => {}
     }

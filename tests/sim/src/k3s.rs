@@ -138,6 +138,7 @@ impl World {
         machine.up
             && machine.paused.is_none()
             && own
+            && !machine.has_damaged_etcd()
             && works
             && machine.k3s.as_ref().is_some_and(running)
             && !moved()
@@ -417,6 +418,7 @@ impl World {
             missing_mount: None,
             stopped_by_hand: false,
             data_replaced: false,
+            damage: machine.damage_seen(),
             learner: None,
         };
         let unit = |working: bool| match machine.k3s.as_ref().map(|k3s| k3s.lies) {

@@ -86,6 +86,8 @@ pub struct Disk {
     pub damaged: bool,
     /// k3s's data.
     pub data: Data,
+    /// The member of etcd whose data is damaged.
+    pub damaged_member: Option<u64>,
     /// k3s's configuration.
     pub config: Option<K3sWanted>,
     /// k3s's token file.

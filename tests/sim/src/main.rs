@@ -13,6 +13,7 @@ mod clusters;
 mod control;
 mod coverage;
 mod crash;
+mod damage;
 mod decision;
 mod dice;
 mod door;

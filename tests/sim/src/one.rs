@@ -393,7 +393,7 @@ impl Door for One<'_> {
                 self.world.start_k3s(number);
                 Outcome::Done
             }
-            Act::Stop { .. } | Act::StopInTurn { .. } => {
+            Act::Stop { .. } | Act::StopInTurn { .. } | Act::Repair { .. } => {
                 if matches!(act, Act::StopInTurn { .. }) {
                     self.world.check_turn(number);
                 }

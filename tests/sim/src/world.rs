@@ -202,6 +202,7 @@ impl World {
             identity,
             record,
             damaged: false,
+            damaged_member: None,
             data: Data::Empty,
             config: None,
             token: None,

@@ -97,6 +97,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Start { .. }
         | Act::Stop { .. }
         | Act::Retire { .. }
+        | Act::Repair { .. }
         | Act::Restart { role: Role::Agent | Role::Undecided | Role::Unknown, .. }
         | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::StopInTurn { role: Role::Agent | Role::Undecided | Role::Unknown }
@@ -172,6 +173,10 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             Data::Member { role: own, .. } => own == role && *own == Role::Agent,
             Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
         }),
+        // It moves no data of etcd, and reads each file again after k3s has stopped.
+        Act::Repair { role, .. } => {
+            ledger(record.role() == Some(*role) || matches!(data, Data::Discarding { .. }))
+        }
         // Retire only a role that the ledger no longer assigns.
         Act::Retire { role } => ledger(matches!(data, Data::Joining { role: wanted, .. } if wanted != role)),
         Act::Restart { role, .. } => {

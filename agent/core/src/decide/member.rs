@@ -10,7 +10,7 @@ use super::plan::{
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
-use super::{by_hand, database, drill, leaves};
+use super::{by_hand, damage, database, drill, leaves};
 use crate::config::Settings;
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
@@ -20,6 +20,8 @@ use crate::types::{Phase, Rule, Why};
 /// coming back.
 const MEMBER: &[Step] = &[
     by_hand::stays_stopped,
+    // k3s itself may be one of the files.
+    damage::replaces_files,
     waits_for_host_and_k3s,
     // The later rules need a machine with data.
     has_lost_a_servers_data,
@@ -33,6 +35,10 @@ const MEMBER: &[Step] = &[
     drill::is_off,
     heal::gives_up_release,
     heal::tries_settings,
+    // A release or a setting that fails is no damage, so these come last.
+    damage::rejoins,
+    damage::restarts_hung,
+    damage::gives_way,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {

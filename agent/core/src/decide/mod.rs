@@ -8,6 +8,7 @@ pub mod address;
 pub mod adoption;
 mod backups;
 mod by_hand;
+mod damage;
 mod database;
 mod drill;
 mod firewall;
@@ -126,7 +127,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(retired::named(seen));
     keep_node_name(seen, &mut plan);
     plan.eligible =
-        plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::gave_up(seen).is_none();
+        plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();
     // Prepare the host and the binary while peer discovery is still running.
     let begins = plan.commit.is_none() && plan.phase != Phase::Parked;
     if seen.host.due || begins && !seen.host.prepared {

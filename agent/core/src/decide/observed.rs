@@ -12,6 +12,7 @@ use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::k3s::Trouble;
+use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
 use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
@@ -209,6 +210,10 @@ pub struct Watch {
     pub gave_up: Option<Duration>,
     /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
     pub stalled_since: Option<Duration>,
+    /// Since when k3s has accepted connections without answering.
+    pub hung_since: Option<Duration>,
+    /// Since when this server's k3s has tried in vain to serve, while another server serves.
+    pub useless_since: Option<Duration>,
     /// How often it has moved its data aside since it was last Ready.
     pub failed_joins: u32,
     /// When it last moved its data aside.
@@ -287,6 +292,7 @@ pub struct K3sSeen {
     pub stopped_by_hand: bool,
     /// Whether the running etcd has a different log open than the one in the data directory.
     pub data_replaced: bool,
+    pub damage: DamageSeen,
     /// The local etcd member, while it reports that it is a learner.
     pub learner: Option<Learner>,
 }

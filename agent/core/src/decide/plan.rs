@@ -125,6 +125,9 @@ pub enum Act {
         /// Whether to switch to the staged release first.
         next: bool,
     },
+    /// Stop a k3s that does not work, and record the repair. Damaged files that can be made again are moved
+    /// aside.
+    Repair { role: Role, why: Why },
     /// Give k3s's files the content that the adoption's step in the ledger needs.
     Adopt { wanted: K3sWanted },
     /// Stop a k3s that serves, once its clients have moved away.

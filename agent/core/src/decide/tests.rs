@@ -44,6 +44,7 @@ pub(crate) fn quiet() -> K3sSeen {
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
+        damage: Default::default(),
         learner: None,
     }
 }

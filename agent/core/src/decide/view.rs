@@ -120,7 +120,9 @@ impl Observed {
             Data::Joining { role: Role::Server, .. } => Some(NoVote::Joining),
             _ if !record.is_member_server() => None,
             _ if self.has_tombstone() => Some(NoVote::Removed),
-            _ => self.lacks_server_data().then_some(NoVote::DataMissing),
+            _ if self.lacks_server_data() => Some(NoVote::DataMissing),
+            _ if self.k3s.damage.is_read_only => Some(NoVote::ReadOnly),
+            _ => super::damage::of_etcd(self).map(|_| NoVote::Damaged),
         }
     }
 

@@ -20,6 +20,7 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
         .chain(hazards)
         .chain(super::token::progress(seen))
         .chain(workloads_down(seen))
+        .chain(super::damage::failing_disk(seen))
 }
 
 fn workloads_down(seen: &Observed) -> Option<Why> {

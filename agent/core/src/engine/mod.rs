@@ -139,6 +139,6 @@ fn rule_of(act: &Act) -> Rule {
         Act::RaiseDatabase => Rule::DatastoreRestored,
         Act::Adopt { .. } | Act::StopInTurn { .. } => Rule::Adopting,
         Act::Mark => Rule::MarkFailed,
-        Act::Heal { .. } => Rule::RemedyFailed,
+        Act::Heal { .. } | Act::Repair { .. } => Rule::RemedyFailed,
     }
 }

@@ -97,6 +97,10 @@ pub enum NoVote {
     Removed,
     /// k3s's data is not on its disk.
     DataMissing,
+    /// Its etcd data is damaged.
+    Damaged,
+    /// Its disk is read-only, so it cannot even give up its place.
+    ReadOnly,
     /// It is joining, and has not voted yet.
     Joining,
     /// A value from a newer version.

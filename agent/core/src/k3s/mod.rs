@@ -1,6 +1,7 @@
 //! The k3s types that the rules use: roles, releases, tokens, Leases, and the facts for the gate.
 
 pub mod balancer;
+pub mod damage;
 pub mod facts;
 pub mod gate;
 pub mod lease;

@@ -3,6 +3,7 @@
 mod orders;
 mod passwords;
 mod permanent;
+pub(super) mod repair;
 mod seen;
 pub(super) mod supervisors;
 mod sync;
@@ -33,6 +34,7 @@ use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::spec::Passwords;
 use crate::k3s::config::started::Started;
 use crate::k3s::config::{own, unreadable, unsettled};
+use crate::k3s::data::damage::Scope;
 use crate::k3s::data::data_mounts;
 use crate::k3s::data::discard::Discarder;
 use crate::k3s::facts::{K3sFacts, MissingMount};
@@ -69,6 +71,10 @@ pub(super) struct K3s {
     fetch: Fetch,
     pub(super) images: Images,
     file_sync: tasks::Probe<sync::FileSync>,
+    file_check: tasks::Probe<repair::FileCheck>,
+    /// Since when that check has run, and what it reads.
+    checked: Option<(Duration, Scope)>,
+    password_copied: bool,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     /// How long the last plan waited.
@@ -129,6 +135,9 @@ impl K3s {
             fetch: Fetch::new(Arc::clone(wake)),
             images: Images::new(Arc::clone(wake)),
             file_sync: tasks::Probe::new(wake),
+            file_check: tasks::Probe::new(wake),
+            checked: None,
+            password_copied: false,
             facts: None,
             tick: Duration::ZERO,
             certificates: None,

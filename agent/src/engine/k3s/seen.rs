@@ -24,6 +24,7 @@ impl K3s {
         let Some(facts) = self.facts() else { return unseen(binary) };
         let mut seen = seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
+        seen.damage = self.damage(now);
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
         if let Some(kept) = self.permanent() {
@@ -127,6 +128,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
+        damage: Default::default(),
         learner: facts.live.yes().and_then(|live| live.learner),
     }
 }
@@ -152,6 +154,7 @@ fn unseen(binary: Binary) -> K3sSeen {
         missing_mount: None,
         stopped_by_hand: false,
         data_replaced: false,
+        damage: Default::default(),
         learner: None,
     }
 }

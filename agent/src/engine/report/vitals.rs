@@ -93,6 +93,7 @@ impl VitalsSeen {
         let lacking = self.lacking.iter().map(|(one, since)| StatusLacking {
             name: one.name.clone(),
             pods: one.pods,
+            cause: one.cause.clone(),
             seconds: for_seconds(since),
         });
         // Nothing is known about the time since the last check.
@@ -101,6 +102,7 @@ impl VitalsSeen {
         StatusVitals {
             etcd,
             datastore: None,
+            repairs: None,
             lacking: lacking.collect(),
             idle: idle.collect(),
             certificates: BTreeMap::new(),
@@ -152,7 +154,7 @@ mod tests {
     #[test]
     fn each_fault_has_the_time_at_which_it_began() {
         let mut seen = VitalsSeen::default();
-        let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods };
+        let lacks = |name: &str, pods| Lacking { name: name.to_owned(), pods, cause: None };
         seen.record_system(at(10), Known::Yes(vec![lacks("deployment/a", 1)]));
         seen.record_system(at(40), Known::Yes(vec![lacks("deployment/a", 2), lacks("deployment/b", 1)]));
         for (now, renewed) in [(10, "x"), (40, "y"), (70, "y"), (100, "y")] {

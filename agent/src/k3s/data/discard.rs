@@ -120,8 +120,7 @@ impl View<'_> {
             PathKind::Split => (from.to_owned(), to.to_owned()),
             PathKind::Elsewhere(disk) if part.ends_with("member/wal") => return Err(DiscardError::Log(disk)),
             PathKind::Elsewhere(disk) => {
-                let number = next_number(&names(&disk)?, "discarded-");
-                let aside = disk.join(format!("discarded-{number}"));
+                let aside = within(&disk)?;
                 (disk, aside)
             }
         };
@@ -196,6 +195,11 @@ pub fn spare(data: &Path, what: &str, mounts: &Mounts) -> Result<PathBuf, Discar
     };
     let number = next_number(&names(directory)?, &prefix);
     Ok(directory.join(format!("{prefix}{number}")))
+}
+
+/// A free `discarded-N` in a directory.
+pub fn within(directory: &Path) -> Result<PathBuf, DiscardError> {
+    Ok(directory.join(format!("discarded-{}", next_number(&names(directory)?, "discarded-"))))
 }
 
 /// Whether a directory is the root of a file system. A missing directory is not.

@@ -29,7 +29,7 @@ const RULE_MARKS: [&str; 7] = ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_"
 
 /// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
-    let programs = std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"));
+    let programs = programs(data_dir);
     let (mut left, shown) = (Vec::new(), |error: anyhow::Error| format!("{error:#}"));
     left.extend(end_pods(&programs).await.err().map(|cause| format!("pods may still run: {cause}")));
     left.extend(unmount().unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]));
@@ -41,6 +41,11 @@ pub async fn end(data_dir: &Path) -> Vec<String> {
         left.extend(remove_rules(&programs, family).await.err().map(shown));
     }
     left
+}
+
+/// The directory of k3s's unpacked programs, as their processes name it.
+pub fn programs(data_dir: &Path) -> PathBuf {
+    std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"))
 }
 
 /// The parent of every process that runs.
@@ -67,7 +72,7 @@ fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<
 }
 
 /// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
-async fn end_pods(programs: &Path) -> anyhow::Result<()> {
+pub async fn end_pods(programs: &Path) -> anyhow::Result<()> {
     let is_shim = |pid: &i32| {
         let program = fs::known_link(Path::new(&format!("/proc/{pid}/exe")));
         let program = program.assume_absent("only a known shim is ended").unwrap_or_default();

@@ -110,6 +110,8 @@ pub const HAZARDS: &[Hazard] = hazards![
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
+/// How the Go runtime begins the report of a crash. k3s also logs panics from which it recovers, within a line.
+const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
 /// Hazards that k3s logs once per start and that hold until the next. The whole run's log is searched for
 /// them.
 const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
@@ -155,7 +157,8 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
 
 /// Whether k3s ended with this line.
 fn ends(line: &str) -> bool {
-    line.contains("level=fatal msg=") || line.contains("Shutdown request received: ")
+    ["level=fatal msg=", "Shutdown request received: "].iter().any(|part| line.contains(part))
+        || GO_CRASHES.iter().any(|begin| line.starts_with(begin))
 }
 
 /// The hazards in a journal tail, ordered by their last occurrence, the newest last.
@@ -182,6 +185,7 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
     let row = HAZARDS
         .iter()
         .find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))));
+    let row = row.or_else(|| HAZARDS.last().filter(|_| ends(line)));
     // A server also logs the refusals that it sends to other machines.
     row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
 }

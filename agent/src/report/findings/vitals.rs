@@ -19,7 +19,8 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         of_etcd(etcd, found);
     }
     for one in seen.lacking.iter().filter(|one| one.seconds >= MISSING_POD_GRACE_SECONDS) {
-        let detail = format!("{} lacks {} of its pods", one.name, one.pods);
+        let cause = one.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
+        let detail = format!("{} lacks {} of its pods{cause}", one.name, one.pods);
         let next = format!("run kubectl -n kube-system describe {}", one.name);
         found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
     }

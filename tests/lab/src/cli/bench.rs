@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{Output, Source, prepare};
 use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
-use crate::scenarios::{ADDRESS_BENCH, BACKUP_BENCH, HEALTH_BENCH, Scenario, every, runner};
+use crate::scenarios::{ADDRESS_BENCH, BACKUP_BENCH, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, runner};
 use crate::setup::binaries::{self, Profile};
 use crate::setup::{Tell, packages};
 use crate::view;
@@ -120,6 +120,12 @@ enum What {
         #[command(flatten)]
         source: Source,
     },
+    /// The time from a boot to Ready with damaged files, next to an undamaged boot.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Damage {
+        #[command(flatten)]
+        source: Source,
+    },
     /// The floating address: how long it is gone when its holder stops, hangs or loses its power, what a client notices when every server
     /// restarts, and what Muster's balancer costs beside HAProxy's.
     #[command(mut_arg("profile", |profile| profile.default_value("checked")))]
@@ -203,6 +209,7 @@ impl BenchArgs {
                 (result, text)
             }
             What::Backup { source } => of_scenario(BACKUP_BENCH, source, &tell)?,
+            What::Damage { source } => of_scenario(DAMAGE_BENCH, source, &tell)?,
             What::Health { source } => of_scenario(HEALTH_BENCH, source, &tell)?,
             What::Address { source } => {
                 let (binaries, rootfs) = prepare(source, &tell)?;

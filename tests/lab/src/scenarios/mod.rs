@@ -11,6 +11,7 @@ mod clouds;
 mod cluster;
 mod context;
 mod cuts;
+mod damage;
 mod database;
 mod death;
 mod discover;
@@ -160,12 +161,20 @@ pub(crate) const HEALTH_BENCH: Scenario = Scenario::new(
     page::measured,
 );
 
+/// The scenario of `cargo lab bench damage`.
+pub(crate) const DAMAGE_BENCH: Scenario = Scenario::new(
+    "damage-bench",
+    "boots without damage, with damaged files, and with a damaged etcd",
+    damage::measured,
+);
+
 /// The scenarios of `cargo lab bench address`, which also measures the balancer alone.
 pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates"];
 
 /// The files with scenarios, those that take longest first: scenarios are started in this order.
 const FILES: &[&[Scenario]] = &[
     surroundings::SCENARIOS,
+    damage::SCENARIOS,
     recover::SCENARIOS,
     mixed::SCENARIOS,
     address::SCENARIOS,

@@ -8,7 +8,9 @@ use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, re
 use crate::config::Settings;
 use crate::decide::database;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, FAST_TICK, K3sWanted, Plan, WAITING_TICK, commits, store, waits};
+use crate::decide::plan::{
+    Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, discards, store, waits,
+};
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -69,6 +71,9 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
 
 fn judged(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::gives_way(seen) {
+        return plan;
+    }
+    if let Some(plan) = starts_again(seen) {
         return plan;
     }
     let own = own(seen, settings);
@@ -140,6 +145,20 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
         return commits(plan.phase, why, next);
     }
     plan
+}
+
+/// A cluster that lost its power before k3s had saved its keys can never start. It was never ready, so it was
+/// never proposed, and nobody has voted for it.
+fn starts_again(seen: &Observed) -> Option<Plan> {
+    const MOST_ATTEMPTS: u64 = 3;
+    let record = &seen.record;
+    let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
+        && record.register.accepted.is_none()
+        && matches!(record.data, Data::Provisional { restores: None, .. });
+    let cannot_start = seen.k3s.has_trouble(Rule::K3sNoBootstrapData) && seen.heal.own.wal.yes().is_some();
+    let reason = "its new cluster cannot start, and nobody has voted for it";
+    (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
+        .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 fn own(seen: &Observed, settings: &Settings) -> Own {

@@ -111,7 +111,7 @@ impl Healer<'_> {
 }
 
 /// Whether a machine is a working agent that may become a server.
-pub(super) fn is_spare(claim: &Claim) -> bool {
+pub(in crate::decide) fn is_spare(claim: &Claim) -> bool {
     let may_serve = claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
     claim.role == Role::Agent && may_serve && claim.phase == Phase::Serving && claim.ready == Some(true)
 }

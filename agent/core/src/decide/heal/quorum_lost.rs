@@ -78,6 +78,8 @@ fn absence(seen: &Observed, name: &str, address: IpAddr) -> Option<String> {
         Some((now, None)) => &format!("which is at {now} now and needs its old address back"),
         Some((_, Some(NoVote::Removed))) => "which etcd has removed",
         Some((_, Some(NoVote::DataMissing))) => "whose data is not on its disk",
+        Some((_, Some(NoVote::Damaged))) => "whose data is damaged",
+        Some((_, Some(NoVote::ReadOnly))) => "whose disk is read-only",
         Some((_, Some(NoVote::Joining))) => "which is joining as a new server",
         Some((_, Some(NoVote::Unknown))) => "which cannot vote",
     };

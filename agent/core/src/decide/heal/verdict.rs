@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::quorum::lists;
 use super::{HealSeen, NodeSeen, Reach, volumes};
-use crate::gossip::{Ask, Claim, Peer, Role};
+use crate::gossip::{Ask, Claim, NoVote, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
@@ -220,7 +220,8 @@ fn of_member(
     } else if of_it.is_empty() {
         None
     } else {
-        Some(of_it.iter().any(|peer| peer.live))
+        // A server that cannot write is replaced like a silent one.
+        Some(of_it.iter().any(|peer| peer.live && peer.claim.no_vote != Some(NoVote::ReadOnly)))
     };
     // Without a mark, the newest identity at this name and address may be a replacement. Its phase shows
     // that.

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use crate::config::Settings;
+use crate::decide::damage::failing_disk;
 use crate::decide::heal::quorum::voters;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
@@ -70,7 +71,7 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
 
 /// Why no server may run here, if there is a reason.
 pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
-    seen.host.blocks_server.first().cloned().or_else(|| gave_up(seen))
+    seen.host.blocks_server.first().cloned().or_else(|| gave_up(seen)).or_else(|| failing_disk(seen))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, Says, Step, first};
-use crate::decide::{by_hand, database, heal};
+use crate::decide::{by_hand, damage, database, heal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
@@ -15,6 +15,7 @@ use crate::types::{Datastore, Known, Phase, Rule, Why};
 /// The first matching rule decides. Safety depends on the order.
 const JOINING: &[Step] = &[
     by_hand::stays_stopped,
+    damage::replaces_files,
     waits_for_host_and_k3s,
     stops_its_old_role,
     votes_by_its_own_log,
@@ -43,9 +44,10 @@ const JOINING: &[Step] = &[
 const REWRITE_AFTER: Duration = Duration::from_secs(60);
 
 pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
-    let (plan, _) = first(JOINING.iter().map(|rule| rule(case)));
+    let (plan, notes) = first(JOINING.iter().map(|rule| rule(case)));
     // If no server can admit a machine, report that instead of the queue.
     let mut plan = plan.unwrap_or_else(|| finds_no_server(case));
+    plan.why.extend(notes);
     let asks =
         give_up::asks(case.seen, case.settings, case.certificate).filter(|ask| !plan.acts.contains(ask));
     plan.acts.extend(asks.filter(|_| plan.commit.is_none()));

@@ -131,7 +131,7 @@ pub enum NotLost {
     Serves(String),
     /// Its log ends at the removal, and the others may have continued.
     #[error(
-        "etcd has removed this server: run this on another one. If none is left: muster recover --from latest"
+        "etcd has removed this server, or its data is damaged: run this on another one. If none is left: muster recover --from latest"
     )]
     Removed,
     #[error("this machine is not one of the voters: {}", .0.join(", "))]

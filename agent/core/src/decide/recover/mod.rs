@@ -247,7 +247,7 @@ fn this(seen: &Observed) -> Witness {
         address: seen.node.address,
         live: true,
         server: !seen.has_tombstone(),
-        out: seen.has_tombstone(),
+        out: seen.has_tombstone() || super::damage::of_etcd(seen).is_some(),
         votes: seen.k3s.votes(),
         log: seen.heal.own.log,
     }
@@ -260,7 +260,8 @@ fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
             address: claim.address,
             live,
             server: claim.could_vote(),
-            out: claim.role == Role::Agent || claim.no_vote == Some(NoVote::Removed),
+            out: claim.role == Role::Agent
+                || matches!(claim.no_vote, Some(NoVote::Removed | NoVote::Damaged)),
             votes: claim.voter == Some(true),
             log: claim.log,
         })

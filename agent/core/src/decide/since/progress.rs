@@ -4,7 +4,7 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use super::lasts;
-use crate::decide::observed::{Binary, K3sSeen, Watch};
+use crate::decide::observed::{Binary, K3sSeen, UnitSeen, Watch};
 use crate::gossip::PeerView;
 use crate::ledger::{Data, Record};
 use crate::types::Known;
@@ -47,6 +47,11 @@ impl Progress {
             || k3s.stopped_by_hand
             || k3s.missing_mount.is_some();
         lasts(&mut watch.stalled_since, now, joins && same_stage && !held);
+        let tries = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
+        let is_mute = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
+        lasts(&mut watch.hung_since, now, is_mute && (tries(&k3s.server_unit) || tries(&k3s.agent_unit)));
+        let is_useless = record.is_member_server() && tries(&k3s.server_unit) && !k3s.serves();
+        lasts(&mut watch.useless_since, now, is_useless && stage.1 && !held);
     }
 }
 

@@ -772,6 +772,26 @@ rules! {
             "this server's data is not on its disk, and no other server serves"
             | "waits for the data, or for a server"
             | "mount the disk, or start another server";
+        FilesDamaged "files-damaged" Either:
+            "files that k3s can make or fetch again are [damaged](recovery.md#a-damaged-machine)"
+            | "moves them aside, and starts k3s"
+            | "if it lasts, do what `muster why` says";
+        DataDamaged "data-damaged" Either:
+            "this server's etcd data is [damaged](recovery.md#a-damaged-machine)"
+            | "rejoins empty, if the other servers have a quorum"
+            | "without one, run the command that `muster why` names";
+        K3sHangs "k3s-hangs" Either:
+            "k3s has not answered for two minutes"
+            | "restarts it"
+            | "if it lasts, read `journalctl -u k3s -u k3s-agent`";
+        ServerUseless "server-useless" Muster:
+            "this server has not served for `healing.grace-s`, and a spare is ready"
+            | "moves its data aside, and joins as an agent"
+            | "";
+        DiskFailing "disk-failing" Person:
+            "this machine was damaged twice in a week, or its disk is read-only"
+            | "does not choose it as a server"
+            | "replace the disk. To dismiss it, delete `/var/lib/muster/repairs.json`";
         Rejoining "rejoining" Muster:
             "the cluster removed this machine while it was offline, or its address changed"
             | "moves its data aside, and joins as a new node"
@@ -1213,9 +1233,9 @@ rules! {
         K3sPortTaken "k3s-port-taken" Person:
             "another program uses a port that k3s needs"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port; k3s then starts by itself";
-        K3sEtcdLogBehind "k3s-etcd-log-behind" Person:
+        K3sEtcdLogBehind "k3s-etcd-log-behind" Either:
             "this server's etcd log lacks entries that it has confirmed: its data was put back to an earlier state"
-            | "while the other servers serve, run `muster reset` here: the machine rejoins with an empty database";
+            | "keep the other servers running: the machine then rejoins with an empty database";
         K3sContainerdTemplate "k3s-containerd-template" Person:
             "the template for containerd's configuration does not fit this release of k3s"
             | "move `config.toml.tmpl` or `config-v3.toml.tmpl` out of `agent/etc/containerd` in k3s's data directory, `/var/lib/rancher/k3s` by default. k3s then starts by itself";

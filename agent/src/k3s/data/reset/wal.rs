@@ -27,19 +27,30 @@ const UPDATED: u64 = 2;
 
 /// The end of the log in a directory of its files, named in the order in which they were written.
 pub fn end(directory: &Path) -> Known<LogEnd> {
-    let what = || directory.display().to_string();
-    let names = try_yes!(files(directory));
+    try_yes!(files(directory));
+    let end = last_entry(directory).map_err(|error| error.to_string());
+    let end = end.and_then(|end| end.ok_or_else(|| "it has no complete entry".to_owned()));
+    Known::of_result(directory.display().to_string(), end)
+}
+
+/// The same, but `None` for a log that was read and has no complete entry.
+pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
+    let names = files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default();
     // A new file begins without an entry.
     for name in names.iter().rev() {
-        let end =
-            File::open(directory.join(name)).and_then(|file| end_of(BufReader::with_capacity(1 << 20, file)));
-        match end {
-            Ok(Some(end)) => return Known::Yes(end),
-            Ok(None) => {}
-            Err(error) => return Known::unknown(what(), error.to_string()),
+        if let Some(end) = end_of(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))? {
+            return Ok(Some(end));
         }
     }
-    Known::unknown(what(), "it has no complete entry")
+    Ok(None)
+}
+
+/// etcd's id of the member that wrote this log. Each file begins with it.
+pub fn own_id(directory: &Path) -> Option<u64> {
+    let file = File::open(directory.join(files(directory).yes()?.last()?)).ok()?;
+    let mut membership = Membership::default();
+    records(file.take(4096), |kind, bytes| membership.apply(kind, bytes)).ok()?;
+    Some(membership.own).filter(|id| *id != 0)
 }
 
 /// The log's files, in the order in which they were written.

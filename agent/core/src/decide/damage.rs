@@ -1,0 +1,246 @@
+//! Repairs a machine that runs and whose k3s does not work, by the smallest step that helps: new files, a
+//! restart, a new member of etcd, and at last another server.
+//!
+//! **etcd's data moves only while a majority of the voters serves without this server, and while no other
+//! server is in trouble.** Nothing is deleted.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::heal::admission::{Hazard, Moment, Operation, admit, hazard};
+use super::heal::quorum::{lists, majority, voters};
+use super::heal::{is_spare, quorum_lost};
+use super::observed::Observed;
+use super::pause;
+use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, discards};
+use super::rules::{Case, Says};
+use crate::backup::made_at;
+use crate::config::HealingMode;
+use crate::gossip::{Claim, NoVote, Role};
+use crate::k3s::damage::DamagedFile;
+use crate::ledger::Record;
+use crate::types::{Datastore, Known, Phase, Rule, Why};
+
+/// The most repairs in an hour.
+const MOST_REPAIRS: usize = 3;
+/// How long k3s may accept connections without answering. It doubles with each repair.
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+/// A start of k3s, and its restart after a hang, get this long even if the grace is shorter.
+const SHORTEST_GRACE: Duration = Duration::from_secs(240);
+
+fn describe(file: &DamagedFile) -> String {
+    format!("{} {}", file.path.display(), file.fault)
+}
+
+/// Why Muster only reports now.
+fn holds_back(case: &Case<'_>) -> Option<Cow<'static, str>> {
+    if case.settings.healing.mode == HealingMode::Off {
+        return Some("Muster changes nothing, because healing.mode is \"off\"".into());
+    }
+    let is_spent = case.seen.k3s.damage.recent_repairs >= MOST_REPAIRS;
+    let spent = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
+    pause::holds(case.seen).or_else(|| is_spent.then(|| spent.into()))
+}
+
+fn phase(seen: &Observed) -> Phase {
+    if seen.record.served { Phase::Degraded } else { Phase::Joining }
+}
+
+/// Moves aside the files that k3s or Muster can make or fetch again. The next plan starts k3s.
+pub(super) fn replaces_files(case: &Case<'_>) -> Option<Says> {
+    let Case { seen, role, .. } = *case;
+    let (first, others) = seen.k3s.damage.files.split_first()?;
+    // k3s takes its certificate authorities from etcd, so they stay while etcd is damaged.
+    if seen.is_ready(role) || seen.k3s.damage.of_etcd().is_some() {
+        return None;
+    }
+    let detail = match others.len() {
+        0 => describe(first),
+        1 => format!("{}, and 1 more file is damaged", describe(first)),
+        more => format!("{}, and {more} more files are damaged", describe(first)),
+    };
+    if let Some(next) = holds_back(case) {
+        return Says::note(Why::new(Rule::FilesDamaged, detail, next));
+    }
+    let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
+    Says::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+}
+
+/// Restarts a k3s that accepts connections and answers none.
+pub(super) fn restarts_hung(case: &Case<'_>) -> Option<Says> {
+    let Case { seen, certificate, role, .. } = *case;
+    let hung = seen.age(seen.watch.hung_since);
+    let doublings = seen.k3s.damage.recent_repairs.min(MOST_REPAIRS);
+    // Without servers, or without a quorum, k3s is only waiting.
+    let waits =
+        if case.is_server() { quorum_lost(seen).is_some() } else { seen.target(certificate).is_none() };
+    if hung < HANG_TIMEOUT * (1_u32 << doublings) || waits {
+        return None;
+    }
+    let detail = format!("k3s runs, and has not answered for {} s", hung.as_secs());
+    if let Some(next) = holds_back(case) {
+        return Says::note(Why::new(Rule::K3sHangs, detail, next));
+    }
+    let why = Why::new(Rule::K3sHangs, detail, "Muster restarts it");
+    Says::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+}
+
+/// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
+/// word shows it.
+pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
+    if !seen.record.is_member_server() || seen.k3s.votes() || seen.datastore() != Datastore::Etcd {
+        return None;
+    }
+    let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
+    let in_files = seen.k3s.damage.of_etcd().map(describe);
+    in_files.or_else(|| seen.k3s.has_trouble(Rule::K3sEtcdLogBehind).then(behind))
+}
+
+/// Gives up a damaged member of etcd, and joins again under the same name.
+pub(super) fn rejoins(case: &Case<'_>) -> Option<Says> {
+    let Case { seen, certificate, role, .. } = *case;
+    let detail = of_etcd(seen)?;
+    let next = match may_rejoin(case) {
+        Ok(()) => {
+            let then = "its data is moved aside, not deleted, and it joins again under the same name";
+            return Says::plan(repaired(case, discards(&seen.record, Rule::DataDamaged, detail, then)));
+        }
+        Err(next) => next,
+    };
+    // k3s keeps trying: the quorum may need this server, and etcd may cope with the damage.
+    let start = seen.is_stopped(role).then_some(Act::Start { role });
+    let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
+    let why = Why::new(Rule::DataDamaged, detail, next);
+    let mut plan = acts(Phase::Degraded, why, start.into_iter().chain(ask), WAITING_TICK);
+    plan.why.extend(quorum_lost(seen));
+    Says::plan(plan)
+}
+
+/// Leaves this server's place to a spare, when it has not served for the grace although others do.
+pub(super) fn gives_way(case: &Case<'_>) -> Option<Says> {
+    let Case { seen, settings, certificate, .. } = *case;
+    let useless = seen.age(seen.watch.useless_since);
+    let is_due = useless >= settings.healing.grace.max(SHORTEST_GRACE) && seen.datastore() == Datastore::Etcd;
+    if !is_due || !seen.live_in(certificate).any(is_spare) {
+        return None;
+    }
+    let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
+    let detail = format!("this server has not served for {} s: {cause}", useless.as_secs());
+    // A server without a vote asks for the members in any case. One with a vote has its own list.
+    if let Err(next) = may_rejoin(case) {
+        return Says::note(Why::new(Rule::ServerUseless, detail, next));
+    }
+    let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
+    let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
+    Says::plan(repaired(case, discards(&record, Rule::ServerUseless, detail, then)))
+}
+
+/// Adds the step that stops k3s and records the repair.
+fn repaired(case: &Case<'_>, mut plan: Plan) -> Plan {
+    let repair = plan.why.first().map(|why| Act::Repair { role: case.role, why: why.clone() });
+    plan.acts.extend(repair);
+    plan
+}
+
+/// Whether this server may move its data aside now, or what happens instead.
+fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
+    let Case { seen, settings, .. } = *case;
+    let find = |one| if one == Hazard::Needed { is_needed(case) } else { hazard(seen, one) };
+    match admit(Operation::Rejoin, Moment::Act, find) {
+        Err(refusal) => Err(refusal.why.next),
+        Ok(()) if settings.healing.mode == HealingMode::Off => {
+            Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
+                .into())
+        }
+        Ok(()) => Ok(()),
+    }
+}
+
+/// Why the cluster may need this server's data. Its own etcd cannot tell, so another server lists the members.
+fn is_needed(case: &Case<'_>) -> Known<Why> {
+    let Case { seen, certificate, .. } = *case;
+    let needed = |next: String| Known::Yes(Why::new(Rule::DataInUse, Hazard::Needed.describe(), next));
+    if seen.target(certificate).is_none() {
+        return needed(without_quorum(seen));
+    }
+    let own = seen.k3s.members.yes().filter(|_| seen.k3s.votes());
+    let members = own.or(seen.members.yes());
+    let Some(members) = members.filter(|members| voters(members).next().is_some()) else {
+        return needed("Muster asks another server for the members of etcd".to_owned());
+    };
+    let is_other = |claim: &&Claim| claim.name != seen.node.name && lists(members, &claim.name);
+    let others = || seen.live_in(certificate).filter(is_other);
+    if let Some(alike) = others().find(|claim| claim.no_vote == Some(NoVote::Damaged)) {
+        return needed(format!(
+            "{} is damaged, too, so Muster moves no data. Check what they have in common, such as the storage. \
+             Then, on one after the other: muster reset",
+            alike.name
+        ));
+    }
+    // A server that sees a split, or other keys for Secrets, is not in the phase `serving`.
+    let is_well = |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
+    if let Some(other) = others().find(|claim| !is_well(claim)) {
+        return needed(format!("one server at a time: waits until {} serves", other.name));
+    }
+    if members.iter().any(|member| member.learner) {
+        return needed("one server at a time: waits until the new server votes".to_owned());
+    }
+    if others().count() < majority(voters(members).count()) {
+        return needed("too few other servers serve, so Muster moves no data. Start them".to_owned());
+    }
+    Known::Absent
+}
+
+/// The way out when no other server serves.
+fn without_quorum(seen: &Observed) -> String {
+    let is_whole = |name: &&String| {
+        let is_damaged =
+            |claim: &Claim| claim.name == **name && claim.role == Role::Server && !claim.could_vote();
+        **name != seen.node.name && !seen.live().any(is_damaged)
+    };
+    let whole: Vec<&String> = seen.record.voters.keys().filter(is_whole).collect();
+    let way = match whole.first() {
+        Some(_) if whole.len() >= majority(seen.record.voters.len()) => {
+            return "waits until the other servers serve. If they are off, start them".to_owned();
+        }
+        Some(name) => {
+            format!(
+                "Too few servers have whole data. To continue with that of {name}, run there: muster recover"
+            )
+        }
+        None => match newest_backup(seen) {
+            Some(backup) => format!("No other server has the data. {backup}"),
+            None => "No other server has the data, and no backup is known. Copy this disk before you try \
+                     anything: docs/recovery.md#a-damaged-machine"
+                .to_owned(),
+        },
+    };
+    format!("Muster changes nothing. {way}")
+}
+
+/// A backup is verified before any machine claims it, and again before it is restored.
+fn newest_backup(seen: &Observed) -> Option<String> {
+    let here = seen.backups.as_ref()?;
+    let all = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([&here.own]);
+    let (made, id) = all.filter_map(|one| Some((made_at(&one.newest)?, &one.newest))).max()?;
+    let minutes = here.now_unix.saturating_sub(made).max(0) / 60;
+    Some(format!(
+        "The newest backup is {id}, {minutes} min old. To go back to it: muster recover --from latest"
+    ))
+}
+
+/// Why this machine is not chosen as a server.
+pub(super) fn failing_disk(seen: &Observed) -> Option<Why> {
+    let damage = &seen.k3s.damage;
+    let sign = match damage.times_damaged {
+        _ if damage.is_read_only => "the file system of k3s's data is read-only".to_owned(),
+        0 | 1 => return None,
+        times => format!("k3s's files were damaged {times} times within a week"),
+    };
+    let next = "check the disk and the power supply (dmesg), and replace what fails. Meanwhile this machine is \
+                not chosen as a server";
+    Some(Why::new(Rule::DiskFailing, format!("this machine's disk may be failing: {sign}"), next))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+use std::sync::Arc;
+
+use super::*;
+use crate::backup::BackupsSeen;
+use crate::config::Settings;
+use crate::decide::UnitSeen;
+use crate::decide::tests::{
+    address, certified, decide, etcd_voter, heal_of, hears, pause, record, rule, server, settings, view,
+};
+use crate::founding::Certificate;
+use crate::founding::testing::id;
+use crate::gossip::BackupClaim;
+use crate::ledger::Data;
+
+/// Node 1 of this many servers. The others serve, and its own k3s does not come up.
+fn unwell(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
+    let (mut seen, born) = certified(ours);
+    view(&mut seen).peers.clear();
+    (2..=servers).for_each(|n| hears(&mut seen, server(n, &born, ours), ours));
+    let own = record(&mut seen);
+    (own.data, own.served) = (Data::member(Role::Server, &born), true);
+    own.voters = (1..=servers).map(|n| (format!("node{n}"), address(n))).collect();
+    (seen.k3s.server_unit, seen.k3s.server_data) = (Known::Yes(UnitSeen::Starting), Known::Yes(()));
+    seen.members = Known::Yes((1..=servers).map(etcd_voter).collect());
+    seen.now = Duration::from_secs(10_000);
+    (seen, born)
+}
+
+fn with_damage(mut seen: Observed, is_etcd: bool) -> Observed {
+    seen.k3s.damage.files.push(DamagedFile { path: "/file".into(), fault: "is empty", is_etcd });
+    seen
+}
+
+fn repairs(plan: &Plan) -> bool {
+    plan.acts.iter().any(|act| matches!(act, Act::Repair { .. }))
+}
+
+fn moves_data(plan: &Plan) -> bool {
+    plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
+}
+
+#[test]
+fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
+    let (ours, mut off) = (settings(&[]), settings(&[]));
+    off.healing.mode = HealingMode::Off;
+    let seen = with_damage(unwell(3, &ours).0, false);
+    let plan = decide(&seen, &ours);
+    assert!(rule(&plan) == "files-damaged" && repairs(&plan) && !moves_data(&plan), "{plan:?}");
+    let (mut paused, mut spent, mut stopped) = (seen.clone(), seen.clone(), seen.clone());
+    heal_of(&mut paused).pause = pause();
+    spent.k3s.damage.recent_repairs = MOST_REPAIRS;
+    for plan in [decide(&seen, &off), decide(&paused, &ours), decide(&spent, &ours)] {
+        assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
+    }
+    stopped.k3s.stopped_by_hand = true;
+    assert!(!repairs(&decide(&stopped, &ours)));
+}
+
+#[test]
+fn etcds_data_moves_only_while_a_majority_serves_and_no_other_server_is_in_trouble() {
+    let ours = settings(&[]);
+    // Each other server serves, is silent, is damaged too, or is degraded.
+    for servers in 1..=5_u8 {
+        for states in 0..4_u32.pow(u32::from(servers) - 1) {
+            let (mut seen, born) = unwell(servers, &ours);
+            let state = |n: u8| states / 4_u32.pow(u32::from(n) - 2) % 4;
+            for n in 2..=servers {
+                let degraded = Claim { phase: Phase::Degraded, ..server(n, &born, &ours) };
+                match state(n) {
+                    1 => view(&mut seen).peers.get_mut(&id(n)).unwrap().live = false,
+                    2 => hears(
+                        &mut seen,
+                        Claim { voter: None, no_vote: Some(NoVote::Damaged), ..degraded },
+                        &ours,
+                    ),
+                    3 => hears(&mut seen, degraded, &ours),
+                    _ => {}
+                }
+            }
+            let serving = (2..=servers).filter(|n| state(*n) == 0).count();
+            let is_safe = serving > usize::from(servers) / 2 && (2..=servers).all(|n| state(n) < 2);
+            let plan = decide(&with_damage(seen, true), &ours);
+            assert_eq!(
+                (moves_data(&plan), repairs(&plan)),
+                (is_safe, is_safe),
+                "{servers} {states} {plan:?}"
+            );
+            assert_eq!(rule(&plan), "data-damaged");
+        }
+    }
+}
+
+#[test]
+fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_members() {
+    let (ours, mut off) = (settings(&[]), settings(&[]));
+    off.healing.mode = HealingMode::Off;
+    let seen = with_damage(unwell(3, &ours).0, true);
+    assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&seen, &off)));
+    let changes: [fn(&mut Observed); 5] = [
+        |seen| heal_of(seen).pause = pause(),
+        |seen| heal_of(seen).restart.settings.tried = Some(seen.now),
+        |seen| heal_of(seen).since.tried = Some(seen.now),
+        |seen| seen.members = Known::default(),
+        |seen| seen.k3s.voter = Known::Yes(true),
+    ];
+    for (nth, change) in changes.iter().enumerate() {
+        let mut seen = seen.clone();
+        change(&mut seen);
+        assert!(!moves_data(&decide(&seen, &ours)), "change {nth}");
+    }
+}
+
+#[test]
+fn a_log_that_is_behind_counts_as_damage() {
+    let ours = settings(&[]);
+    let (mut seen, _) = unwell(3, &ours);
+    assert!(!moves_data(&decide(&seen, &ours)));
+    seen.k3s.trouble.push(crate::k3s::Trouble::Logged(Rule::K3sEtcdLogBehind, String::new()));
+    assert!(moves_data(&decide(&seen, &ours)));
+}
+
+#[test]
+fn the_only_server_names_its_newest_backup_and_keeps_its_other_files() {
+    let ours = settings(&[]);
+    let mut seen = with_damage(with_damage(unwell(1, &ours).0, false), true);
+    let newest = "20261219T210000Z-1a2b3c";
+    let own = BackupClaim { newest: newest.to_owned(), ..BackupClaim::default() };
+    seen.backups = Some(BackupsSeen { own, now_unix: made_at(newest).unwrap() + 600, ..Default::default() });
+    let plan = decide(&seen, &ours);
+    let advice = &plan.why[0].next;
+    assert!([newest, "10 min", "recover --from latest"].iter().all(|part| advice.contains(part)), "{advice}");
+    assert!(!repairs(&plan) && !moves_data(&plan));
+}
+
+#[test]
+fn a_hung_k3s_is_restarted_later_each_time_and_not_while_it_waits_for_a_quorum() {
+    let ours = settings(&[]);
+    let (mut seen, _) = unwell(3, &ours);
+    seen.watch.hung_since = Some(seen.now - HANG_TIMEOUT);
+    let plan = decide(&seen, &ours);
+    assert!(rule(&plan) == "k3s-hangs" && repairs(&plan), "{plan:?}");
+    let mut again = seen.clone();
+    again.k3s.damage.recent_repairs = 1;
+    view(&mut seen).peers.clear();
+    assert!(!repairs(&decide(&again, &ours)) && !repairs(&decide(&seen, &ours)));
+}
+
+#[test]
+fn a_useless_server_gives_way_after_the_grace_and_only_to_a_spare() {
+    let ours = settings(&[]);
+    let (mut seen, born) = unwell(3, &ours);
+    let grace = ours.healing.grace.max(SHORTEST_GRACE);
+    seen.watch.useless_since = Some(seen.now - grace);
+    assert!(!moves_data(&decide(&seen, &ours)));
+    hears(&mut seen, Claim { role: Role::Agent, eligible: true, ..server(4, &born, &ours) }, &ours);
+    let plan = decide(&seen, &ours);
+    assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_some());
+    seen.now -= Duration::from_secs(1);
+    assert!(!moves_data(&decide(&seen, &ours)));
+}
+
+#[test]
+fn a_machine_that_is_damaged_again_or_read_only_is_no_candidate() {
+    let ours = settings(&[]);
+    for (times, is_read_only, is_fit) in [(1, false, true), (2, false, false), (0, true, false)] {
+        let (mut seen, _) = unwell(3, &ours);
+        (seen.k3s.damage.times_damaged, seen.k3s.damage.is_read_only) = (times, is_read_only);
+        let warns = crate::decide::warnings::of_machine(&seen).any(|why| why.rule == Rule::DiskFailing);
+        assert_eq!((decide(&seen, &ours).eligible, !warns), (is_fit, is_fit));
+    }
+}
+
+#[test]
+fn a_founder_without_votes_whose_cluster_cannot_start_begins_again() {
+    use crate::founding::Proposal;
+    use crate::founding::testing::{ballot, certificate};
+    let ours = settings(&[]);
+    let mut seen = crate::decide::tests::alone(&ours);
+    hears(&mut seen, crate::decide::tests::claim(2, &ours), &ours);
+    hears(&mut seen, crate::decide::tests::claim(3, &ours), &ours);
+    record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
+    heal_of(&mut seen).own.wal = Known::Yes(());
+    seen.k3s.trouble.push(crate::k3s::Trouble::Logged(Rule::K3sNoBootstrapData, String::new()));
+    for certificate in [None, Some(certificate(1))] {
+        let is_unproposed = certificate.is_none();
+        record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate });
+        assert_eq!(moves_data(&decide(&seen, &ours)), is_unproposed);
+    }
+}

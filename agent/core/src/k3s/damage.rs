@@ -1,0 +1,32 @@
+//! Damage to k3s's files, as the files themselves show it.
+
+use std::path::PathBuf;
+
+/// A file that was read, and is not what k3s writes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DamagedFile {
+    pub path: PathBuf,
+    /// What is wrong, such as "is empty". It never quotes the file.
+    pub fault: &'static str,
+    /// Whether it holds etcd's data. k3s or Muster can make or fetch every other file again.
+    pub is_etcd: bool,
+}
+
+/// The state of this machine's files, and its past repairs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DamageSeen {
+    /// Checked only while k3s does not work.
+    pub files: Vec<DamagedFile>,
+    /// The repairs of the last hour in this boot.
+    pub recent_repairs: usize,
+    /// How often this machine was damaged in the last week.
+    pub times_damaged: usize,
+    /// Whether the file system of k3s's data is read-only.
+    pub is_read_only: bool,
+}
+
+impl DamageSeen {
+    pub fn of_etcd(&self) -> Option<&DamagedFile> {
+        self.files.iter().find(|file| file.is_etcd)
+    }
+}

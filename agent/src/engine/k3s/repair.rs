@@ -1,0 +1,172 @@
+//! Checks k3s's files in the background while k3s does not work, repairs them, and remembers the repairs.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::K3s;
+use crate::edge::clock;
+use crate::edge::fs::state::StateFile;
+use crate::engine::Outcome;
+use crate::engine::tasks::{Output, Sensor};
+use crate::k3s::data::damage::{self, DamageSeen, DamagedFile, Scope};
+use crate::k3s::service::leftovers;
+use crate::k3s::{K3sRole, Paths, is_read_only};
+use crate::ledger::Record;
+use crate::types::{Known, Rule, Why, chain};
+
+/// k3s writes most files in place, so a finding counts only if the next check has it, too.
+const CONFIRM_DELAY: Duration = Duration::from_secs(1);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
+/// How long a k3s that has not crashed may start before the large files are read.
+const START_TIME: Duration = Duration::from_secs(60);
+const HOUR: i64 = 3_600;
+const WEEK: i64 = 7 * 24 * HOUR;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Repair {
+    unix: i64,
+    boot: String,
+    /// False for a restart or a replacement, which say nothing about the disk.
+    of_damage: bool,
+}
+
+pub(crate) const REPAIRS: StateFile<Vec<Repair>> =
+    StateFile::json("repairs.json", "Muster then forgets how often this machine was damaged");
+
+fn boot() -> String {
+    clock::boot_id().assume_absent("all repairs then count as those of one boot").unwrap_or_default()
+}
+
+/// The repairs of the last week. A clock that jumps forgets them.
+fn past(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
+    let all = REPAIRS.read(state_dir).assume_absent("the damaged file is reported").unwrap_or_default();
+    all.into_iter().filter(|one| (now_unix - one.unix).abs() < WEEK).collect()
+}
+
+/// The repairs of one hour in one boot are of the same damage.
+fn times_damaged(repairs: &[Repair]) -> usize {
+    let mut of_damage: Vec<&Repair> = repairs.iter().filter(|one| one.of_damage).collect();
+    of_damage.dedup_by(|later, first| later.boot == first.boot && (later.unix - first.unix).abs() < HOUR);
+    of_damage.len()
+}
+
+pub(super) struct FileCheck {
+    paths: Paths,
+    scope: Scope,
+    last: Vec<DamagedFile>,
+    interval: Duration,
+}
+
+impl Sensor for FileCheck {
+    type Reading = Vec<DamagedFile>;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let found = find(&self.paths, self.scope).await;
+        let is_confirmed = found == self.last;
+        if is_confirmed {
+            output.publish(found.clone());
+        }
+        self.last = found;
+        self.interval = if is_confirmed { LONGEST_INTERVAL.min(self.interval * 2) } else { CONFIRM_DELAY };
+        self.interval
+    }
+}
+
+async fn find(paths: &Paths, scope: Scope) -> Vec<DamagedFile> {
+    let paths = paths.clone();
+    tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_default()
+}
+
+impl K3s {
+    /// Runs the check while this machine's k3s should work and does not. A healthy start reads only small files.
+    pub(crate) fn check_files(&mut self, now: Duration, record: &Record) {
+        let Some(facts) = self.facts() else { return };
+        let is_ready = facts.node_ready() == Known::Yes(true);
+        let role = record.role().and_then(K3sRole::of).filter(|_| record.adopting().is_none());
+        let unit = role.and_then(|role| facts.unit(role).yes());
+        let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
+        let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
+        let checks = role.is_some() && !is_ready && !is_left_alone;
+        let (since, before) = self.checked.filter(|_| checks).unwrap_or((now, Scope::default()));
+        let large = before.large || has_crashed || now.saturating_sub(since) >= START_TIME;
+        let scope = Scope { server: record.is_member_server(), large };
+        if scope != before {
+            self.file_check.stop();
+        }
+        let is_new_state =
+            std::mem::replace(&mut self.checked, checks.then_some((since, scope))).is_some() != checks;
+        let paths = &self.paths;
+        self.file_check.run_if(checks, || FileCheck {
+            paths: paths.clone(),
+            scope,
+            last: Vec::new(),
+            interval: CONFIRM_DELAY,
+        });
+        if is_ready
+            && role.is_some()
+            && (is_new_state || !std::mem::replace(&mut self.password_copied, true))
+            && let Err(error) = damage::copy_password(paths)
+        {
+            tracing::warn!(error = %chain(&error), "the node's password could not be copied");
+        }
+    }
+
+    pub(super) fn damage(&self, now: Duration) -> DamageSeen {
+        let now_unix = clock::wall_seconds();
+        let repairs = past(&self.paths.state_dir, now_unix);
+        let is_recent = |one: &&Repair| (now_unix - one.unix).abs() < HOUR && one.boot == boot();
+        // Muster's own unit may see a directory as read-only that is not.
+        let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
+        DamageSeen {
+            files: self.file_check.get(now),
+            recent_repairs: repairs.iter().filter(is_recent).count(),
+            times_damaged: times_damaged(&repairs),
+            is_read_only: self.checked.is_some() && data.is_ok_and(|data| is_read_only(&data)),
+        }
+    }
+
+    /// Records the repair and stops k3s. For damaged files, it moves aside those that are still damaged then.
+    pub(crate) async fn repair(&mut self, role: K3sRole, why: &Why) -> anyhow::Result<Outcome> {
+        let unix = clock::wall_seconds();
+        let mut repairs = past(&self.paths.state_dir, unix);
+        let of_damage = why.is_any(&[Rule::FilesDamaged, Rule::DataDamaged]);
+        repairs.push(Repair { unix, boot: boot(), of_damage });
+        // First, so that a repair that fails is not repeated without end.
+        REPAIRS.replace(&self.paths.state_dir, &repairs)?;
+        let scope = self.checked.take().map(|(_, scope)| scope).unwrap_or_default();
+        self.file_check.stop();
+        let votes = self.facts().is_some_and(|facts| facts.voter() == Known::Yes(true));
+        let stopped = if votes { self.stop(role).await } else { self.abort(role).await };
+        if stopped != Outcome::Done || why.rule != Rule::FilesDamaged {
+            return Ok(stopped);
+        }
+        let files = find(&self.paths, scope).await;
+        if let Some(file) = files.iter().find(|file| file.is_etcd) {
+            return Ok(Outcome::Refused(format!("{} {}, too", file.path.display(), file.fault)));
+        }
+        if damage::ends_pods(&self.paths, &files) {
+            leftovers::end_pods(&leftovers::programs(&self.paths.data_dir)).await?;
+        }
+        damage::move_aside(&self.paths, &files)?;
+        Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repairs_count_as_one_damage_within_an_hour_of_one_boot() {
+        let repair = |unix, boot: &str, of_damage| Repair { unix, boot: boot.to_owned(), of_damage };
+        let mut repairs = vec![repair(0, "a", true), repair(60, "a", true), repair(90, "b", false)];
+        assert_eq!(times_damaged(&repairs), 1);
+        repairs.extend([repair(120, "b", true), repair(120 + HOUR, "b", true)]);
+        assert_eq!(times_damaged(&repairs), 3);
+        let state = tempfile::tempdir().unwrap();
+        REPAIRS.write(state.path(), &repairs).unwrap();
+        assert_eq!(past(state.path(), WEEK + 100), repairs[3..]);
+    }
+}

@@ -1,0 +1,244 @@
+//! Machines that boot with damaged files.
+
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
+use super::Scenario;
+use super::context::Context;
+use super::heal::role;
+use super::volumes::post;
+use crate::damage::{self, ETCD_DATABASE, ETCD_LOG, Harm, K3S, REMADE, REPAIRS};
+use crate::host::Host;
+use crate::lab::{self, Lab};
+use crate::pods;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "damage-files",
+        "a server and an agent boot with every file empty, cut short or overwritten that can be made again, and become Ready",
+        files,
+    ),
+    Scenario::new(
+        "damage-etcd",
+        "a server boots with a damaged database or log of etcd, and rejoins; damaged again, it is not chosen as a server",
+        etcd,
+    )
+    .after("damage-files"),
+    Scenario::new(
+        "damage-two-servers",
+        "two of three servers have a damaged etcd: no data moves, and the command that they name leads out",
+        two_servers,
+    )
+    .after("damage-etcd"),
+    Scenario::new(
+        "damage-only-server",
+        "the only server has a damaged etcd: no data moves, and it names the backup and the command that restores it",
+        only_server,
+    ),
+    Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it", hang).long(),
+];
+
+const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev/null; true";
+
+/// Three servers and an agent. With the add-ons, each host has a local volume with a line in it.
+fn cluster(ctx: &mut Context) -> Result<Lab> {
+    let lab = ctx.cluster().servers(3).agents(1).with_add_ons().up()?;
+    let server = with_role(&lab, "server")?;
+    if ctx.inherited {
+        return Ok(lab);
+    }
+    write(&server, "first")?;
+    for host in lab.hosts.iter().filter(|_| !ctx.binaries.images.is_empty()) {
+        let claim = json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": host.name },
+            "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } },
+        });
+        let mut user = pods::deployment(&host.name, 1, "");
+        let pod = &mut user["spec"]["template"]["spec"];
+        pod["nodeSelector"] = json!({ "kubernetes.io/hostname": host.name });
+        pod["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": host.name } }]);
+        pod["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+        pods::apply(&server, &[claim, user])?;
+    }
+    in_each_volume(ctx, &lab, "echo kept > /data/line && sync /data/line")?;
+    Ok(lab)
+}
+
+fn in_each_volume(ctx: &Context, lab: &Lab, line: &str) -> Result<()> {
+    let server = with_role(lab, "server")?;
+    lab.hosts.iter().filter(|_| !ctx.binaries.images.is_empty()).try_for_each(|host| {
+        let command = format!("kubectl exec deploy/{} -- sh -c '{line}'", host.name);
+        ctx.until(&command, 40, || Ok(server.shell(&command).ok().map(drop)))
+    })
+}
+
+fn with_role(lab: &Lab, wanted: &str) -> Result<Host> {
+    lab.hosts.iter().find(|host| role(host) == wanted).cloned().with_context(|| format!("no {wanted}"))
+}
+
+/// Writes an object that no controller touches.
+fn write(server: &Host, name: &str) -> Result<()> {
+    let spec = json!({ "schedulerName": "none", "containers": [{ "name": "never", "image": "none" }] });
+    let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
+    post(server, "namespaces/default/pods", &pod)
+}
+
+fn has_lost_nothing(ctx: &Context, lab: &Lab, written: &[&str]) -> Result<()> {
+    for server in lab.hosts.iter().filter(|host| role(host) == "server") {
+        written
+            .iter()
+            .try_for_each(|name| server.shell(&format!("kubectl get pod {name} -o json")).map(drop))?;
+    }
+    if lab.hosts.len() > 1 { in_each_volume(ctx, lab, "grep -q kept /data/line") } else { Ok(()) }
+}
+
+/// Cuts the power of these hosts, damages their files, and boots them.
+fn boot_with(lab: &Lab, hosts: &[Host], patterns: &[&str], harm: Harm) -> Result<Instant> {
+    lab::all(hosts, Host::power_cut)?;
+    for host in hosts {
+        let count = damage::apply(host, patterns, harm)?;
+        ensure!(count > 0 || patterns.is_empty(), "{} has none of {patterns:?}", host.name);
+    }
+    let booted = Instant::now();
+    lab.start(hosts)?;
+    Ok(booted)
+}
+
+/// Waits until the cluster is whole, and notes how long after the boot each host served.
+fn heals(ctx: &mut Context, lab: &Lab, hosts: &[Host], booted: Instant, fact: &str) -> Result<()> {
+    let mut waiting = hosts.to_vec();
+    while !waiting.is_empty() {
+        let serves = |host: &Host| host.status().is_some_and(|status| status.phase == "serving");
+        let at =
+            ctx.until(&format!("{fact}: a damaged host serves"), 60, || Ok(waiting.iter().position(serves)))?;
+        let host = waiting.remove(at);
+        ctx.fact_seconds(&format!("{fact}_{}_seconds", role(&host)), booted);
+    }
+    ctx.formed(lab, &lab.hosts, lab.hosts.len().min(3), 60).map(drop)
+}
+
+fn files(ctx: &mut Context) -> Result<()> {
+    let lab = cluster(ctx)?;
+    let hosts = [with_role(&lab, "server")?, with_role(&lab, "agent")?];
+    let identities = || {
+        let uid = |host: &Host| -> Result<serde_json::Value> {
+            let node = hosts[0].shell(&format!("kubectl get node {} -o json", host.name))?;
+            Ok(serde_json::from_str::<serde_json::Value>(&node)?["metadata"]["uid"].clone())
+        };
+        hosts.iter().map(uid).collect::<Result<Vec<_>>>()
+    };
+    let before = identities()?;
+    let booted = boot_with(&lab, &hosts, &[], Harm::Empty)?;
+    heals(ctx, &lab, &hosts, booted, "undamaged")?;
+    ensure!(hosts.iter().all(|host| !host.path(REPAIRS).exists()), "a healthy boot was repaired");
+    let with_k3s = [REMADE, &[K3S]].concat();
+    for (fact, harm, patterns) in [
+        ("empty", Harm::Empty, REMADE),
+        ("overwritten", Harm::Overwritten, REMADE),
+        ("cut", Harm::CutShort, &with_k3s[..]),
+    ] {
+        let booted = boot_with(&lab, &hosts, patterns, harm)?;
+        heals(ctx, &lab, &hosts, booted, fact)?;
+        for host in &hosts {
+            ensure!(host.shell("muster log -v")?.contains("files-damaged"), "{} logged no repair", host.name);
+            ensure!(
+                host.shell("muster metrics show")?.contains("muster_repairs 1"),
+                "{} counts none",
+                host.name
+            );
+            host.unlink(REPAIRS);
+        }
+    }
+    ensure!(identities()? == before && hosts[0].shell(DISCARDED)?.is_empty(), "more was replaced than files");
+    ctx.until("an Event tells of the repair", 30, || {
+        let events = hosts[0].shell("kubectl get --raw /api/v1/namespaces/default/events")?;
+        Ok(events.contains("Repaired").then_some(()))
+    })?;
+    has_lost_nothing(ctx, &lab, &["first"])
+}
+
+fn etcd(ctx: &mut Context) -> Result<()> {
+    let lab = cluster(ctx)?;
+    let rounds = [("database", ETCD_DATABASE, Harm::Overwritten), ("log", ETCD_LOG, Harm::CutShort)];
+    let mut last = None;
+    for (fact, pattern, harm) in rounds {
+        let hosts = [with_role(&lab, "server")?];
+        hosts[0].unlink(REPAIRS);
+        write(&hosts[0], fact)?;
+        let booted = boot_with(&lab, &hosts, &[pattern], harm)?;
+        heals(ctx, &lab, &hosts, booted, fact)?;
+        ensure!(!hosts[0].shell(DISCARDED)?.is_empty(), "the damaged data was not kept");
+        last = Some(hosts);
+    }
+    let hosts = last.context("no round")?;
+    let booted = boot_with(&lab, &hosts, &[ETCD_DATABASE], Harm::CutShort)?;
+    heals(ctx, &lab, &hosts, booted, "again")?;
+    ensure!(
+        hosts[0].shell("muster why; true")?.contains("disk may be failing"),
+        "it does not warn of its disk"
+    );
+    ensure!(role(&hosts[0]) == "agent", "a machine with a failing disk is a server again");
+    hosts[0].unlink(REPAIRS);
+    has_lost_nothing(ctx, &lab, &["first", "database", "log"])
+}
+
+/// Waits until a host with a damaged etcd gives this advice, and checks that its data has stayed.
+fn advises(ctx: &mut Context, host: &Host, moved_before: &str, advice: &str) -> Result<()> {
+    let why = ctx.until(&format!("{} advises `{advice}`", host.name), 60, || {
+        let said = host.status().unwrap_or_default().why;
+        Ok(said.into_iter().find(|why| why.rule == "data-damaged" && why.next.contains(advice)))
+    })?;
+    ctx.fact("line", format!("{}. {}", why.detail, why.next));
+    ensure!(host.shell(DISCARDED)? == moved_before, "{} has moved its data", host.name);
+    Ok(())
+}
+
+fn two_servers(ctx: &mut Context) -> Result<()> {
+    let lab = cluster(ctx)?;
+    let mut damaged: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
+    let whole = damaged.pop().context("no server")?;
+    ctx.until("its ledger knows the voters", 30, || {
+        Ok(whole.status().filter(|own| own.k3s.voters.len() == 3))
+    })?;
+    write(&whole, "latest")?;
+    let moved = damaged.iter().map(|host| host.shell(DISCARDED)).collect::<Result<Vec<_>>>()?;
+    boot_with(&lab, &damaged, &[ETCD_DATABASE], Harm::CutShort)?;
+    for (host, moved) in damaged.iter().zip(&moved) {
+        advises(ctx, host, moved, &format!("{}, run there: muster recover", whole.name))?;
+    }
+    let recover = |host: &Host| host.shell(&format!("muster recover --survivor {} --yes", host.name));
+    ensure!(recover(&damaged[0]).is_err(), "a damaged server may be the survivor");
+    recover(&whole)?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    has_lost_nothing(ctx, &lab, &["first", "latest"])
+}
+
+fn only_server(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let server = &lab.hosts[0];
+    write(server, "first")?;
+    server.shell("muster backup now")?;
+    boot_with(&lab, &lab.hosts, &[ETCD_DATABASE], Harm::Overwritten)?;
+    advises(ctx, server, "", "muster recover --from latest")?;
+    server.shell("muster recover --from latest --yes")?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    has_lost_nothing(ctx, &lab, &["first"])
+}
+
+fn hang(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let (server, frozen) = (&lab.hosts[0], Instant::now());
+    server.shell("systemctl kill --kill-whom=main --signal=STOP k3s")?;
+    ctx.until("Muster restarts k3s", 180, || Ok(server.path(REPAIRS).exists().then_some(())))?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ctx.fact_seconds("healed_seconds", frozen);
+    Ok(())
+}
+
+pub(super) fn measured(ctx: &mut Context) -> Result<()> {
+    files(ctx)?;
+    ctx.inherited = true;
+    etcd(ctx)
+}
