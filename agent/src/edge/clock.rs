@@ -43,6 +43,16 @@ pub fn boot_id() -> crate::types::Known<String> {
         .map(|text| text.trim().to_owned())
 }
 
+/// For how many seconds a process has run, rounded up.
+pub fn process_seconds(pid: u32) -> Option<i64> {
+    const TICKS_PER_SECOND: i64 = 100;
+    let stat =
+        super::fs::known_text(format!("/proc/{pid}/stat").as_ref()).assume_absent("the process has ended")?;
+    // The start time is field 22, and the second field may contain blanks.
+    let started: i64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
+    Some(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?.tv_sec() + 1 - started / TICKS_PER_SECOND)
+}
+
 /// How well the kernel's wall clock is synchronised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Discipline {
@@ -79,6 +89,14 @@ pub fn discipline() -> std::io::Result<Discipline> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_process_is_young() {
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let age = process_seconds(child.id());
+        child.wait().unwrap();
+        assert!(matches!(age, Some(1..60)) && process_seconds(0).is_none(), "{age:?}");
+    }
 
     #[test]
     fn moments_are_written_as_the_calendar_has_them() {

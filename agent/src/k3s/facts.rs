@@ -295,5 +295,17 @@ fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
     node.ready.clone().and_then(NodeReady::known)
 }
 
+/// Forgets a Ready condition from before the start of k3s, `age` seconds ago. Some kubelets write nothing at a
+/// start that changes nothing, so it counts again once Kubernetes would have noticed their silence.
+pub fn since_start(mut node: NodeInfo, age: Option<i64>, now_unix: i64) -> NodeInfo {
+    const SILENCE_IS_NOTICED: i64 = 60;
+    let started = age.filter(|age| *age < SILENCE_IS_NOTICED).map(|age| clock::utc(now_unix - age));
+    let is_old = node.reported.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
+    if is_old && node.ready == Known::Yes(NodeReady::Ready) {
+        node.ready = Known::unknown("the Ready condition", "it is from before this start of k3s");
+    }
+    node
+}
+
 #[cfg(test)]
 mod tests;

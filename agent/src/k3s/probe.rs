@@ -17,7 +17,7 @@ use super::data::{data_mounts, discard};
 use super::etcd::learner;
 use super::facts::{
     DiskFacts, EndpointFacts, Foreign, ForeignKind, InstalledBinary, K3sFacts, ListedMember,
-    critical_keys_of, parse_health, parse_version, variables_of,
+    critical_keys_of, parse_health, parse_version, since_start, variables_of,
 };
 use super::gate::{GateFacts, GateLedger};
 use super::kube::{KubeApi, NodeInfo};
@@ -253,6 +253,8 @@ impl Probe {
             (K3sRole::Server, Datastore::Database) => api_ready.clone(),
             (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
         };
+        let age = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
+        let node = node.map(|node| since_start(node, age, clock::wall_seconds()));
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
     }
 

@@ -198,9 +198,13 @@ impl<'a> Cluster<'a> {
             }
         }
         let mut members = self.status.machines();
-        members.retain(|one| one.runs_k3s() && one.phase != Phase::Joining);
-        let all_ready = members.iter().all(|one| one.state() == "Ready");
-        text.push_str(&match (&*self.not_ready, alone) {
+        // A machine's own report is newer than the list of Nodes.
+        let listed_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
+        let without_muster = listed_nodes.filter(|name| members.iter().all(|one| one.name != *name));
+        let not_ready: Vec<&str> = self.not_ready.iter().copied().chain(without_muster).collect();
+        members.retain(StatusPeer::runs_k3s);
+        let all_ready = self.joining.is_empty() && members.iter().all(|one| one.state() == "Ready");
+        text.push_str(&match (&*not_ready, alone) {
             ([], true) if all_ready => " and is Ready".to_owned(),
             ([], false) if all_ready => ", all Ready".to_owned(),
             ([], _) => String::new(),

@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn the_headline_says_all_ready_only_if_every_row_does() {
-        let phases = [Phase::Serving, Phase::Degraded, Phase::Parked];
+        let phases = [Phase::Serving, Phase::Degraded, Phase::Joining];
         let facts = [Some(true), Some(false), None];
         for number in 0..3_usize.pow(4) * 2 {
             let (mut status, digit) = (cluster(), |at: u32| number / 3_usize.pow(at) % 3);
@@ -165,6 +165,9 @@ mod tests {
             let all_ready = status.machines().iter().all(|machine| machine.state() == "Ready");
             assert_eq!(headline(&status).contains("all Ready"), all_ready, "{}", summary(&status, 80));
         }
+        let mut status = cluster();
+        status.vitals.not_ready = vec![status.node.name.clone(), "forgotten".to_owned()];
+        assert!(headline(&status).ends_with("; forgotten is not Ready"), "{}", headline(&status));
     }
 
     #[test]

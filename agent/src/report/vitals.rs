@@ -19,6 +19,9 @@ pub struct StatusVitals {
     /// Parts of Kubernetes that have stopped working, such as `kube-scheduler`, and for how many seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, u64>,
+    /// The Nodes that Kubernetes does not list as Ready, as a server sees them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_ready: Vec<String>,
     /// How often this machine was damaged and repaired in the last week.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repairs: Option<usize>,

@@ -261,6 +261,7 @@ mod tests {
             deleting: false,
             version: String::new(),
             boot_id: String::new(),
+            reported: None,
             not_ready: Default::default(),
             pods: Vec::new(),
             labels: Default::default(),

@@ -224,6 +224,7 @@ mod tests {
             deleting: false,
             version: String::new(),
             boot_id: String::new(),
+            reported: None,
             not_ready: None,
             pods: Vec::new(),
             labels: std::collections::BTreeMap::new(),

@@ -11,7 +11,7 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
-use crate::types::Known;
+use crate::types::{Known, NodeReady};
 
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -26,6 +26,9 @@ pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
     lacking: BTreeMap<Lacking, Duration>,
+    not_ready: Vec<String>,
+    /// When the Nodes are listed again.
+    nodes_due: Duration,
     /// The latest renewal of each component's Lease, and when it was first seen.
     beats: BTreeMap<&'static str, (String, Duration)>,
 }
@@ -102,6 +105,7 @@ impl VitalsSeen {
         StatusVitals {
             etcd,
             datastore: None,
+            not_ready: self.not_ready.clone(),
             repairs: None,
             lacking: lacking.collect(),
             idle: idle.collect(),
@@ -139,6 +143,15 @@ impl Sensor for Vitals {
                 seen.record_beat(now, part, renewed);
             }
         });
+        if let Some(api) = kube.yes().filter(|_| now >= output.peek(|seen| seen.nodes_due)) {
+            let nodes = api.nodes("").await.unwrap_or_default();
+            output.amend(|seen| {
+                // One Node a second on average, so that a large cluster's API is not kept busy.
+                seen.nodes_due = now + Duration::from_secs(nodes.len() as u64);
+                let not_ready = nodes.iter().filter(|node| node.ready != Known::Yes(NodeReady::Ready));
+                seen.not_ready = not_ready.map(|node| node.name.clone()).collect();
+            });
+        }
         CHECK_INTERVAL
     }
 }

@@ -86,6 +86,7 @@ fn node(ready: Known<NodeReady>) -> Known<NodeInfo> {
         deleting: false,
         version: String::new(),
         boot_id: String::new(),
+        reported: None,
         not_ready: None,
         pods: Vec::new(),
         labels: std::collections::BTreeMap::new(),
@@ -211,4 +212,17 @@ fn a_ready_condition_from_before_the_boot_does_not_count() {
     assert_eq!(ready_in(&node, Some(&"old".to_owned())), Known::Yes(true));
     assert_eq!(ready_in(&node, None), Known::Yes(true));
     assert!(matches!(ready_in(&node, Some(&"new".to_owned())), Known::Unknown(_)));
+}
+
+#[test]
+fn a_ready_condition_from_before_this_start_of_k3s_does_not_count() {
+    let node = serde_json::json!({ "metadata": { "name": "node1" }, "status": { "conditions": [
+        { "type": "Ready", "status": "True", "lastHeartbeatTime": "1970-01-01T00:01:40Z" },
+    ] } });
+    let counts = |age, now| {
+        let node = since_start(serde_json::from_value(node.clone()).unwrap(), age, now);
+        ready_in(&node, None) == Known::Yes(true)
+    };
+    assert!(!counts(Some(9), 110) && !counts(Some(59), 200));
+    assert!(counts(Some(10), 110) && counts(Some(60), 200) && counts(None, 200));
 }

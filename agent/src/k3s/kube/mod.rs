@@ -78,6 +78,8 @@ pub struct NodeInfo {
     pub version: String,
     /// The boot of its machine in which its kubelet last reported. Empty before the first report.
     pub boot_id: String,
+    /// When its kubelet last wrote the Ready condition, in UTC by that machine's clock.
+    pub reported: Option<String>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
     /// The networks that it has for pods.
@@ -139,7 +141,9 @@ struct System {
 
 impl From<NodeObject> for NodeInfo {
     fn from(node: NodeObject) -> Self {
-        let ready = match node.status.conditions.iter().find(|condition| condition.kind == "Ready") {
+        let condition = node.status.conditions.iter().find(|condition| condition.kind == "Ready");
+        let reported = condition.and_then(|condition| condition.reported.clone());
+        let ready = match condition {
             None => Known::Absent,
             Some(condition) => Known::Yes(match condition.status.as_str() {
                 "True" => NodeReady::Ready,
@@ -170,6 +174,7 @@ impl From<NodeObject> for NodeInfo {
             deleting: node.metadata.deletion_timestamp.is_some(),
             version: node.status.node_info.kubelet_version,
             boot_id: node.status.node_info.boot_id,
+            reported,
             not_ready,
             pods: node.spec.pods,
             taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),

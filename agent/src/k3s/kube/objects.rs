@@ -61,4 +61,6 @@ pub(crate) struct Condition {
     pub reason: String,
     #[serde(default)]
     pub message: String,
+    #[serde(rename = "lastHeartbeatTime")]
+    pub reported: Option<String>,
 }
