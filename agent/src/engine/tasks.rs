@@ -8,7 +8,7 @@
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
-//! | k3s's files | `k3s/repair.rs` | while k3s is not Ready | 1 s to 2 min | |
+//! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | search for backups | `backup/probes.rs` | with a store, and without a cluster | 20 s | |
 //! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |

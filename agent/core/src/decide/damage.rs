@@ -15,11 +15,10 @@ use super::pause;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, discards};
 use super::rules::{Case, Says};
 use crate::backup::made_at;
-use crate::config::HealingMode;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::k3s::damage::DamagedFile;
 use crate::ledger::Record;
-use crate::types::{Datastore, Known, Phase, Rule, Why};
+use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 
 /// The most repairs in an hour.
 const MOST_REPAIRS: usize = 3;
@@ -28,18 +27,18 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// A start of k3s, and its restart after a hang, get this long even if the grace is shorter.
 const SHORTEST_GRACE: Duration = Duration::from_secs(240);
 
-fn describe(file: &DamagedFile) -> String {
+pub(super) fn describe(file: &DamagedFile) -> String {
     format!("{} {}", file.path.display(), file.fault)
 }
 
 /// Why Muster only reports now.
-fn holds_back(case: &Case<'_>) -> Option<Cow<'static, str>> {
-    if case.settings.healing.mode == HealingMode::Off {
+pub(super) fn holds_back(seen: &Observed) -> Option<Cow<'static, str>> {
+    if seen.k3s.damage.only_reports {
         return Some("Muster changes nothing, because healing.mode is \"off\"".into());
     }
-    let is_spent = case.seen.k3s.damage.recent_repairs >= MOST_REPAIRS;
+    let is_spent = seen.k3s.damage.recent_repairs >= MOST_REPAIRS;
     let spent = "three repairs have not helped, so the next waits for an hour. Check the disk: dmesg";
-    pause::holds(case.seen).or_else(|| is_spent.then(|| spent.into()))
+    pause::holds(seen).or_else(|| is_spent.then(|| spent.into()))
 }
 
 fn phase(seen: &Observed) -> Phase {
@@ -59,7 +58,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<Says> {
         1 => format!("{}, and 1 more file is damaged", describe(first)),
         more => format!("{}, and {more} more files are damaged", describe(first)),
     };
-    if let Some(next) = holds_back(case) {
+    if let Some(next) = holds_back(seen) {
         return Says::note(Why::new(Rule::FilesDamaged, detail, next));
     }
     let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
@@ -78,7 +77,7 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let detail = format!("k3s runs, and has not answered for {} s", hung.as_secs());
-    if let Some(next) = holds_back(case) {
+    if let Some(next) = holds_back(seen) {
         return Says::note(Why::new(Rule::K3sHangs, detail, next));
     }
     let why = Why::new(Rule::K3sHangs, detail, "Muster restarts it");
@@ -94,6 +93,13 @@ pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
     let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
     let in_files = seen.k3s.damage.of_etcd().map(describe);
     in_files.or_else(|| seen.k3s.has_trouble(Rule::K3sEtcdLogBehind).then(behind))
+}
+
+/// The end of etcd's log, unless it has lost entries.
+pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
+    let is_cut = seen.k3s.damage.files.iter().any(DamagedFile::is_etcd_log)
+        || seen.k3s.has_trouble(Rule::K3sEtcdLogBehind);
+    seen.heal.own.log.filter(|_| !is_cut)
 }
 
 /// Gives up a damaged member of etcd, and joins again under the same name.
@@ -144,11 +150,11 @@ fn repaired(case: &Case<'_>, mut plan: Plan) -> Plan {
 
 /// Whether this server may move its data aside now, or what happens instead.
 fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
-    let Case { seen, settings, .. } = *case;
+    let seen = case.seen;
     let find = |one| if one == Hazard::Needed { is_needed(case) } else { hazard(seen, one) };
     match admit(Operation::Rejoin, Moment::Act, find) {
         Err(refusal) => Err(refusal.why.next),
-        Ok(()) if settings.healing.mode == HealingMode::Off => {
+        Ok(()) if seen.k3s.damage.only_reports => {
             Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
                 .into())
         }
@@ -204,12 +210,15 @@ fn without_quorum(seen: &Observed) -> String {
             return "waits until the other servers serve. If they are off, start them".to_owned();
         }
         Some(name) => {
+            let backup = newest_backup(seen).map_or_else(String::new, |backup| format!(" {backup}."));
             format!(
-                "Too few servers have whole data. To continue with that of {name}, run there: muster recover"
+                "Too few servers have whole data.{backup} To continue with the data of {name}, run there: muster recover"
             )
         }
         None => match newest_backup(seen) {
-            Some(backup) => format!("No other server has the data. {backup}"),
+            Some(backup) => format!(
+                "No other server has the data. {backup}. To go back to it: muster recover --from latest"
+            ),
             None => "No other server has the data, and no backup is known. Copy this disk before you try \
                      anything: docs/recovery.md#a-damaged-machine"
                 .to_owned(),
@@ -224,9 +233,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
     let all = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([&here.own]);
     let (made, id) = all.filter_map(|one| Some((made_at(&one.newest)?, &one.newest))).max()?;
     let minutes = here.now_unix.saturating_sub(made).max(0) / 60;
-    Some(format!(
-        "The newest backup is {id}, {minutes} min old. To go back to it: muster recover --from latest"
-    ))
+    Some(format!("The newest backup is {id}, {minutes} min old"))
 }
 
 /// Why this machine is not chosen as a server.

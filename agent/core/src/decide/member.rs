@@ -11,10 +11,10 @@ use super::plan::{
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, Says, Step, first};
 use super::{by_hand, damage, database, drill, leaves};
-use crate::config::Settings;
+use crate::config::{HealingMode, Settings};
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
-use crate::types::{Phase, Rule, Why};
+use crate::types::{Datastore, Phase, Rule, Why};
 
 /// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
 /// coming back.
@@ -210,6 +210,10 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
+    let heals = case.settings.healing.mode != HealingMode::Off && seen.datastore() == Datastore::Etcd;
+    if heals && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
+        return None;
+    }
     // One change at a time: a leaving member counts as live until it is gone.
     let going = |node: &NodeSeen| node.deleting && node.name != newcomer.name;
     if nodes.iter().any(|node| going(node) && quorum::may_go(members, &node.name)) {

@@ -8,7 +8,7 @@ pub mod address;
 pub mod adoption;
 mod backups;
 mod by_hand;
-mod damage;
+pub(crate) mod damage;
 mod database;
 mod drill;
 mod firewall;

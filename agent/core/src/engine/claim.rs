@@ -55,7 +55,7 @@ pub fn build_claim(
         register: (!certified).then(|| record.register.clone()),
         proposal: record.proposal.clone().filter(|_| !certified),
         certificate: record.certificate.clone(),
-        log: seen.heal.own.log.filter(|_| server),
+        log: crate::decide::damage::whole_log(seen).filter(|_| server),
         no_vote: seen.no_vote(record),
         annulment: record.annulment.clone(),
         recovery: record.recovery.clone(),

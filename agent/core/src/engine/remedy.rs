@@ -62,9 +62,10 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
     if let Remedy::RemoveMember { address, .. } = remedy {
+        let may_be_new = |node: &NodeSeen| node.is_ready() || !(node.held.volumes || node.is_left_behind());
         // A Node that is stuck in deletion no longer represents a machine.
         return match node {
-            Some(node) if !node.deleting && (node.is_ready() || !node.held.volumes) => {
+            Some(node) if !node.deleting && may_be_new(&node) => {
                 Outcome::Refused(format!("there is a Node named {name}"))
             }
             _ => remove_member(ops, name, Some(*address)).await,
@@ -231,6 +232,7 @@ mod tests {
         let free =
             |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
         let unread = || Known::unknown("the Node", "no answer");
+        let with = |ready| node(false, false).map(|node| NodeSeen { ready: Known::Yes(ready), ..node });
         // Columns: remedy, its Node, whether it was drained, expected steps.
         let cases: &[(Remedy, Known<NodeSeen>, bool, &[&str])] = &[
             (remove("u1"), node(false, false), false, &["delete u1"]),
@@ -240,7 +242,8 @@ mod tests {
             (remove("u1"), unread(), false, &[]),
             (member_of(3), Known::Absent, false, &["remove 33"]),
             (member_of(3), node(false, true), false, &["remove 33"]),
-            (member_of(3), node(false, false), false, &[]),
+            (member_of(3), with(NodeReady::Unheard("silent".into())), false, &["remove 33"]),
+            (member_of(3), with(NodeReady::NotReady), false, &[]),
             (member_of(4), Known::Absent, false, &[]),
             (member_of(3), unread(), false, &[]),
             (demote("u1"), node(true, false), false, &["drain"]),

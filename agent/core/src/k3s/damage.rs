@@ -12,10 +12,16 @@ pub struct DamagedFile {
     pub is_etcd: bool,
 }
 
+impl DamagedFile {
+    pub fn is_etcd_log(&self) -> bool {
+        self.path.ends_with("member/wal")
+    }
+}
+
 /// The state of this machine's files, and its past repairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DamageSeen {
-    /// Checked only while k3s does not work.
+    /// While k3s is Ready, only its programs are checked.
     pub files: Vec<DamagedFile>,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
@@ -23,6 +29,8 @@ pub struct DamageSeen {
     pub times_damaged: usize,
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
+    /// Whether healing is off.
+    pub only_reports: bool,
 }
 
 impl DamageSeen {

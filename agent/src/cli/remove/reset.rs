@@ -136,6 +136,8 @@ async fn gives_up(
     }
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
+    // A copy of a machine must not be able to take the original's Node.
+    fs::remove(&crate::k3s::data::damage::password_copy(paths))?;
     discard::perform(&moves)?;
     Ok(Ok(moves))
 }

@@ -74,7 +74,7 @@ pub(super) struct K3s {
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when that check has run, and what it reads.
     checked: Option<(Duration, Scope)>,
-    password_copied: bool,
+    only_reports: bool,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     /// How long the last plan waited.
@@ -137,7 +137,7 @@ impl K3s {
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             checked: None,
-            password_copied: false,
+            only_reports: settings.healing.mode == crate::config::HealingMode::Off,
             facts: None,
             tick: Duration::ZERO,
             certificates: None,

@@ -9,6 +9,7 @@ use crate::edge::{clock, fs};
 use crate::engine::Outcome;
 use crate::k3s::config::spec::K3sSpec;
 use crate::k3s::config::{own, place, render};
+use crate::k3s::data::damage;
 use crate::k3s::release::fetch::{AskVersion, RunBinary};
 use crate::k3s::secrets::encryption::EncryptionApi;
 use crate::k3s::service::foreign_service;
@@ -37,6 +38,9 @@ impl K3s {
             Err(_) if runs => return Ok(Outcome::AlreadySo),
             Err(fault) => return Err(fault.into()),
         };
+        if spec.role == K3sRole::Server && !runs {
+            damage::restore_password(&self.paths)?;
+        }
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec, &self.paths);
         let unit_path = unit.path.clone();

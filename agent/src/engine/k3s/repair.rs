@@ -1,4 +1,4 @@
-//! Checks k3s's files in the background while k3s does not work, repairs them, and remembers the repairs.
+//! Checks k3s's files in the background, repairs them, and remembers the repairs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::types::{Known, Rule, Why, chain};
 /// k3s writes most files in place, so a finding counts only if the next check has it, too.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
+const READY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How long a k3s that has not crashed may start before the large files are read.
 const START_TIME: Duration = Duration::from_secs(60);
 const HOUR: i64 = 3_600;
@@ -69,7 +70,11 @@ impl Sensor for FileCheck {
             output.publish(found.clone());
         }
         self.last = found;
-        self.interval = if is_confirmed { LONGEST_INTERVAL.min(self.interval * 2) } else { CONFIRM_DELAY };
+        self.interval = match is_confirmed {
+            false => CONFIRM_DELAY,
+            true if self.scope.ready && self.last.is_empty() => READY_INTERVAL,
+            true => LONGEST_INTERVAL.min(self.interval * 2),
+        };
         self.interval
     }
 }
@@ -80,7 +85,7 @@ async fn find(paths: &Paths, scope: Scope) -> Vec<DamagedFile> {
 }
 
 impl K3s {
-    /// Runs the check while this machine's k3s should work and does not. A healthy start reads only small files.
+    /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
     pub(crate) fn check_files(&mut self, now: Duration, record: &Record) {
         let Some(facts) = self.facts() else { return };
         let is_ready = facts.node_ready() == Known::Yes(true);
@@ -88,15 +93,16 @@ impl K3s {
         let unit = role.and_then(|role| facts.unit(role).yes());
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
-        let checks = role.is_some() && !is_ready && !is_left_alone;
-        let (since, before) = self.checked.filter(|_| checks).unwrap_or((now, Scope::default()));
-        let large = before.large || has_crashed || now.saturating_sub(since) >= START_TIME;
-        let scope = Scope { server: record.is_member_server(), large };
-        if scope != before {
+        let checks = role.is_some() && !is_left_alone;
+        let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
+        let (since, before) = same_state.unwrap_or((now, Scope::default()));
+        let large = before.large || has_crashed && !is_ready || now.saturating_sub(since) >= START_TIME;
+        let scope = Scope { server: record.is_member_server(), large, ready: is_ready };
+        let last = std::mem::replace(&mut self.checked, checks.then_some((since, scope)));
+        let is_new = last != self.checked;
+        if is_new {
             self.file_check.stop();
         }
-        let is_new_state =
-            std::mem::replace(&mut self.checked, checks.then_some((since, scope))).is_some() != checks;
         let paths = &self.paths;
         self.file_check.run_if(checks, || FileCheck {
             paths: paths.clone(),
@@ -105,8 +111,8 @@ impl K3s {
             interval: CONFIRM_DELAY,
         });
         if is_ready
-            && role.is_some()
-            && (is_new_state || !std::mem::replace(&mut self.password_copied, true))
+            && checks
+            && is_new
             && let Err(error) = damage::copy_password(paths)
         {
             tracing::warn!(error = %chain(&error), "the node's password could not be copied");
@@ -123,6 +129,7 @@ impl K3s {
             files: self.file_check.get(now),
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
+            only_reports: self.only_reports,
             is_read_only: self.checked.is_some() && data.is_ok_and(|data| is_read_only(&data)),
         }
     }

@@ -55,6 +55,8 @@ pub struct Scope {
     pub server: bool,
     /// The large files, too: etcd's data and the programs.
     pub large: bool,
+    /// k3s is Ready, so it has read all its files but the programs that it runs later, such as `runc`.
+    pub ready: bool,
 }
 
 /// Whether the content of a small file is whole.
@@ -62,6 +64,10 @@ type IsWhole = fn(&[u8]) -> bool;
 
 pub fn find(paths: &Paths, scope: Scope) -> Vec<DamagedFile> {
     let data = &paths.data_dir;
+    if scope.ready {
+        let damaged = |(path, fault)| DamagedFile { path, fault, is_etcd: false };
+        return programs(&data.join("data"), scope.large).map(damaged).collect();
+    }
     let small = small_files(paths, scope).into_iter().filter_map(|(path, is_whole)| {
         let content = read(&path)?;
         let fault = if content.is_empty() { "is empty" } else { "is cut short or overwritten" };
@@ -144,7 +150,7 @@ fn is_pem(bytes: &[u8]) -> bool {
     is_text(bytes) && begun > 0 && whole == begun
 }
 
-fn password_copy(paths: &Paths) -> PathBuf {
+pub fn password_copy(paths: &Paths) -> PathBuf {
     paths.node_password().with_file_name("password-copy")
 }
 
@@ -155,6 +161,16 @@ pub fn copy_password(paths: &Paths) -> Result<(), FsError> {
     match password.filter(|own| is_text(own) && read(&copy).as_ref() != Some(own)) {
         Some(own) if self::password(paths).is_none() => fs::write_atomic(&copy, &own, 0o600),
         _ => Ok(()),
+    }
+}
+
+/// Gives a server that joins again the password with which its Node is known. An agent gets a new one, so that
+/// a Node with a server's labels is replaced.
+pub fn restore_password(paths: &Paths) -> Result<(), FsError> {
+    let path = paths.node_password();
+    match fs::known_there(&path).is_absent().then(|| original(paths, &path)).flatten() {
+        Some(password) => fs::write_atomic(&path, &password, 0o600),
+        None => Ok(()),
     }
 }
 
@@ -223,9 +239,17 @@ fn containerd(directory: &Path) -> Option<(PathBuf, &'static str)> {
 fn etcd(data: &Path) -> Option<(PathBuf, &'static str)> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join("server/db/etcd/member/wal"));
     fs::known_there(&log).assume_absent("other rules handle a server without data")?;
-    if is_broken_database(&database) {
-        return Some((database, "fails its check"));
+    let misfit = misfit(database.clone(), log);
+    // The log comes first, because a recovery trusts the end of a log that is not reported.
+    match misfit {
+        Some((ref path, _)) if *path != database => misfit,
+        _ if is_broken_database(&database) => Some((database, "fails its check")),
+        _ => misfit,
     }
+}
+
+/// The one of etcd's database and log that lacks what the other needs.
+fn misfit(database: PathBuf, log: PathBuf) -> Option<(PathBuf, &'static str)> {
     // The snapshots come first, then the database, then the log: each is at least as new as the one before.
     let snapshots: Vec<PathBuf> = entries(fs::directory_of(&database)).collect();
     let index =
@@ -234,11 +258,12 @@ fn etcd(data: &Path) -> Option<(PathBuf, &'static str)> {
     let is_received = snapshots.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
     let applied = match open(&database) {
         Ok(opened) => {
-            opened.buckets().ok()?;
+            let unread = if opened.buckets().is_ok() { 0 } else { snapshot };
             let index = value(&opened, "meta", "consistent_index").and_then(|bytes| bytes.try_into().ok());
-            index.map_or(0, u64::from_be_bytes)
+            index.map_or(unread, u64::from_be_bytes)
         }
         Err(BoltError::Io(error)) if error.kind() == ErrorKind::NotFound => 0,
+        Err(BoltError::Damaged(_)) => snapshot,
         Err(_) => return None,
     };
     if applied < snapshot && !is_received {
@@ -255,7 +280,8 @@ fn programs(directory: &Path, large: bool) -> impl Iterator<Item = (PathBuf, &'s
         let sums = fs::known_text(&bin.join(".sha256sums")).assume_absent(UNREAD).unwrap_or_default();
         sums.lines().filter_map(|line| line.split_once(' ')).any(|(wanted, file)| {
             let path = bin.join(file.trim_start());
-            let is_due = fs::known_metadata(&path).yes().is_some_and(|file| large || file.len() == 0);
+            let is_due =
+                fs::known_metadata(&path).assume_absent(UNREAD).is_some_and(|file| large || file.len() == 0);
             is_due && wanted.len() == 64 && checksum(&path).is_ok_and(|sum| sum != wanted)
         })
     };

@@ -1,6 +1,6 @@
 //! Machines that boot with damaged files.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
@@ -37,7 +37,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the only server has a damaged etcd: no data moves, and it names the backup and the command that restores it",
         only_server,
     ),
-    Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it", hang).long(),
+    Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it; then a program is damaged while it serves", hang).long(),
+    Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both", replaced).long(),
+    Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
 
 const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev/null; true";
@@ -119,16 +121,23 @@ fn heals(ctx: &mut Context, lab: &Lab, hosts: &[Host], booted: Instant, fact: &s
     ctx.formed(lab, &lab.hosts, lab.hosts.len().min(3), 60).map(drop)
 }
 
+/// A Node that keeps its uid has kept its labels, its taints and its pods.
+fn node_uid(server: &Host, host: &Host) -> Result<serde_json::Value> {
+    let node = server.shell(&format!("kubectl get node {} -o json", host.name))?;
+    Ok(serde_json::from_str::<serde_json::Value>(&node)?["metadata"]["uid"].clone())
+}
+
+fn has_event(ctx: &Context, server: &Host, text: &str) -> Result<()> {
+    ctx.until("an Event tells of the repair", 30, || {
+        let events = server.shell("kubectl get --raw /api/v1/namespaces/default/events")?;
+        Ok(events.contains(text).then_some(()))
+    })
+}
+
 fn files(ctx: &mut Context) -> Result<()> {
     let lab = cluster(ctx)?;
     let hosts = [with_role(&lab, "server")?, with_role(&lab, "agent")?];
-    let identities = || {
-        let uid = |host: &Host| -> Result<serde_json::Value> {
-            let node = hosts[0].shell(&format!("kubectl get node {} -o json", host.name))?;
-            Ok(serde_json::from_str::<serde_json::Value>(&node)?["metadata"]["uid"].clone())
-        };
-        hosts.iter().map(uid).collect::<Result<Vec<_>>>()
-    };
+    let identities = || hosts.iter().map(|host| node_uid(&hosts[0], host)).collect::<Result<Vec<_>>>();
     let before = identities()?;
     let booted = boot_with(&lab, &hosts, &[], Harm::Empty)?;
     heals(ctx, &lab, &hosts, booted, "undamaged")?;
@@ -152,10 +161,7 @@ fn files(ctx: &mut Context) -> Result<()> {
         }
     }
     ensure!(identities()? == before && hosts[0].shell(DISCARDED)?.is_empty(), "more was replaced than files");
-    ctx.until("an Event tells of the repair", 30, || {
-        let events = hosts[0].shell("kubectl get --raw /api/v1/namespaces/default/events")?;
-        Ok(events.contains("Repaired").then_some(()))
-    })?;
+    has_event(ctx, &hosts[0], "moves the damaged files aside")?;
     has_lost_nothing(ctx, &lab, &["first"])
 }
 
@@ -167,12 +173,15 @@ fn etcd(ctx: &mut Context) -> Result<()> {
         let hosts = [with_role(&lab, "server")?];
         hosts[0].unlink(REPAIRS);
         write(&hosts[0], fact)?;
+        let before = node_uid(&hosts[0], &hosts[0])?;
         let booted = boot_with(&lab, &hosts, &[pattern], harm)?;
         heals(ctx, &lab, &hosts, booted, fact)?;
         ensure!(!hosts[0].shell(DISCARDED)?.is_empty(), "the damaged data was not kept");
+        ensure!(node_uid(&hosts[0], &hosts[0])? == before, "its Node was replaced");
         last = Some(hosts);
     }
     let hosts = last.context("no round")?;
+    has_event(ctx, &hosts[0], "joins again under the same name")?;
     let booted = boot_with(&lab, &hosts, &[ETCD_DATABASE], Harm::CutShort)?;
     heals(ctx, &lab, &hosts, booted, "again")?;
     ensure!(
@@ -210,7 +219,19 @@ fn two_servers(ctx: &mut Context) -> Result<()> {
     }
     let recover = |host: &Host| host.shell(&format!("muster recover --survivor {} --yes", host.name));
     ensure!(recover(&damaged[0]).is_err(), "a damaged server may be the survivor");
-    recover(&whole)?;
+    let outlook = ctx.until("the whole server knows of the damage", 30, || {
+        let text = whole.shell("muster recover; true")?;
+        let is_decided = text.contains("To do it") || text.contains("may have acknowledged");
+        Ok(is_decided.then_some(text))
+    })?;
+    if outlook.contains("To do it") {
+        recover(&whole)?;
+    } else {
+        // The power cut came before this server had the last entry, which k3s wrote for itself.
+        let names = format!("{},{}", damaged[0].name, damaged[1].name);
+        ctx.fact("given_up", names.clone());
+        whole.shell(&format!("muster recover --survivor {} --destroyed {names} --yes", whole.name))?;
+    }
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     has_lost_nothing(ctx, &lab, &["first", "latest"])
 }
@@ -234,6 +255,59 @@ fn hang(ctx: &mut Context) -> Result<()> {
     ctx.until("Muster restarts k3s", 180, || Ok(server.path(REPAIRS).exists().then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     ctx.fact_seconds("healed_seconds", frozen);
+    // The stand-in unpacks no programs.
+    if damage::apply(server, &["/var/lib/rancher/k3s/data/*/bin/runc"], Harm::Overwritten)? > 0 {
+        server.shell("systemctl restart muster")?;
+        ctx.until("k3s has unpacked itself again", 60, || {
+            let whole = "cd /var/lib/rancher/k3s/data/current/bin && sha256sum --quiet -c .sha256sums";
+            Ok(server.shell(whole).ok())
+        })?;
+        ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    }
+    Ok(())
+}
+
+fn replaced(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(2).up()?;
+    let useless = with_role(&lab, "server")?;
+    write(&useless, "first")?;
+    useless.shell(
+        "mkdir -p /etc/systemd/system/k3s.service.d && cd /etc/systemd/system/k3s.service.d && \
+         printf '[Service]\\nExecStartPre=/bin/false\\n' > never.conf && systemctl daemon-reload && \
+         systemctl restart --no-block k3s",
+    )?;
+    ctx.until("the useless server becomes an agent", 300, || Ok((role(&useless) == "agent").then_some(())))?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    ensure!(!useless.shell(DISCARDED)?.is_empty(), "its data was not kept");
+
+    let failing = with_role(&lab, "server")?;
+    failing.shell(
+        "cd /var/lib/rancher && mount --bind k3s k3s && mount -o remount,bind,ro k3s && \
+         systemctl kill --kill-whom=main --signal=KILL k3s",
+    )?;
+    ctx.until("it says that its disk may be failing", 60, || {
+        Ok(failing.shell("muster why; true")?.contains("disk may be failing").then_some(()))
+    })?;
+    let others: Vec<Host> = lab.hosts.iter().filter(|host| host.index != failing.index).cloned().collect();
+    ctx.formed(&lab, &others, 3, 180)?;
+    let mut servers = others.iter().filter(|host| role(host) == "server");
+    servers.try_for_each(|server| server.shell("kubectl get pod first -o json").map(drop))
+}
+
+fn founder(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().start()?;
+    let (host, etcd) = (&lab.hosts[0], "/var/lib/rancher/k3s/server/db/etcd");
+    let log = host.path(&format!("{etcd}/member/wal"));
+    ctx.until_every(Duration::from_millis(10), "etcd starts", 60, || Ok(log.exists().then_some(())))?;
+    host.power_cut()?;
+    // The stand-in saves its keys too soon to be interrupted every time.
+    damage::apply(host, &[&format!("{etcd}/standin-bootstrap*")], Harm::Empty)?;
+    lab.start(&lab.hosts)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ensure!(
+        host.shell("muster log -v")?.contains("nobody has voted for it"),
+        "its first cluster has started"
+    );
     Ok(())
 }
 

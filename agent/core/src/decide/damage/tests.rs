@@ -31,6 +31,12 @@ fn with_damage(mut seen: Observed, is_etcd: bool) -> Observed {
     seen
 }
 
+fn without_healing(seen: &Observed) -> Observed {
+    let mut seen = seen.clone();
+    seen.k3s.damage.only_reports = true;
+    seen
+}
+
 fn repairs(plan: &Plan) -> bool {
     plan.acts.iter().any(|act| matches!(act, Act::Repair { .. }))
 }
@@ -41,19 +47,29 @@ fn moves_data(plan: &Plan) -> bool {
 
 #[test]
 fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
-    let (ours, mut off) = (settings(&[]), settings(&[]));
-    off.healing.mode = HealingMode::Off;
+    let ours = settings(&[]);
     let seen = with_damage(unwell(3, &ours).0, false);
     let plan = decide(&seen, &ours);
     assert!(rule(&plan) == "files-damaged" && repairs(&plan) && !moves_data(&plan), "{plan:?}");
     let (mut paused, mut spent, mut stopped) = (seen.clone(), seen.clone(), seen.clone());
     heal_of(&mut paused).pause = pause();
     spent.k3s.damage.recent_repairs = MOST_REPAIRS;
-    for plan in [decide(&seen, &off), decide(&paused, &ours), decide(&spent, &ours)] {
+    for plan in [decide(&without_healing(&seen), &ours), decide(&paused, &ours), decide(&spent, &ours)] {
         assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
     }
     stopped.k3s.stopped_by_hand = true;
     assert!(!repairs(&decide(&stopped, &ours)));
+}
+
+#[test]
+fn a_server_that_is_ready_repairs_a_program_only_in_its_turn() {
+    let ours = settings(&[]);
+    let mut seen = with_damage(unwell(3, &ours).0, false);
+    (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(true));
+    (seen.k3s.server_unit, seen.k3s.members) = (Known::Yes(UnitSeen::Active), seen.members.clone());
+    let plan = decide(&seen, &ours);
+    assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
+    assert!(crate::decide::heal::is_due(&seen) && !crate::decide::heal::is_due(&without_healing(&seen)));
 }
 
 #[test]
@@ -86,16 +102,18 @@ fn etcds_data_moves_only_while_a_majority_serves_and_no_other_server_is_in_troub
                 "{servers} {states} {plan:?}"
             );
             assert_eq!(rule(&plan), "data-damaged");
+            let whole = (2..=servers).filter(|n| state(*n) != 2).count();
+            let advises_start = plan.why.iter().any(|why| why.next.starts_with("start "));
+            assert!(!advises_start || whole > usize::from(servers) / 2, "{plan:?}");
         }
     }
 }
 
 #[test]
 fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_members() {
-    let (ours, mut off) = (settings(&[]), settings(&[]));
-    off.healing.mode = HealingMode::Off;
+    let ours = settings(&[]);
     let seen = with_damage(unwell(3, &ours).0, true);
-    assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&seen, &off)));
+    assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&without_healing(&seen), &ours)));
     let changes: [fn(&mut Observed); 5] = [
         |seen| heal_of(seen).pause = pause(),
         |seen| heal_of(seen).restart.settings.tried = Some(seen.now),

@@ -261,6 +261,13 @@ fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Wh
         let why = Why::new(Rule::MemberWithoutNode, said, next);
         return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
     };
+    if let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
+        && healer.live().any(|claim| node.is_kept_for(claim))
+    {
+        let why =
+            Why::new(Rule::ServerRemoved, said, "etcd removes its member; it joins again and keeps its Node");
+        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+    }
     // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
     if one.verdict == Verdict::Dead && node.held.volumes {
         let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd) else {

@@ -39,6 +39,11 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         voters.len(),
         missing.join("; ")
     );
+    let no_votes = seen.live().map(|claim| claim.no_vote).chain([seen.no_vote(&seen.record)]);
+    if no_votes.filter(|cause| *cause == Some(NoVote::Damaged)).count() + needed > voters.len() {
+        let next = "too few have whole data. On a server that has it: muster recover. Muster changes nothing by itself";
+        return Some(Why::new(Rule::QuorumLost, detail, next));
+    }
     let next = format!(
         "start {} of them. Only if they are destroyed: muster recover. Muster changes nothing by itself",
         needed - there

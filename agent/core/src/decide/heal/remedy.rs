@@ -16,8 +16,7 @@ pub enum Remedy {
         address: Option<IpAddr>,
         evidence: Vec<String>,
     },
-    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay for its
-    /// volumes.
+    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay.
     RemoveMember {
         name: String,
         /// The address of its peer URL.

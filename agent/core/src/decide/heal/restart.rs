@@ -29,10 +29,10 @@ use super::self_upgrade::other_muster;
 use super::settings::{restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
-use crate::decide::adoption;
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan};
 use crate::decide::ready::lacks_binary;
+use crate::decide::{adoption, damage};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -41,6 +41,7 @@ use crate::types::{Known, Rule, Why};
 /// The reasons for a restart, in display order.
 const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
     certificates_end,
+    program_damaged,
     settings_changed,
     other_release,
     keys_change,
@@ -147,6 +148,21 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
     }
     let turn = seen.heal.turn.yes().and_then(|holder| holder.until).is_some_and(|until| seen.now < until);
     (!turn).then(|| "waits for its turn: one server goes at a time".into())
+}
+
+/// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
+fn program_damaged(seen: &Observed, role: Role) -> Option<Due> {
+    let detail = damage::describe(seen.k3s.damage.files.first().filter(|_| seen.is_ready(role))?);
+    let cure = "Muster moves it aside, and restarts k3s";
+    Some(Due {
+        operation: Operation::Restart,
+        rule: Rule::FilesDamaged,
+        act: Some(Act::Repair { role, why: Why::new(Rule::FilesDamaged, detail.clone(), cure) }),
+        detail,
+        cure,
+        hold: damage::holds_back(seen),
+        patience: Patience::All,
+    })
 }
 
 /// How many seconds before its certificates expire k3s is restarted. Any restart in their last 120 days

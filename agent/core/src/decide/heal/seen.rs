@@ -105,6 +105,15 @@ impl NodeSeen {
     pub fn is_left_behind(&self) -> bool {
         matches!(self.ready, Known::Yes(NodeReady::Unheard(_)))
     }
+
+    /// Whether its own machine has given up its data and may become a server again. The Node then stays, with
+    /// its labels, taints and pods, and only its member of etcd is replaced.
+    pub fn is_kept_for(&self, claim: &crate::gossip::Claim) -> bool {
+        let is_its_machine = self.identity.as_deref() == Some(claim.owner.as_str())
+            && self.name == claim.name
+            && self.addresses.contains(&claim.address);
+        is_its_machine && claim.role == crate::gossip::Role::Undecided && claim.eligible
+    }
 }
 
 /// The request that `muster leave` left for the agent.

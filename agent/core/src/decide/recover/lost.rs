@@ -65,6 +65,8 @@ pub struct Witness {
     pub server: bool,
     /// Whether it claims to be an agent, or removed from etcd. Its member then never votes again.
     pub out: bool,
+    /// Whether it claims that its etcd data is damaged. Its log may still be the newest.
+    pub is_damaged: bool,
     /// Whether it claims that its etcd member votes.
     pub votes: bool,
     /// The end of etcd's log on its disk, if it reports that.
@@ -157,6 +159,14 @@ pub enum NotLost {
         .0.join(",")
     )]
     Unconfirmed(Vec<String>),
+    /// These voters are a majority, and each may have entries that this server lacks.
+    #[error(
+        "{} may have acknowledged writes that this server lacks, and their data is damaged. To continue without \
+         those writes, add --destroyed {}",
+        .0.join(", "),
+        .0.join(",")
+    )]
+    Behind(Vec<String>),
     #[error(
         "the voters were never listed on this machine: run this on a server that knows them, or read about \
          --although-they-may-return in muster recover --help"
@@ -187,11 +197,11 @@ pub struct Outlook {
 impl Outlook {
     /// Evaluates the known facts about the voters.
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
-        let judge = |may_return| lost(own, voters, others, &BTreeSet::new(), may_return);
-        let Lost { silent, living } = judge(true).unwrap_or_default();
+        let all = voters.keys().cloned().collect();
+        let Lost { silent, living } = lost(own, voters, others, &all, true).unwrap_or_default();
         let moved = moved(own, voters, others).into_iter().map(|(name, both)| (name.to_owned(), both));
         Self {
-            against: judge(false).err(),
+            against: lost(own, voters, others, &BTreeSet::new(), false).err(),
             silent,
             living,
             moved: moved.collect(),
@@ -207,6 +217,7 @@ impl Outlook {
                 names.retain(|name| !destroyed.contains(name));
                 (!names.is_empty()).then_some(NotLost::Unconfirmed(names))
             }
+            NotLost::Behind(names) if names.iter().all(|name| destroyed.contains(name)) => None,
             other => Some(other),
         }
     }
@@ -265,6 +276,15 @@ pub fn lost(
     if !may_return && !unconfirmed.is_empty() {
         return Err(NotLost::Unconfirmed(unconfirmed));
     }
+    // An acknowledged entry is in the logs of a majority. The operator has given up the silent voters.
+    let may_be_ahead = |one: &&Witness| {
+        let is_covered = one.log.zip(own.log).is_some_and(|(theirs, own)| theirs <= own);
+        one.live && one.is_damaged && voters.contains_key(&one.name) && !is_covered
+    };
+    let ahead: Vec<String> = others.iter().filter(may_be_ahead).map(|one| one.name.clone()).collect();
+    if ahead.len() >= majority(voters.len()) && !ahead.iter().all(|name| destroyed.contains(name)) {
+        return Err(NotLost::Behind(ahead));
+    }
     let living = living.into_iter().chain(startable).filter(|name| *name != own.name).collect();
     Ok(Lost { silent, living })
 }
@@ -289,7 +309,7 @@ mod tests {
     }
 
     /// `b!` votes, `c-` is silent, `d~` is live but no server, `d~~` is an agent or removed, `e@` is live at
-    /// a new address, and `b7` has a log of 7 entries.
+    /// a new address, `f~~#` is damaged, and `b7` has a log of 7 entries.
     fn witnesses(text: &str) -> Vec<Witness> {
         let one = |word: &str| Witness {
             name: word[..1].to_owned(),
@@ -297,6 +317,7 @@ mod tests {
             live: !word.contains('-'),
             server: !word.contains('~'),
             out: word.contains("~~"),
+            is_damaged: word.contains('#'),
             votes: word.contains('!') || word.contains('-'),
             log: word.chars().last().and_then(|last| last.to_digit(10)).map(log),
         };
@@ -343,6 +364,10 @@ mod tests {
             ("", "a", "b- c-", "", "never listed, confirmed", true, gone("", "")),
             ("a b", "a", "b-", "b", "one of two", false, gone("b", "")),
             ("a b c d e", "a", "b c- d- e-", "c d e", "two of five", false, gone("c d e", "b")),
+            ("a b c", "a5", "b~~#5 c~~#7", "", "only one damaged log is newer", false, gone("b c", "")),
+            ("a b c", "a5", "b~~#6 c~~#7", "", "both are newer", true, Err(NotLost::Behind(list("b c")))),
+            ("a b c", "a5", "b~~# c~~#", "b", "both are cut", false, Err(NotLost::Behind(list("b c")))),
+            ("a b c", "a5", "b~~#6 c~~#", "b c", "their writes are given up", false, gone("b c", "")),
             // New addresses: etcd finds no member at the old ones, however many are live.
             ("a b c", "a@", "b@ c@", "", "all moved", false, gone("", "b c")),
             ("a b c", "a", "b@ c@", "", "two of three moved", false, gone("", "b c")),
@@ -397,7 +422,7 @@ mod tests {
             let name = |n: usize| format!("s{n}");
             let at = |n: usize, moved: bool| IpAddr::from([10, 0, u8::from(moved), n as u8]);
             let one = |n: usize, live: bool, moved: bool, end: u32| Witness {
-                name: name(n), address: at(n, moved), live, server: true, out: false, votes: false, log: Some(log(end)),
+                name: name(n), address: at(n, moved), live, server: true, out: false, is_damaged: false, votes: false, log: Some(log(end)),
             };
             let voters: BTreeMap<String, IpAddr> = (0..=others.len()).map(|n| (name(n), at(n, false))).collect();
             let all: BTreeSet<String> = voters.keys().cloned().collect();

@@ -248,6 +248,7 @@ fn this(seen: &Observed) -> Witness {
         live: true,
         server: !seen.has_tombstone(),
         out: seen.has_tombstone() || super::damage::of_etcd(seen).is_some(),
+        is_damaged: false,
         votes: seen.k3s.votes(),
         log: seen.heal.own.log,
     }
@@ -262,6 +263,7 @@ fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
             server: claim.could_vote(),
             out: claim.role == Role::Agent
                 || matches!(claim.no_vote, Some(NoVote::Removed | NoVote::Damaged)),
+            is_damaged: claim.no_vote == Some(NoVote::Damaged),
             votes: claim.voter == Some(true),
             log: claim.log,
         })

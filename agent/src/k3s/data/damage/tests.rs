@@ -1,7 +1,7 @@
 use super::*;
 use crate::backup::bolt::{BoltBucket, Writer};
 
-const ALL: Scope = Scope { server: true, large: true };
+const ALL: Scope = Scope { server: true, large: true, ready: false };
 const KEY: &[u8] = b"-----BEGIN EC PRIVATE KEY-----\nMAYCAQECAQI=\n-----END EC PRIVATE KEY-----\n";
 const LOG: &str = "server/db/etcd/member/wal/0.wal";
 const META: &str = "agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
@@ -61,6 +61,8 @@ fn each_kind_of_file_is_found_when_it_is_empty_cut_short_or_overwritten() {
         let zeros = [&whole[..kept], &vec![0; whole.len() - kept]].concat();
         for content in [&[][..], &whole[..kept], &zeros] {
             put(&file, content);
+            let while_ready = find(&paths, Scope { ready: true, ..ALL });
+            assert_eq!(while_ready.len(), usize::from(file.ends_with("bin/k3s")), "{file:?}");
             let found = find(&paths, ALL);
             let is_etcd = file.starts_with(paths.data_dir.join("server/db"));
             assert!(found.len() == 1 && found[0].is_etcd == is_etcd, "{file:?} {}: {found:?}", content.len());
@@ -81,6 +83,8 @@ fn a_database_must_fit_its_log_and_its_snapshots_and_a_healthy_start_does_not_re
     assert_eq!(find(&paths, ALL).len(), 1);
     put(&path.with_file_name("0000000000000004.snap.db"), b"");
     assert_eq!(find(&paths, ALL), [], "etcd takes the database that the leader has sent");
+    [&path, &paths.data_dir.join(LOG)].iter().for_each(|path| put(path, b""));
+    assert!(find(&paths, ALL)[0].is_etcd_log(), "a damaged database must not hide a damaged log");
 }
 
 #[test]
@@ -120,6 +124,9 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     copy_password(&paths).unwrap();
     move_aside(&paths, &find(&paths, ALL)).unwrap();
     assert_eq!(find(&paths, ALL), []);
+    assert_eq!(**read(&paths.node_password()).unwrap(), *b"0123456789abcdef\n");
+    fs::remove(&paths.node_password()).unwrap();
+    restore_password(&paths).unwrap();
     assert_eq!(**read(&paths.node_password()).unwrap(), *b"0123456789abcdef\n");
     let aside = paths.data_dir.with_file_name("k3s-discarded-1");
     for kept in ["agent/client-kubelet.key", META, layer, "password"] {

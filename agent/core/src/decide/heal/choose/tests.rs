@@ -261,6 +261,18 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
 }
 
 #[test]
+fn a_server_that_rejoins_keeps_its_node_unless_it_can_only_be_an_agent() {
+    for eligible in [true, false] {
+        let mut world = world(3, 1);
+        world.dies(3);
+        let (phase, why) = (Phase::Joining, "name-held".into());
+        world.hears(Claim { eligible, phase, why, ..claim(3, Role::Undecided) }, true);
+        let (_, remedy) = world.at(8).remedy.unwrap();
+        assert_eq!(remedy.subject(), ("node3", if eligible { "remove-member" } else { "remove-server" }));
+    }
+}
+
+#[test]
 fn a_machine_that_left_before_it_was_marked_is_out_by_its_own_word() {
     let left = |mut claim: Claim| {
         (claim.phase, claim.ready) = (Phase::Parked, None);
