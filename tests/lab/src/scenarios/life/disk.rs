@@ -13,6 +13,11 @@ const DISK: &str = "/srv/disk";
 const FILLER: &str = "/srv/disk/filler";
 const MOUNT_UNIT: &str = "var-lib-rancher-k3s.mount";
 
+/// Where a file of a host that is off lies.
+pub(super) fn unmounted(path: &str) -> String {
+    path.replace("/var/lib/rancher/k3s", &format!("{DISK}/k3s"))
+}
+
 /// Gives an empty disk to a host that is off.
 pub(super) fn attach(host: &Host) -> Result<()> {
     host.data_disk().create()?;

@@ -54,6 +54,8 @@ pub enum Kind {
     FullDisk,
     /// Reboot a machine, and mount its data disk late.
     LateDisk,
+    /// Cut the power of a machine, and damage its files.
+    Damage,
 }
 
 impl Kind {
@@ -74,6 +76,8 @@ impl Kind {
             Token => matches!(other, Add | Reimage),
             // The backup would bring back the claims of volumes that are gone.
             Restore => matches!(other, Remove | Reimage),
+            // The cluster would lose two servers for good, or go back on one without data.
+            Damage => matches!(other, Remove | Reimage | Restore),
             // Both would handle the same machine.
             Blackout => !other.keeps_budgets() && other != Restore || other == Maintenance,
             _ => false,
@@ -109,6 +113,11 @@ impl Step {
         let group =
             if self.prefers_server && !servers.is_empty() || agents.is_empty() { servers } else { agents };
         &group[self.position % group.len()]
+    }
+
+    /// Chooses one of several ways to carry the step out.
+    pub fn variant<T: Copy>(&self, ways: &[T]) -> T {
+        ways[self.position / usize::from(SERVERS) % ways.len()]
     }
 }
 

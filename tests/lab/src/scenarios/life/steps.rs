@@ -12,6 +12,7 @@ use super::fault::Fault;
 use super::schedule::{Kind, Step};
 use super::volumes::replace_command;
 use super::{DRAIN_SECONDS, Life, disk};
+use crate::damage::{self, Harm};
 use crate::host::{Host, Running};
 use crate::run::last_lines;
 use crate::{faults, lab, pods};
@@ -87,6 +88,7 @@ impl Life<'_> {
                 disk::fill(host).map(|()| self.impose(Fault::FullDisk(host.clone()), step.seconds))
             }
             Kind::LateDisk => self.mount_late(host, step.seconds),
+            Kind::Damage => self.damage(host, step),
         }
     }
 
@@ -300,6 +302,23 @@ impl Life<'_> {
         self.replace_volumes_of(host)?;
         self.image.install(host, &self.machines())?;
         host.start().map(drop)
+    }
+
+    fn damage(&mut self, host: &Host, step: Step) -> Result<()> {
+        let harms = [Harm::Empty, Harm::CutShort, Harm::Overwritten];
+        let (harm, of_etcd) = (step.variant(&harms), step.variant(&[true, false]));
+        let patterns = damage::REMADE.iter().chain(of_etcd.then_some(&damage::ETCD_DATABASE));
+        let patterns: Vec<String> = patterns.map(|pattern| disk::unmounted(pattern)).collect();
+        host.power_cut()?;
+        // A second damage would make the machine ask for a new disk.
+        host.unlink(damage::REPAIRS);
+        let count = damage::apply(host, &Vec::from_iter(patterns.iter().map(String::as_str)), harm)?;
+        self.say(&format!(
+            "  {count} files: {harm:?}{}",
+            if of_etcd { ", with etcd's if it has one" } else { "" }
+        ));
+        self.impose(Fault::Off(vec![host.clone()]), 0);
+        Ok(())
     }
 
     fn mount_late(&mut self, host: &Host, seconds: u64) -> Result<()> {
