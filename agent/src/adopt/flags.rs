@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::config::{is_for_operators, networks, refused_k3s_keys};
+use crate::config::{S3_SECRET, hides_s3_secret, is_for_operators, networks, refused_k3s_keys};
 use crate::k3s::config::config_file::items;
 use crate::k3s::config::render::UNSET;
 use crate::k3s::kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
@@ -16,7 +16,6 @@ use crate::types::brief;
 const MASK: &str = "********";
 /// Stands for a word that is neither a flag nor a value, and has flags after it.
 const STRAY: &str = "(stray word)";
-const S3_SECRET: &str = "etcd-s3-config-secret";
 /// Short and old names, and variables whose name is not that of their flag.
 const ALIASES: [(&str, &str); 13] = [
     ("c", "config"),
@@ -250,11 +249,9 @@ impl K3sFlags {
         found
     }
 
-    /// k3s ignores its Secret next to any other flag for S3, except the retention (`pkg/etcd/s3`).
     fn s3_refusal(&self) -> Option<String> {
-        let is_other =
-            |name: &&str| name.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(name);
-        let others: Vec<&str> = self.0.keys().map(String::as_str).filter(is_other).collect();
+        let others: Vec<&str> =
+            self.0.keys().map(String::as_str).filter(|name| hides_s3_secret(name)).collect();
         let has_key = others.iter().any(|name| name.ends_with("-key") || name.ends_with("-token"));
         let cause = match (self.has(S3_SECRET) && !others.is_empty(), has_key) {
             (true, _) => format!("sets {S3_SECRET}, which k3s ignores next to other etcd-s3-* flags"),

@@ -33,7 +33,14 @@ pub const ADDRESS: &str = "nodes find and check each other at this address and p
 const DATASTORE: &str = "k3s.datastore";
 const WHOLE: &str = "every server runs all of the control plane";
 const RESET: &str = "a reset or a restore is never done at a start";
-const SECRET_S3: &str = "a secret does not belong there: use etcd-s3-config-secret";
+pub const S3_SECRET: &str = "etcd-s3-config-secret";
+
+/// Whether k3s ignores its Secret for S3 next to this flag (`pkg/etcd/s3`).
+pub fn hides_s3_secret(flag: &str) -> bool {
+    flag.starts_with("etcd-s3-") && ![S3_SECRET, "etcd-s3-retention"].contains(&flag)
+}
+
+const NO_S3_KEYS: &str = "a secret does not belong there: move it and all other etcd-s3-* keys into a Secret, and name that in etcd-s3-config-secret";
 const KUBECONFIG: &str = "anyone who reads that file is an administrator of the cluster. For one user: \
                           muster kubeconfig --user NAME. For a group: write-kubeconfig-group";
 const JOURNAL: &str =
@@ -96,8 +103,8 @@ pub const FLAGS: [(&str, Whose, Change); 124] = [
     ("etcd-s3-proxy", Servers, Rolls),
     ("etcd-s3-region", Servers, Rolls),
     ("etcd-s3-retention", Servers, Rolls),
-    ("etcd-s3-secret-key", Muster(SECRET_S3), ForLife),
-    ("etcd-s3-session-token", Muster(SECRET_S3), ForLife),
+    ("etcd-s3-secret-key", Muster(NO_S3_KEYS), ForLife),
+    ("etcd-s3-session-token", Muster(NO_S3_KEYS), ForLife),
     ("etcd-s3-skip-ssl-verify", Servers, Rolls),
     ("etcd-s3-timeout", Servers, Rolls),
     ("etcd-snapshot-compress", Servers, Rolls),

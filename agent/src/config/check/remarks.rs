@@ -1,7 +1,7 @@
 //! Values that are accepted, and probably do not do what was meant.
 
 use super::{misspelt_row, names};
-use crate::config::k3s_flags::{Whose, plain_key, whose};
+use crate::config::k3s_flags::{S3_SECRET, Whose, hides_s3_secret, plain_key, whose};
 use crate::config::keys::Key;
 use crate::config::merge::Merged;
 use crate::config::problem::{MOST_PROBLEMS, shortened};
@@ -24,7 +24,22 @@ const KUBELET_FLAGS: [&str; 11] = [
 
 pub(crate) fn all(merged: &Merged) -> impl Iterator<Item = String> {
     let flags = [Key::K3sServerConfig, Key::K3sAgentConfig].map(|table| misplaced_flags(merged, table));
-    unknown_rows(merged).chain(misspelt_add_ons(merged)).chain(flags.concat())
+    unknown_rows(merged)
+        .chain(misspelt_add_ons(merged))
+        .chain(flags.concat())
+        .chain(ignored_s3_secret(merged))
+}
+
+fn ignored_s3_secret(merged: &Merged) -> Option<String> {
+    let table = merged.table(Key::K3sServerConfig);
+    let flags = || table.keys().map(|name| plain_key(name));
+    let other =
+        flags().find(|flag| hides_s3_secret(flag)).filter(|_| flags().any(|flag| flag == S3_SECRET))?;
+    Some(format!(
+        "k3s.server-config has {} ({}), so k3s ignores {S3_SECRET}. Move all other etcd-s3-* keys into that Secret",
+        shortened(other),
+        merged.origin(Key::K3sServerConfig)
+    ))
 }
 
 /// Names in `host.skip` that resemble no row.

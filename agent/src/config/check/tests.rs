@@ -52,6 +52,15 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
         ("k3s.server-config.max-pods = 200", Some("kubelet-arg = [\"max-pods=VALUE\"]")),
         ("k3s.agent-config.secrets-encryption = true", Some("Move it to k3s.server-config")),
         ("k3s.server-config.secrets-encryption = true\nk3s.agent-config.debug = true", None),
+        (
+            "k3s.server-config = { etcd-s3-config-secret = \"a\", etcd-s3-bucket = \"b\" }",
+            Some("that Secret"),
+        ),
+        (
+            "k3s.server-config = { etcd-s3 = true, etcd-s3-config-secret = \"a\", etcd-s3-retention = 3 }",
+            None,
+        ),
+        ("k3s.server-config = { etcd-s3 = true, etcd-s3-bucket = \"b\" }", None),
     ] {
         assert!(checked(text).is_ok(), "{text}");
         let found: Vec<String> = remarks::all(&merged(text)).collect();
