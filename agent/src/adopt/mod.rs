@@ -135,8 +135,11 @@ fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
 pub fn only_on_servers(found: &Found) -> Vec<String> {
     let flags = found.machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
-    // k3s makes the files in its data directory, and writes its logs.
-    files.retain(|path| !path.starts_with(&found.data_dir) && !path.starts_with("/var/log"));
+    // k3s makes the files in the directories of its data, and writes its logs. Guides put policies next to those.
+    let is_policy = |path: &PathBuf| path.parent() == Some(&found.data_dir.join("server"));
+    files.retain(|path| {
+        is_policy(path) || !path.starts_with(&found.data_dir) && !path.starts_with("/var/log")
+    });
     files.retain(|path| {
         fs::known_metadata(path).assume_absent("it only gives a warning").is_some_and(|about| about.is_file())
     });
@@ -184,7 +187,8 @@ mod tests {
     #[test]
     fn files_that_a_promoted_agent_would_lack_are_named() {
         let root = tempfile::tempdir().unwrap();
-        let (policy, manifests) = (root.path().join("audit.yaml"), root.path().join("k3s/server/manifests"));
+        let (policy, manifests) =
+            (root.path().join("k3s/server/audit.yaml"), root.path().join("k3s/server/manifests"));
         fs::create_directory(&manifests, 0o700).unwrap();
         let skip = manifests.join("traefik.yaml.skip");
         for path in [&policy, &skip, &manifests.join("traefik.yaml")] {

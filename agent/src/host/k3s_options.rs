@@ -1,12 +1,15 @@
 //! The options that k3s will get on this machine, for the rows that compare them with the host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use serde_json::Value;
 
-use crate::config::{K3sSettings, Settings, plain_key};
+use crate::config::{K3sSettings, Settings, argument_name, plain_key};
+use crate::edge::fs;
 use crate::gossip::WantedRole;
 use crate::k3s::Paths;
+use crate::k3s::config::config_file::items;
 use crate::k3s::config::own;
 
 type Options = BTreeMap<String, Value>;
@@ -47,6 +50,22 @@ impl K3sOptions {
         self.0.iter().any(|options| options.get(key).is_some_and(is_on))
     }
 
+    /// The files that the control plane reads at its start, and that are not on this machine.
+    pub(super) fn lacking_files(&self, paths: &Paths) -> Vec<String> {
+        let keys = ["kube-apiserver-arg", "kube-controller-manager-arg", "kube-scheduler-arg"];
+        let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
+        let read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
+            let (name, file) = (argument_name(argument), argument.split_once('=')?.1);
+            let is_read = name.ends_with("config") || name.ends_with("-file") && name != "log-file";
+            (is_read && file.starts_with('/')).then_some(file)
+        });
+        let is_lacking = |file: &&str| {
+            !comes_with_a_server(Path::new(file), &paths.data_dir)
+                && fs::known_there(Path::new(file)).is_absent()
+        };
+        read.filter(is_lacking).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+    }
+
     /// Options from one YAML text for each role.
     #[cfg(test)]
     pub(super) fn of_roles(roles: &[&str]) -> Self {
@@ -61,12 +80,20 @@ impl K3sOptions {
     }
 }
 
+/// Whether k3s makes this file on a new server, or Muster may put it there.
+fn comes_with_a_server(file: &Path, data_dir: &Path) -> bool {
+    ["agent", "server/cred", "server/etc", "server/tls", "server/audit.yaml"]
+        .iter()
+        .any(|place| file.starts_with(data_dir.join(place)))
+}
+
 /// A later value replaces an earlier one. Arguments (`*-arg`) accumulate, as they do with `+` after the key.
 fn merge<'a>(files: impl Iterator<Item = &'a Options>) -> Options {
     let mut merged = Options::new();
     for (key, value) in files.flatten() {
         let earlier = merged.remove(plain_key(key)).filter(|_| plain_key(key).ends_with("-arg"));
-        let value = earlier.map_or_else(|| value.clone(), |earlier| vec![earlier, value.clone()].into());
+        let value = earlier
+            .map_or_else(|| value.clone(), |earlier| items(&earlier).chain(items(value)).cloned().collect());
         merged.insert(plain_key(key).to_owned(), value);
     }
     merged
@@ -91,6 +118,32 @@ mod tests {
     fn a_drop_in_adds_arguments_for_every_role() {
         assert_eq!(accepts_v1(settings(&[]), "kubelet-arg+: [max-pods=200]\n"), [true, false]);
         assert_eq!(accepts_v1(settings(&[]), "kubelet-arg+: [fail-cgroupv1=false]\n"), [true, true]);
+    }
+
+    #[test]
+    fn a_machine_without_a_file_that_the_api_reads_is_no_server() {
+        use crate::host::{HostWanted, Scope, Tree, plan, probe_as};
+        let root = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        let (paths, mut settings) = (Paths::under(root.path()), settings(&[]));
+        let (policy, data) = (root.path().join("policy.yaml"), paths.data_dir.display());
+        let arguments = vec![
+            format!("--audit-policy-file={}", policy.display()),
+            format!("audit-log-path={data}/audit.log"),
+            format!("service-account-key-file={data}/server/tls/service.key"),
+        ];
+        settings.k3s.server_config.insert("kube-apiserver-arg".into(), arguments.into());
+        put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", "kube-apiserver-arg+: [v=2]\n");
+        let finding = || {
+            let lacking_files = K3sOptions::read(&settings, &settings.k3s, &paths).lacking_files(&paths);
+            let wanted = HostWanted { lacking_files, k3s_runs: true, ..HostWanted::default() };
+            let all = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
+            all.into_iter().find(|one| one.row == "server-files")
+        };
+        let found = finding().unwrap();
+        assert_eq!(found.blocks, crate::profile::Blocks::Server);
+        assert!(found.why.detail.ends_with(&format!("without {}", policy.display())), "{}", found.why.detail);
+        put(root.path(), "/policy.yaml", "");
+        assert!(finding().is_none());
     }
 
     #[test]

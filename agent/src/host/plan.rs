@@ -84,6 +84,8 @@ pub struct HostWanted {
     /// Flannel's backend; empty means k3s's default, vxlan.
     pub flannel_backend: String,
     pub options: K3sOptions,
+    /// The files that a server would read, and that this machine lacks.
+    pub lacking_files: Vec<String>,
     pub limits: Limits,
     pub interface: Option<String>,
     /// The wanted numbers of servers and founders, for the doctor.
@@ -171,6 +173,7 @@ impl HostWanted {
                 || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
             k3s_version: settings.k3s.version.clone(),
             flannel_backend: settings.k3s.flannel_backend.clone(),
+            lacking_files: options.lacking_files(&paths),
             options,
             limits: settings.host.limits,
             interface: settings.interface.clone(),

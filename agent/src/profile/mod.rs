@@ -161,6 +161,8 @@ pub enum Check {
     Vxlan,
     /// The interface that `flannel-iface` names.
     FlannelInterface,
+    /// The files that the control plane's arguments name.
+    ServerFiles,
     /// At least one of these modules: loaded, built in, or loadable on demand.
     AnyLoadable(&'static [&'static str]),
     /// A port that nobody else has.
@@ -350,6 +352,7 @@ impl Check {
             Check::CgroupControllers => "`cgroup.controllers`, or `/proc/cgroups` for version 1".into(),
             Check::CgroupVersion => "version 2, or k3s older than 1.35".into(),
             Check::Vxlan => "`vxlan` loaded, built in, or in `modules.dep`".into(),
+            Check::ServerFiles => "the files that the control plane's arguments name are there".into(),
             Check::FlannelInterface => "the interface that `flannel-iface` names has an address".into(),
             Check::AnyLoadable(names) => {
                 let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();

@@ -313,6 +313,7 @@ pub const ROWS: &[Row] = &[
         "a server with etcd thrashes in less; documented minimum 2 GiB",
     )
     .server(),
+    needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them").server(),
     wished("memory", check(Memory(450)), K3s, "documented minimum of an agent: 512 MiB"),
     wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
     needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").server(),

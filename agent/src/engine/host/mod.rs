@@ -196,12 +196,14 @@ fn judged(plan: &HostPlan, warnings: Vec<Why>) -> Pass {
 }
 
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
-/// a new machine out; and a firewall that the settings ask to open and that Muster cannot open.
+/// a new machine out; a firewall that the settings ask to open and that Muster cannot open; and files without
+/// which an agent is no spare.
 fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let told = |finding: &&host::HostFinding| {
-        let shown =
-            wanted.k3s_runs && keeps_out(&finding.row) || wanted.open_firewall && finding.row == "firewall";
+        let shown = wanted.k3s_runs && keeps_out(&finding.row)
+            || wanted.open_firewall && finding.row == "firewall"
+            || finding.row == "server-files";
         shown && finding.verdict == host::HostVerdict::Missing
     };
     plan.findings.iter().filter(told).map(|finding| finding.why.clone()).collect()

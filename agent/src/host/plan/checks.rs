@@ -60,6 +60,12 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
         Check::Vxlan => vxlan(files, live?, wanted),
         Check::FlannelInterface => networks::flannel_interface(live?, wanted),
+        Check::ServerFiles => live.filter(|_| !wanted.lacking_files.is_empty()).map(|_| {
+            RowResult::missing(
+                format!("this machine cannot be a server without {}", wanted.lacking_files.join(", ")),
+                "copy that from a server, or set role = \"agent\"",
+            )
+        }),
         Check::AnyLoadable(names) => {
             let next = "install the distribution's extra modules package, or a kernel that has one of them";
             Some(loadable(names, files, live?, next))
