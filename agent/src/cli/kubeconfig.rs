@@ -18,6 +18,7 @@ use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
 use super::{DONE, Invocation};
+use crate::edge::net::netif::is_private;
 use crate::edge::{clock, fs};
 use crate::types::{server_url, url_host};
 
@@ -64,6 +65,11 @@ pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Res
     } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
         eprintln!(
             "muster: the API's certificate does not name {first} yet, so this file uses {server}. {NAMED_LATER}"
+        );
+    } else if args.server.is_none() && configured.is_empty() && url_host(server).parse().is_ok_and(is_private)
+    {
+        eprintln!(
+            "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
         );
     }
     let (user, group) = match &args.user {

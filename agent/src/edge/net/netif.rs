@@ -281,7 +281,7 @@ fn has_no_network(address: &Address) -> bool {
     address.prefix == if address.ip.is_ipv4() { 32 } else { 128 }
 }
 
-fn is_private(ip: IpAddr) -> bool {
+pub fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_private(),
         IpAddr::V6(ip) => ip.is_unique_local(),
