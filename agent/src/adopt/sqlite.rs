@@ -22,8 +22,10 @@ const FIRST_REVISION: u64 = 100_000_000_000;
 const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
 /// etcd allocates two logs of 64 MB, and k3s needs room to work.
 const SPARE_BYTES: u64 = 256 << 20;
-/// A guess for an SSD and for an SD card. Each byte is read four times, and written once.
-const MIB_PER_SECOND: [u64; 2] = [50, 4];
+/// etcd's default quota. A larger sqlite file is mostly history, which k3s does not move.
+const ETCD_BYTES: u64 = 2 << 30;
+/// A guess for an SSD and for an SD card. Muster copies and compares the file, and k3s rewrites it at its start.
+const MIB_PER_SECOND: [u64; 2] = [25, 2];
 
 pub fn directory(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/db")
@@ -36,9 +38,13 @@ fn size(paths: &Paths) -> anyhow::Result<u64> {
     FILES.iter().map(of).sum()
 }
 
+pub fn mib(paths: &Paths) -> anyhow::Result<u64> {
+    Ok(size(paths)?.div_ceil(1 << 20))
+}
+
 /// What the move costs, for the operator who must accept it.
 pub fn outage(paths: &Paths) -> anyhow::Result<String> {
-    let mib = size(paths)?.div_ceil(1 << 20);
+    let mib = mib(paths)?;
     let [fast, slow] = MIB_PER_SECOND
         .map(|speed| counted((1 + mib / speed / 60).try_into().unwrap_or(usize::MAX), "minute"));
     let time = if fast == slow { fast } else { format!("{fast} on an SSD, and {slow} on an SD card") };
@@ -50,6 +56,8 @@ pub fn outage(paths: &Paths) -> anyhow::Result<String> {
 
 /// How much of an unfinished copy is written, in steps of 10 percent.
 pub fn percent_copied(paths: &Paths) -> Option<u64> {
+    // Once etcd has its directory, the copy is whole, and k3s changes the original.
+    fs::known_there(&directory(paths).join("etcd/member")).is_absent().then_some(())?;
     let copy = directory(paths).join(COPY);
     let names = fs::known_names(&copy).assume_absent("it only shows progress")?;
     let files = names.iter().map(|name| fs::known_metadata(&copy.join(name)));
@@ -65,7 +73,8 @@ pub fn refusals(paths: &Paths, release: &str) -> anyhow::Result<Vec<String>> {
         found.push(format!("runs k3s {release}, which cannot move from sqlite to etcd. Upgrade it first"));
     }
     // The copy, etcd's database and etcd's log.
-    let (needed, system) = (3 * size(paths)? + SPARE_BYTES, nix::sys::statvfs::statvfs(&db)?);
+    let (size, system) = (size(paths)?, nix::sys::statvfs::statvfs(&db)?);
+    let needed = size + 2 * size.min(ETCD_BYTES) + SPARE_BYTES;
     if u128::from(system.blocks_available()) * u128::from(system.fragment_size()) < needed.into() {
         found.push(format!(
             "needs {} MiB in {} to move from sqlite to etcd. Make room",
@@ -107,12 +116,15 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     Ok(snapshot::empty_at(FIRST_REVISION, fs::create_new(&database)?)?)
 }
 
-/// Moves an unfinished etcd aside, so that k3s uses sqlite again. A finished one stays.
+/// Moves an unfinished etcd aside, so that k3s uses sqlite again, or deletes an unfinished copy. A finished etcd
+/// stays.
 pub fn take_back(paths: &Paths) -> anyhow::Result<()> {
     let db = directory(paths);
     let is_there = |name: &str| fs::known_there(&db.join(name)).into_result().map(|found| found.is_some());
     if is_there(FILES[0])? && is_there("etcd/member")? {
         fs::rename(&db.join("etcd"), &db.join(format!("etcd-unfinished-{}", clock::wall_seconds())))?;
+    } else if is_there(FILES[0])? && is_there(COPY)? {
+        fs::remove_tree(&db.join(COPY))?;
     }
     Ok(())
 }
@@ -136,14 +148,19 @@ mod tests {
         fs::create_directory(&db.join("etcd/member/wal"), 0o700).unwrap();
         assert!(prepare(&paths).await.is_err(), "etcd's database must not be replaced");
         take_back(&paths).unwrap();
-        assert!(!is_there("etcd") && is_there("state.db"));
+        assert!(!is_there("etcd") && is_there("state.db") && is_there(COPY));
 
         fs::write_atomic(&db.join(COPY).join("part"), b"obj", 0o600).unwrap();
         prepare(&paths).await.unwrap();
         assert!(!is_there("sqlite-copy/part"));
         fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
         take_back(&paths).unwrap();
-        assert!(is_there("etcd/member/snap/db"));
+        assert!(is_there("etcd/member/snap/db") && is_there(COPY));
+
+        fs::remove_tree(&db.join("etcd")).unwrap();
+        fs::rename(&db.join("state.db.migrated"), &db.join("state.db")).unwrap();
+        take_back(&paths).unwrap();
+        assert!(is_there("state.db") && !is_there(COPY), "a copy that broke off only fills the disk");
     }
 
     #[test]
@@ -154,11 +171,13 @@ mod tests {
         let file = fs::create_new(&directory(&paths).join("state.db")).unwrap();
         assert!(outage(&paths).unwrap().contains("about 1 minute;"));
         file.set_len(5 << 30).unwrap();
-        assert!(outage(&paths).unwrap().contains("2 minutes on an SSD, and 22 minutes on an SD card"));
+        assert!(outage(&paths).unwrap().contains("4 minutes on an SSD, and 43 minutes on an SD card"));
         let copy = directory(&paths).join(COPY);
         fs::create_directory(&copy, 0o700).unwrap();
         fs::create_new(&copy.join("part")).unwrap().set_len(1 << 30).unwrap();
         assert_eq!(percent_copied(&paths), Some(20));
+        fs::create_directory(&directory(&paths).join("etcd/member"), 0o700).unwrap();
+        assert_eq!(percent_copied(&paths), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::edge::address::floating::{NetworkCard, address_in_use};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif::AddressError;
-use crate::engine::start::node_address;
+use crate::engine::start::{node_address, with_origins};
 use crate::host::{
     self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
 };
@@ -128,13 +128,15 @@ impl Depends {
 }
 
 /// The advice for a machine whose address cannot be chosen.
-const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in /etc/muster/muster.toml, or give the machine the address; Muster looks again by itself";
+const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself";
 
 pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
     // A single machine makes a token of its own.
-    let errors = load(root, &env, &ctx.flags).err().filter(|errors| errors.lone_token().is_none());
+    let loaded = load(root, &env, &ctx.flags);
+    let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
+    let errors = loaded.err().filter(|errors| errors.lone_token().is_none());
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
             let mut wanted = wanted_here(ctx, &settings);
@@ -149,8 +151,8 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
                 }
                 Err(error) => {
                     // A missing default route has a row of its own.
-                    wanted.no_address =
-                        (error != AddressError::NoRoute).then(|| (error.to_string(), NO_ADDRESS_ADVICE));
+                    wanted.no_address = (error != AddressError::NoRoute)
+                        .then(|| (with_origins(&error.to_string(), &shown), NO_ADDRESS_ADVICE));
                     format!("none: {error}")
                 }
             };

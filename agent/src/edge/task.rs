@@ -31,4 +31,9 @@ impl Runtime {
         self.0.block_on(pin!(async { result = Some(work.await) }) as Pin<&mut dyn Future<Output = ()>>);
         result.expect("the future has run to its end")
     }
+
+    /// Unlike a drop, waits only so long for blocking work.
+    pub fn shut_down(self, within: std::time::Duration) {
+        self.0.shutdown_timeout(within);
+    }
 }

@@ -1,5 +1,7 @@
 //! Reads the facts of an adoption, and changes k3s's files for its steps. `decide/adoption.rs` decides them.
 
+use std::time::Duration;
+
 use anyhow::{Context, bail};
 
 use super::Real;
@@ -9,7 +11,7 @@ use crate::adopt::{service, settings, sqlite};
 use crate::decide::K3sWanted;
 use crate::decide::adoption::{AdoptRequest, AdoptionSeen};
 use crate::edge::fs;
-use crate::engine::Outcome;
+use crate::engine::{Outcome, World, tick};
 use crate::k3s::K3sRole;
 use crate::k3s::config::{own, place};
 use crate::k3s::service::foreign_service;
@@ -20,7 +22,41 @@ use crate::types::{Known, Switch, lock};
 /// The last step whose files this agent has changed, and how that ended.
 pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;
 
+/// The result of a copy of sqlite whose agent has ended. A second copy would prolong the outage, and might end
+/// the same way, so k3s goes back to sqlite. In any other step, the first reading drops this.
+pub(super) fn interrupted_copy() -> Work {
+    Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
+}
+
+/// How long an agent that must stop keeps working to start k3s. systemd allows it 15 s in all.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl Real {
+    /// Starts a k3s that is stopped for its move to etcd. Without an agent, the gate would stay closed.
+    pub(super) async fn end_move(&mut self) {
+        let step = |real: &Self| {
+            let ledger = lock(&real.ledger);
+            let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
+            moving.map(|adoption| adoption.step).filter(|step| *step != Watching)
+        };
+        (self.sqlite_copy, self.adoption_work) = (Default::default(), interrupted_copy());
+        let settings = self.settings.clone();
+        let resume = async {
+            while let Some(step) = step(self) {
+                let report = Box::pin(tick(self, &settings)).await;
+                // k3s finishes its own part without Muster.
+                if step == Trying(Switch::Datastore) && report.plan.commit.is_none() && report.done.is_empty()
+                {
+                    break;
+                }
+                self.wait(report.plan.wake).await;
+            }
+        };
+        if tokio::time::timeout(RESUME_TIMEOUT, resume).await.is_err() {
+            tracing::warn!("k3s may stay stopped until Muster runs again: systemctl start muster");
+        }
+    }
+
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
         let step = record.adopting();
         self.adoption_work.take_if(|(done, _)| Some(*done) != step);
@@ -36,7 +72,9 @@ impl Real {
         let disk = self.k3s.facts().map(|facts| &facts.disk).filter(|_| step.is_some());
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
         let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
-        AdoptionSeen { request, obstacle, wal, sqlite, work, ..AdoptionSeen::default() }
+        let moves = step == Some(Trying(Switch::Datastore));
+        let sqlite_mib = moves.then(|| sqlite::mib(&self.k3s.paths).ok()).flatten().unwrap_or(0);
+        AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, work, ..AdoptionSeen::default() }
     }
 
     fn running_flags(&self) -> Option<K3sFlags> {

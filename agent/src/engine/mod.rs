@@ -94,6 +94,7 @@ pub struct Real {
 impl Real {
     /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
     pub async fn shut_down(mut self) {
+        self.end_move().await;
         self.k3s.last_run.stop_watching();
         self.end_drill().await;
         drop(self.discovery);

@@ -27,7 +27,7 @@ use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
 use crate::adopt::settings::ADDRESSES;
-use crate::config::{Seed, Settings, SweepNetwork};
+use crate::config::{Seed, Settings, ShownSetting, SweepNetwork};
 use crate::decide::{Memory, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
@@ -120,7 +120,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         self_upgrade: SelfUpgrade::default(),
         reboot_began: None,
         reboot_ordered: false,
-        adoption_work: None,
+        adoption_work: super::adopt::interrupted_copy(),
         sqlite_copy: Job::default(),
         claim: None,
         supervisors: Supervisors::new(&http),
@@ -153,9 +153,7 @@ fn no_address(error: &AddressError) -> Why {
         AddressError::NoRoute => {
             return Why::new(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE);
         }
-        AddressError::NotHere(..) => {
-            "give the machine that address, or change or delete node-ip: muster config show names its file and line"
-        }
+        AddressError::NotHere(..) => "give the machine that address, or change or delete node-ip",
         AddressError::Late(_) => {
             "continues when the interface is up, or a minute after the boot. Or set interface"
         }
@@ -164,6 +162,13 @@ fn no_address(error: &AddressError) -> Why {
         }
     };
     Why::new(Rule::NoNodeAddress, error.to_string(), next)
+}
+
+/// Adds the places of the settings that choose the address to an error about it.
+pub fn with_origins(error: &str, shown: &[ShownSetting]) -> String {
+    let set =
+        shown.iter().filter(|one| ["node-ip", "interface"].contains(&&*one.key) && one.origin != "default");
+    set.fold(error.to_owned(), |text, one| format!("{text}; {} is set in {}", one.key, one.origin))
 }
 
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
@@ -459,6 +464,16 @@ mod tests {
         assert_eq!(starts(broken), [false, false]);
         let musters = format!("{}\n{broken}", crate::k3s::config::config_file::MARK);
         assert_eq!(starts(&musters), [true, false], "a new machine writes it again");
+    }
+
+    #[test]
+    fn a_missing_address_names_the_line_that_asks_for_it() {
+        let root = tempfile::tempdir().unwrap();
+        let text = "servers = 1\nnode-ip = \"192.0.2.7\"\n";
+        crate::host::testing::put(root.path(), "/etc/muster/conf.d/40-adopt.toml", text);
+        let loaded = crate::config::load(root.path(), &Default::default(), &Default::default());
+        let said = with_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
+        assert!(said.starts_with("gone; node-ip is set in /") && said.ends_with("40-adopt.toml:2"), "{said}");
     }
 
     #[test]

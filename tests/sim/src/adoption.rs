@@ -259,7 +259,7 @@ impl World {
         };
         let ((wal, sqlite), work) = (installed.disk(), installed.work.map(|_| Ok(())));
         let request = Some(installed.request.clone());
-        seen.heal.adoption = AdoptionSeen { request, obstacle, wal, sqlite, work, since: Duration::ZERO };
+        seen.heal.adoption = AdoptionSeen { request, obstacle, wal, sqlite, work, ..AdoptionSeen::default() };
     }
 
     /// Checks that a server is stopped only while no other one is away for its turn.

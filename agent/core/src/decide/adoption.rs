@@ -32,7 +32,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a watched server may take to vote after a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// The length of any other trial. k3s syncs etcd's log for every key that it takes from sqlite.
+/// The length of any other trial. A move gets one more second for each MiB of sqlite: k3s reads all of it, and
+/// syncs etcd's log for every key.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The request that `muster adopt` leaves for the agent.
@@ -61,6 +62,8 @@ pub struct AdoptionSeen {
     pub wal: Known<()>,
     /// sqlite's file. k3s renames it when etcd has every key.
     pub sqlite: Known<()>,
+    /// Its size, while k3s moves it.
+    pub sqlite_mib: u64,
     /// How this agent's last [`Act::Adopt`] in the ledger's step ended.
     pub work: Option<Result<(), String>>,
     /// When this agent first saw that step.
@@ -82,7 +85,10 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
         Trying(switch) => tries(case, adoption, switch),
         Stopping(switch) if seen.is_stopped(role) => goes_to(case, adoption, Reverting(switch)),
         Stopping(_) => works(case, adoption, Some(Act::Stop { role })),
-        Reverting(_) if seen.heal.adoption.work == Some(Ok(())) => goes_to(case, adoption, Resuming),
+        // A k3s that is still stopping counts as running, so it is started in any case.
+        Reverting(_) if seen.heal.adoption.work == Some(Ok(())) => {
+            Plan { acts: vec![Act::Start { role }], ..goes_to(case, adoption, Resuming) }
+        }
         Reverting(_) => works(case, adoption, Some(files(case))),
         Resuming if case.runs() => {
             let sqlite = adoption.sqlite && !seen.heal.adoption.sqlite.is_absent();
@@ -288,7 +294,7 @@ fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
 
 fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let (seen, role) = (case.seen, case.role);
-    let AdoptionSeen { obstacle, wal, sqlite, since, .. } = &seen.heal.adoption;
+    let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.heal.adoption;
     let (is_stopped, unwell) = (seen.is_stopped(role), &seen.heal.restart.wellness.unwell);
     let gives_up = |cause: &str| fails(case, adoption, Stopping(switch), cause);
     match (switch, obstacle) {
@@ -307,7 +313,8 @@ fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
         _ => {}
     }
     let is_refused = seen.k3s.trouble.iter().any(Trouble::is_refused_flag);
-    let limit = if is_stopped || is_refused { START_TIMEOUT } else { TRIAL_TIMEOUT };
+    let trial = TRIAL_TIMEOUT + Duration::from_secs(*sqlite_mib);
+    let limit = if is_stopped || is_refused { START_TIMEOUT } else { trial };
     if seen.age(*since) < limit {
         return works(case, adoption, is_stopped.then_some(Act::Start { role }));
     }

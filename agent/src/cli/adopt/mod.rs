@@ -5,6 +5,8 @@ mod report;
 mod take_over;
 mod undo;
 
+use std::time::Duration;
+
 use anyhow::anyhow;
 
 use super::terminal::follow::{Ending, Progress, Step, follow};
@@ -20,6 +22,8 @@ use crate::types::{CaHash, Known, Phase};
 
 /// The Lease that names the one server on which an adoption may begin. It is never renewed.
 const FIRST_SERVER_LEASE: &str = "muster-adoption";
+/// A k3s that has just moved to etcd may be ready for a moment before it stays so.
+const SETTLING: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct AdoptArgs {
@@ -97,10 +101,13 @@ pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
              muster adopt --take-over               for healing and upgrades",
             status.node.name
         );
+        let copy = fs::known_there(&sqlite::directory(&paths).join(sqlite::COPY));
+        let has_moved = copy.assume_absent("it only delays the end").is_some();
+        let done = Ending::new(DONE, text).after(if has_moved { SETTLING } else { Duration::ZERO });
         Progress {
             steps: vec![Step::new(serves, "Join the running cluster", note.unwrap_or_default())],
             notes: Vec::new(),
-            ending: serves.then(|| Ending::new(DONE, text)).or_else(|| Ending::if_parked(status)),
+            ending: serves.then_some(done).or_else(|| Ending::if_parked(status)),
         }
     })
 }

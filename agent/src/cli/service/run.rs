@@ -15,11 +15,14 @@ use crate::types::Rule;
 
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the exit waits for work on files. A copy of gigabytes would outlast systemd's patience.
+const LAST_WORK: Duration = Duration::from_secs(4);
 
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
     crate::report::log::begin();
     engine::record_panics();
-    crate::cli::runtime()?.block_on(async {
+    let runtime = crate::cli::runtime()?;
+    let ended = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut world = None;
@@ -33,7 +36,9 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
             world.shut_down().await;
         }
         Ok(DONE)
-    })
+    });
+    runtime.shut_down(LAST_WORK);
+    ended
 }
 
 /// Runs the agent. The world that it creates stays in `made` when this ends.
@@ -54,7 +59,14 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let world = loop {
         match engine::begin(&settings).await {
             Ok(world) => break world,
-            Err(why) => {
+            Err(mut why) => {
+                if why.rule == Rule::NoNodeAddress {
+                    // The advice is to change a setting.
+                    if !loaded.fingerprint.holds() {
+                        return Ok(());
+                    }
+                    why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
+                }
                 let unwritable = why.rule == Rule::LedgerUnwritable;
                 parking.report(why, &metrics);
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -289,6 +289,15 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     let said = host.shell("! muster adopt --yes 2>&1")?;
     ensure!(said.contains("--accept-outage") && files(host)? == before, "without consent: {said}");
 
+    // Muster is stopped at the moment when k3s has stopped for the copy.
+    let hook = "/run/systemd/system/k3s.service.d/hook.conf";
+    host.write(hook, "[Service]\nExecStopPost=systemctl stop --no-block muster\nExecStopPost=sleep 1\n")?;
+    host.shell("systemctl daemon-reload && systemd-run -q -u adopts muster adopt --yes --accept-outage")?;
+    let has_ended = "grep -q 'was stopped' /var/lib/muster/ledger.json && ! systemctl -q is-active muster";
+    ctx.until("k3s runs without Muster", 60, || Ok(host.shell(has_ended).and_then(|_| pods(host)).ok()))?;
+    host.shell(&format!("systemctl stop adopts; rm {hook}"))?;
+    undo_on(host, &before)?;
+
     // k3s cannot rename its sqlite file, and ends with an etcd that it would use from then on.
     let obstacle = "/var/lib/rancher/k3s/server/db/state.db.migrated";
     let said = run(host, &format!("mkdir -p {obstacle}/x; ! muster adopt --yes --accept-outage 2>&1"))?;
