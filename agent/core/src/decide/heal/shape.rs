@@ -77,7 +77,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let lasts = healer.seen.age(healer.seen.heal.since.uneven);
     let spares = healer.spares();
     let Some(spare) = spares.first() else {
-        let next = "no agent can become a server. To add a machine: muster invite | ssh root@ADDRESS sh";
+        let next = "no agent can become a server: muster doctor there says why. To add a machine: muster invite | ssh root@ADDRESS sh";
         return Advice::wait(Why::new(Rule::ServersMissing, detail, next));
     };
     if lasts < VACANCY_DELAY {
