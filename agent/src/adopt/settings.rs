@@ -108,6 +108,21 @@ mod tests {
         of_group(&found, &plain(lines[0]))
     }
 
+    /// As timothystewart6/k3s-ansible leaves a cluster: no server has a token, or a server to join.
+    #[test]
+    fn a_playbooks_taint_and_interface_reach_later_servers() {
+        let common = "--flannel-iface eth1 --node-ip 10.0.0.1";
+        let taint = "node-role.kubernetes.io/master=true:NoSchedule";
+        let server = format!(
+            "server {common} --node-taint {taint} --tls-san 10.0.0.9 --disable servicelb --disable traefik"
+        );
+        let agent = format!("agent --server https://10.0.0.9:6443 --token ******** {common}");
+        assert_eq!([plain(&server).refusals(), plain(&agent).refusals()].concat(), [""; 0]);
+        let k3s = &group(&[&server, &server, &server, &agent])["k3s"];
+        assert_eq!(k3s["server-config"], json!({ "flannel-iface": "eth1", "node-taint": [taint] }));
+        assert_eq!((&k3s["tls-san"], &k3s["agent-config"]), (&json!(["10.0.0.9"]), &json!({})));
+    }
+
     #[test]
     fn new_machines_get_only_what_the_old_ones_share() {
         let all = group(&[
