@@ -122,7 +122,7 @@ impl EtcdState {
     }
 }
 
-/// A Deployment or DaemonSet that lacks pods.
+/// A workload that lacks pods.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lacking {
     /// Its name for kubectl, such as `deployment/coredns`.
@@ -133,18 +133,20 @@ pub struct Lacking {
     pub cause: Option<String>,
 }
 
-/// The Deployments or DaemonSets of a list that lack pods.
+/// The workloads of a list that lack pods. An add-on such as Traefik has only a Job until it is installed.
 pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
     struct Status {
         unavailable_replicas: u64,
         number_unavailable: u64,
+        active: u64,
     }
     let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
-    let lacks = list.items.into_iter().map(|item| Lacking {
+    let counts = |name: &str| kind != "job" || name.starts_with("helm-install-");
+    let lacks = list.items.into_iter().filter(|item| counts(&item.metadata.name)).map(|item| Lacking {
         name: format!("{kind}/{}", item.metadata.name),
-        pods: item.status.unavailable_replicas.max(item.status.number_unavailable),
+        pods: item.status.unavailable_replicas.max(item.status.number_unavailable).max(item.status.active),
         cause: None,
     });
     Ok(lacks.filter(|one| one.pods > 0).collect())
@@ -163,16 +165,17 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
     }
 }
 
-/// The Deployments and DaemonSets of `kube-system` that lack pods.
+/// The workloads of `kube-system` that lack pods.
 pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
     let mut all = Vec::new();
-    for kind in ["deployment", "daemonset"] {
-        let path = format!("/apis/apps/v1/namespaces/kube-system/{kind}s?limit=500");
+    for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
+        let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
         let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
-        if answer.status != 200 {
-            return Known::unknown(path, answer.status.to_string());
+        match answer.status {
+            200 => all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body)))),
+            404 => {}
+            other => return Known::unknown(path, other.to_string()),
         }
-        all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body))));
     }
     if !all.is_empty()
         && let Ok(pods) =
@@ -293,5 +296,11 @@ go_goroutines 99
             lacking("deployment", list).unwrap().into_iter().map(|one| (one.name, one.pods)).collect();
         assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
         assert!(lacking("deployment", b"{}").is_err());
+        let jobs = br#"{"items":[
+            {"metadata":{"name":"helm-install-traefik"},"status":{"active":1}},
+            {"metadata":{"name":"helm-install-traefik-crd"},"status":{"succeeded":1}},
+            {"metadata":{"name":"backup"},"status":{"active":1}}]}"#;
+        let names: Vec<_> = lacking("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
+        assert_eq!(names, ["job/helm-install-traefik"]);
     }
 }

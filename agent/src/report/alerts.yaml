@@ -72,8 +72,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} was damaged more than once within a week.'
-          description: Check its disk and its power supply. muster log names the files.
+          summary: '{{ $labels.instance }} was repaired more than once within a week.'
+          description: Check its disk and its power supply. muster log names the causes.
           runbook: docs/recovery.md#a-damaged-machine
       - alert: MusterBackupOld
         expr: time() - max by (cluster) (muster_backup_timestamp_seconds) > 21600 or absent(muster_backup_timestamp_seconds)

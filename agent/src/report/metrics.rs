@@ -87,7 +87,7 @@ fn vitals(page: &mut MetricsText, seen: &StatusVitals) {
         let help = "When a backup of the external database was last reported, seconds since 1970.";
         page.known("muster_datastore_backup_timestamp_seconds", help, datastore.backed_up_unix);
     }
-    let help = "How often this machine was damaged and repaired in the last week.";
+    let help = "How often this machine was repaired in the last week.";
     page.gauge("muster_repairs", help, seen.repairs.unwrap_or_default());
     if let Some(etcd) = &seen.etcd {
         page.known("muster_etcd_size_bytes", "The database of etcd on the disk.", etcd.bytes);

@@ -22,7 +22,7 @@ pub struct StatusVitals {
     /// The Nodes that Kubernetes does not list as Ready, as a server sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub not_ready: Vec<String>,
-    /// How often this machine was damaged and repaired in the last week.
+    /// How often this machine was repaired in the last week.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repairs: Option<usize>,
     /// When each certificate of k3s expires, in seconds since 1970, by its file in k3s's data directory.

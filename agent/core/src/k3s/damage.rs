@@ -27,6 +27,8 @@ pub struct DamageSeen {
     pub recent_repairs: usize,
     /// How often this machine was damaged in the last week.
     pub times_damaged: usize,
+    /// The same, with hangs and replacements.
+    pub times_repaired: usize,
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
     /// Whether healing is off.

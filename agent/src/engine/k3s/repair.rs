@@ -46,11 +46,15 @@ fn past(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
     all.into_iter().filter(|one| (now_unix - one.unix).abs() < WEEK).collect()
 }
 
-/// The repairs of one hour in one boot are of the same damage.
+/// The repairs of one hour in one boot have the same cause.
+fn occasions<'a>(repairs: impl IntoIterator<Item = &'a Repair>) -> usize {
+    let mut repairs = Vec::from_iter(repairs);
+    repairs.dedup_by(|later, first| later.boot == first.boot && (later.unix - first.unix).abs() < HOUR);
+    repairs.len()
+}
+
 fn times_damaged(repairs: &[Repair]) -> usize {
-    let mut of_damage: Vec<&Repair> = repairs.iter().filter(|one| one.of_damage).collect();
-    of_damage.dedup_by(|later, first| later.boot == first.boot && (later.unix - first.unix).abs() < HOUR);
-    of_damage.len()
+    occasions(repairs.iter().filter(|one| one.of_damage))
 }
 
 pub(super) struct FileCheck {
@@ -129,6 +133,7 @@ impl K3s {
             files: self.file_check.get(now),
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
+            times_repaired: occasions(&repairs),
             only_reports: self.only_reports,
             is_read_only: self.checked.is_some() && data.is_ok_and(|data| is_read_only(&data)),
         }
@@ -169,7 +174,7 @@ mod tests {
     fn repairs_count_as_one_damage_within_an_hour_of_one_boot() {
         let repair = |unix, boot: &str, of_damage| Repair { unix, boot: boot.to_owned(), of_damage };
         let mut repairs = vec![repair(0, "a", true), repair(60, "a", true), repair(90, "b", false)];
-        assert_eq!(times_damaged(&repairs), 1);
+        assert_eq!((times_damaged(&repairs), occasions(&repairs)), (1, 2));
         repairs.extend([repair(120, "b", true), repair(120 + HOUR, "b", true)]);
         assert_eq!(times_damaged(&repairs), 3);
         let state = tempfile::tempdir().unwrap();

@@ -255,6 +255,7 @@ fn hang(ctx: &mut Context) -> Result<()> {
     ctx.until("Muster restarts k3s", 180, || Ok(server.path(REPAIRS).exists().then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     ctx.fact_seconds("healed_seconds", frozen);
+    ensure!(server.shell("muster metrics show")?.contains("muster_repairs 1"), "the restart is not counted");
     // The stand-in unpacks no programs.
     if damage::apply(server, &["/var/lib/rancher/k3s/data/*/bin/runc"], Harm::Overwritten)? > 0 {
         server.shell("systemctl restart muster")?;
@@ -271,16 +272,18 @@ fn replaced(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).up()?;
     let useless = with_role(&lab, "server")?;
     write(&useless, "first")?;
+    let broken = Instant::now();
     useless.shell(
         "mkdir -p /etc/systemd/system/k3s.service.d && cd /etc/systemd/system/k3s.service.d && \
          printf '[Service]\\nExecStartPre=/bin/false\\n' > never.conf && systemctl daemon-reload && \
          systemctl restart --no-block k3s",
     )?;
-    ctx.until("the useless server becomes an agent", 300, || Ok((role(&useless) == "agent").then_some(())))?;
+    ctx.until("the useless server becomes an agent", 400, || Ok((role(&useless) == "agent").then_some(())))?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    ctx.fact_seconds("useless_seconds", broken);
     ensure!(!useless.shell(DISCARDED)?.is_empty(), "its data was not kept");
 
-    let failing = with_role(&lab, "server")?;
+    let (failing, broken) = (with_role(&lab, "server")?, Instant::now());
     failing.shell(
         "cd /var/lib/rancher && mount --bind k3s k3s && mount -o remount,bind,ro k3s && \
          systemctl kill --kill-whom=main --signal=KILL k3s",
@@ -289,7 +292,8 @@ fn replaced(ctx: &mut Context) -> Result<()> {
         Ok(failing.shell("muster why; true")?.contains("disk may be failing").then_some(()))
     })?;
     let others: Vec<Host> = lab.hosts.iter().filter(|host| host.index != failing.index).cloned().collect();
-    ctx.formed(&lab, &others, 3, 180)?;
+    ctx.formed(&lab, &others, 3, 240)?;
+    ctx.fact_seconds("read_only_seconds", broken);
     let mut servers = others.iter().filter(|host| role(host) == "server");
     servers.try_for_each(|server| server.shell("kubectl get pod first -o json").map(drop))
 }

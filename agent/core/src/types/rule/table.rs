@@ -1317,7 +1317,7 @@ rules! {
             | "renews certificates 30 days before they expire, one server at a time"
             | "`systemctl restart k3s`, on an agent `k3s-agent`";
         SystemPodsMissing "system-pods-missing" Either:
-            "a Deployment or DaemonSet in `kube-system` has lacked pods for 5 minutes"
+            "a workload in `kube-system` has lacked pods for 5 minutes"
             | "nothing: Kubernetes starts them"
             | "`kubectl -n kube-system describe`, with the name that `muster health --all` gives";
         KubernetesIdle "kubernetes-idle" Either:
