@@ -51,7 +51,7 @@ fn cluster(ctx: &mut Context) -> Result<Lab> {
     if ctx.inherited {
         return Ok(lab);
     }
-    write(&server, "first")?;
+    write(ctx, &server, "first")?;
     for host in lab.hosts.iter().filter(|_| !ctx.binaries.images.is_empty()) {
         let claim = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": host.name },
@@ -81,10 +81,12 @@ fn with_role(lab: &Lab, wanted: &str) -> Result<Host> {
 }
 
 /// Writes an object that no controller touches.
-fn write(server: &Host, name: &str) -> Result<()> {
+fn write(ctx: &Context, server: &Host, name: &str) -> Result<()> {
     let spec = json!({ "schedulerName": "none", "containers": [{ "name": "never", "image": "none" }] });
     let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
-    post(server, "namespaces/default/pods", &pod)
+    // A new cluster refuses pods until it has made its service account.
+    let posted = || Ok(post(server, "namespaces/default/pods", &pod).ok());
+    ctx.until("the pod is written", 20, posted)
 }
 
 fn has_lost_nothing(ctx: &Context, lab: &Lab, written: &[&str]) -> Result<()> {
@@ -172,7 +174,7 @@ fn etcd(ctx: &mut Context) -> Result<()> {
     for (fact, pattern, harm) in rounds {
         let hosts = [with_role(&lab, "server")?];
         hosts[0].unlink(REPAIRS);
-        write(&hosts[0], fact)?;
+        write(ctx, &hosts[0], fact)?;
         let before = node_uid(&hosts[0], &hosts[0])?;
         let booted = boot_with(&lab, &hosts, &[pattern], harm)?;
         heals(ctx, &lab, &hosts, booted, fact)?;
@@ -211,7 +213,7 @@ fn two_servers(ctx: &mut Context) -> Result<()> {
     ctx.until("its ledger knows the voters", 30, || {
         Ok(whole.status().filter(|own| own.k3s.voters.len() == 3))
     })?;
-    write(&whole, "latest")?;
+    write(ctx, &whole, "latest")?;
     let moved = damaged.iter().map(|host| host.shell(DISCARDED)).collect::<Result<Vec<_>>>()?;
     boot_with(&lab, &damaged, &[ETCD_DATABASE], Harm::CutShort)?;
     for (host, moved) in damaged.iter().zip(&moved) {
@@ -239,7 +241,7 @@ fn two_servers(ctx: &mut Context) -> Result<()> {
 fn only_server(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().up()?;
     let server = &lab.hosts[0];
-    write(server, "first")?;
+    write(ctx, server, "first")?;
     server.shell("muster backup now")?;
     boot_with(&lab, &lab.hosts, &[ETCD_DATABASE], Harm::Overwritten)?;
     advises(ctx, server, "", "muster recover --from latest")?;
@@ -271,7 +273,7 @@ fn hang(ctx: &mut Context) -> Result<()> {
 fn replaced(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).up()?;
     let useless = with_role(&lab, "server")?;
-    write(&useless, "first")?;
+    write(ctx, &useless, "first")?;
     let broken = Instant::now();
     useless.shell(
         "mkdir -p /etc/systemd/system/k3s.service.d && cd /etc/systemd/system/k3s.service.d && \

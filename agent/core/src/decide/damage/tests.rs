@@ -198,10 +198,18 @@ fn a_founder_without_votes_whose_cluster_cannot_start_begins_again() {
     hears(&mut seen, crate::decide::tests::claim(3, &ours), &ours);
     record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
     heal_of(&mut seen).own.wal = Known::Yes(());
-    seen.k3s.trouble.push(crate::k3s::Trouble::Logged(Rule::K3sNoBootstrapData, String::new()));
-    for certificate in [None, Some(certificate(1))] {
-        let is_unproposed = certificate.is_none();
-        record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate });
-        assert_eq!(moves_data(&decide(&seen, &ours)), is_unproposed);
+    let unread = "failed to reconcile with local datastore: failed to read consistent index";
+    let causes = [
+        (Rule::K3sNoBootstrapData, "", true),
+        (Rule::K3sFatal, unread, true),
+        (Rule::K3sFatal, "bad flag", false),
+    ];
+    for (rule, line, is_of_data) in causes {
+        seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(rule, line.to_owned())];
+        for certificate in [None, Some(certificate(1))] {
+            let is_unproposed = certificate.is_none();
+            record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate });
+            assert_eq!(moves_data(&decide(&seen, &ours)), is_unproposed && is_of_data);
+        }
     }
 }

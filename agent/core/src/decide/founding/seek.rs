@@ -13,6 +13,7 @@ use crate::decide::plan::{
 };
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
+use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::{CaHash, Known, Phase, Rule, Why};
 
@@ -155,7 +156,12 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
     let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
         && record.register.accepted.is_none()
         && matches!(record.data, Data::Provisional { restores: None, .. });
-    let cannot_start = seen.k3s.has_trouble(Rule::K3sNoBootstrapData) && seen.heal.own.wal.yes().is_some();
+    // If etcd had not even written its database, k3s fails before it looks for its keys.
+    let lacks_keys = |trouble: &Trouble| {
+        matches!(trouble, Trouble::Logged(rule, line)
+            if *rule == Rule::K3sNoBootstrapData || line.contains("failed to reconcile with local datastore"))
+    };
+    let cannot_start = seen.k3s.trouble.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
     let reason = "its new cluster cannot start, and nobody has voted for it";
     (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
