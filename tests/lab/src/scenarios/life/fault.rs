@@ -43,8 +43,12 @@ impl Life<'_> {
     fn check(&self, fault: &Fault) -> Result<()> {
         match fault {
             Fault::Stopped(host, unit, boot) => {
-                let process = host.shell(&format!("systemctl show -P MainPID {unit}"));
-                let runs = process.is_ok_and(|process| process.trim() != "0") && host.running() == *boot;
+                let process = match host.shell(&format!("systemctl show -P MainPID {unit}")) {
+                    // The other step may reboot the machine.
+                    Err(_) if self.is_overlapped => return Ok(()),
+                    answer => answer?,
+                };
+                let runs = process.trim() != "0" && host.running() == *boot;
                 ensure!(!runs, "{unit} on {} was started against the operator's stop", host.name);
             }
             Fault::Budget(host, boot) => ensure!(

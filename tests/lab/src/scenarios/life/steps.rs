@@ -120,7 +120,7 @@ impl Life<'_> {
             self.until(&format!("`{line}` ends"), ROLLOUT_TIMEOUT, |_| thread.is_finished())?;
             let cause = match thread.join().ok().context("the command's thread")? {
                 Ok(done) if done.success() => return Ok(done.stdout),
-                Ok(done) => format!("{}: {}", done.status, last_lines(&done.stderr, 6)),
+                Ok(done) => format!("{}: {}", done.status, last_lines(&(done.stdout + &done.stderr), 6)),
                 Err(error) => format!("{error:#}"),
             };
             let error = format!("`{line}` on {}: {cause}", host.name);
@@ -278,7 +278,7 @@ impl Life<'_> {
 
     fn stop_k3s(&mut self, host: &Host, unit: &'static str, seconds: u64) -> Result<()> {
         let boot = host.running();
-        host.inside(&["systemctl", "stop", unit], ROLLOUT_TIMEOUT)?;
+        host.shell(&format!("systemctl stop {unit}"))?;
         self.impose(Fault::Stopped(host.clone(), unit, boot), seconds);
         Ok(())
     }
