@@ -25,7 +25,8 @@ const MOUNTS: [&str; 4] =
 const DEVICES: &str = "cni0 kube-ipvs0 flannel.1 flannel-v6.1 flannel-wg flannel-wg-v6 cilium_host cilium_net \
                        cilium_vxlan cilium_geneve cilium_wg0 vxlan.calico vxlan-v6.calico wireguard.cali wg-v6.cali";
 /// The marks of the packet rules of Kubernetes and the network plug-ins.
-const RULE_MARKS: [&str; 7] = ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", "cali-", "\"cali:"];
+const RULE_MARKS: [&str; 9] =
+    ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", ":cali-", "-A cali-", "-j cali-", "\"cali:"];
 
 /// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
 pub async fn end(data_dir: &Path) -> Vec<String> {
@@ -176,5 +177,6 @@ mod tests {
         let plug_ins = ":CILIUM_INPUT - [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j CILIUM_INPUT\n\
                         -A FORWARD -m comment --comment \"cali:S93h\" -m mark --mark 0x10000 -j ACCEPT\nCOMMIT\n";
         assert_eq!(other_rules(&kept.replace("COMMIT\n", plug_ins)).as_deref(), Some(kept));
+        assert_eq!(other_rules("-A INPUT -m comment --comment cali-office -j ACCEPT\n"), None);
     }
 }
