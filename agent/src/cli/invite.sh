@@ -48,10 +48,12 @@ muster_join() (
 If sudo asks for a password, save the invitation as a file first:
   muster invite | ssh USER@ADDRESS 'umask 077; cat >invitation'
   ssh -t USER@ADDRESS 'sudo sh invitation && rm invitation'"
+  # Some distributions leave it out of sudo's path.
+  PATH=$PATH:/usr/local/bin
   if [ -e /var/lib/muster/ledger.json ]; then
     [ "$(sha256sum /etc/muster/token 2>/dev/null | cut -d ' ' -f 1)" = "$token_sum" ] ||
       fail "Muster has run on this machine before, with another token. Nothing was changed. To see its state: muster status. To start again: muster uninstall"
-    echo "This machine was invited before, and keeps its settings" >&2
+    echo "This machine already has the token, and keeps its settings" >&2
     umask 022
     exec muster up --brief
   fi

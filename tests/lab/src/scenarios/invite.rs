@@ -84,7 +84,10 @@ fn invite(ctx: &mut Context) -> Result<()> {
     join(ctx, first, "", second)?;
     join(ctx, first, "", third)?;
     join(ctx, second, "--worker", worker)?;
-    ensure!(run(worker, "sh /run/invitation 2>&1")?.contains("invited before"), "a repeat is refused");
+    ensure!(
+        run(worker, "PATH=/usr/sbin:/usr/bin sh /run/invitation 2>&1")?.contains("already has the token"),
+        "a repeat is refused"
+    );
     run(worker, "! muster invite | sh")?;
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let token = run(first, "muster token show")?;
