@@ -445,6 +445,17 @@ fn recovery_of(seen: &Observed, survivor: u8) -> crate::types::Recovery {
 }
 
 #[test]
+fn no_server_restarts_for_settings_while_another_one_leaves_or_its_own_muster_is_on_trial() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
+    let leaves: Obstacle = ("a server leaves", |seen| peer(seen, 3).asks = Some(crate::gossip::Ask::Leaving));
+    let tries: Obstacle = ("it tries a new Muster", |seen| {
+        heal_of(seen).restart.muster = Some(muster(seen, MusterStage::Trial))
+    });
+    happens_unless(&seen, |act| matches!(act, Act::Restart { .. }), &[leaves, tries]);
+}
+
+#[test]
 fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     use crate::decide::release::{Aim, OwnRelease, choose};
     let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
