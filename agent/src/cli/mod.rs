@@ -240,9 +240,15 @@ fn with_advice(error: String, is_root: bool) -> String {
 }
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {
+    /// The line begins with the version, as it does in every release.
+    #[derive(serde::Serialize)]
+    struct Build {
+        version: &'static str,
+        commit: Option<&'static str>,
+    }
     let version = env!("CARGO_PKG_VERSION");
     let commit = crate::COMMIT.map(|commit| format!(" (commit {commit})")).unwrap_or_default();
-    let json = serde_json::json!({ "version": version, "commit": crate::COMMIT });
+    let json = Build { version, commit: crate::COMMIT };
     ctx.print(&json, || format!("muster {version}{commit}\n"))?;
     Ok(DONE)
 }
