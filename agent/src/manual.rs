@@ -101,12 +101,12 @@ fn the_code_says_each_rule() {
         sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(package), &mut files);
     }
     let code: String = files.iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
-    let said: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
+    let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
     for rule in SECTIONS.iter().flat_map(|section| section.rules) {
         let is_row =
             rule.name().strip_prefix("host.").is_some_and(|row| code.contains(&format!("\"{row}\"")));
         assert!(
-            is_row || said.contains(&*format!("{rule:?}")),
+            is_row || words.contains(&*format!("{rule:?}")),
             "nothing says {rule}: take it out of the table"
         );
     }

@@ -21,7 +21,7 @@ use crate::edge::fs;
 use crate::host::CertificateSeen;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::snapshots::Snapshot;
-use crate::k3s::step::{Release, way_up};
+use crate::k3s::step::{Release, upgrade_path};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{Known, url_host};
 use flags::K3sFlags;
@@ -111,7 +111,7 @@ pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<
 
 fn too_old(release: &str) -> Option<String> {
     (Release::parse(release)? < Release::parse(OLDEST_K3S)?).then(|| {
-        let way = way_up(release, OLDEST_K3S).join(", ");
+        let way = upgrade_path(release, OLDEST_K3S).join(", ");
         format!(
             "runs k3s {release}, which is too old for Muster. Upgrade it with the tool that installed it, servers first, \
              to the last release of each: {way}"

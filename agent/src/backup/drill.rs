@@ -319,8 +319,8 @@ Restart=no
 
 /// Counts the objects of the API in this sandbox, and leaves the result there.
 pub async fn count(sandbox: &Path) -> anyhow::Result<()> {
-    let said = counted(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
-    Ok(fs::write_json(&sandbox.join("counted.json"), &said)?)
+    let result = counted(sandbox).await.map_or_else(|cause| Counted::Err(format!("{cause:#}")), Counted::Ok);
+    Ok(fs::write_json(&sandbox.join("counted.json"), &result)?)
 }
 
 async fn counted(sandbox: &Path) -> anyhow::Result<u64> {

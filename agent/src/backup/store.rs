@@ -233,16 +233,16 @@ impl Store {
             return Ok(Known::unknown("the mark", cause));
         };
         let at = |name: &str| httpdate::parse_http_date(reply.header(name)?).ok();
-        let (Some(now), Some(said)) = (at("date"), at("last-modified")) else {
+        let (Some(now), Some(modified)) = (at("date"), at("last-modified")) else {
             return Err(failed("the store does not say what time it is"));
         };
         let newest = UNIX_EPOCH + Duration::from_secs(newest_unix.try_into().unwrap_or_default());
-        if said + MARK_LAGS < newest {
+        if modified + MARK_LAGS < newest {
             let cause =
                 "its servers had stopped writing their mark to the store before they made the newest backup";
             return Ok(Known::unknown("the mark", cause));
         }
-        Ok(Known::Yes(now.duration_since(said).unwrap_or_default()))
+        Ok(Known::Yes(now.duration_since(modified).unwrap_or_default()))
     }
 
     /// Claims the right to restore a cluster. Only one nominee has it at a time.

@@ -94,11 +94,11 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let well = problems.is_empty() && host.is_empty();
     if ctx.json {
         let all: Vec<&String> = problems.iter().chain(&host).collect();
-        let mut said = serde_json::json!({ "holds": well, "problems": all });
+        let mut document = serde_json::json!({ "holds": well, "problems": all });
         if !remarks.is_empty() {
-            said["remarks"] = remarks.clone().into();
+            document["remarks"] = remarks.clone().into();
         }
-        print_json(&said)?;
+        print_json(&document)?;
     } else {
         if well {
             println!("the configuration is right: {holds}");

@@ -143,11 +143,11 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
             wanted.counts = Some((settings.servers, settings.founders));
             let address = match node_address(&settings) {
                 Ok(choice) => {
-                    let said = choice.to_string();
+                    let description = choice.to_string();
                     wanted.foreign =
                         settings.floating_address.and_then(|address| foreign_holder(address, choice.ip));
                     wanted.interface = Some(choice.interface);
-                    said
+                    description
                 }
                 Err(error) => {
                     // A missing default route has a row of its own.

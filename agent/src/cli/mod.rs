@@ -109,13 +109,15 @@ fn wants_json(cli: &Cli) -> anyhow::Result<bool> {
     if let Some(kind) = cli.output {
         return Ok(kind == OutputKind::Json);
     }
-    let told = Env::of_process().output();
-    match told.to_ascii_lowercase().as_str() {
+    let format = Env::of_process().output();
+    match format.to_ascii_lowercase().as_str() {
         "" | "table" => Ok(false),
         "json" => Ok(true),
         _ if cli.command.is_of_a_service() => Ok(false),
         _ => {
-            anyhow::bail!("the environment variable MUSTER_OUTPUT is \"{told}\". Allowed are table and json")
+            anyhow::bail!(
+                "the environment variable MUSTER_OUTPUT is \"{format}\". Allowed are table and json"
+            )
         }
     }
 }

@@ -211,8 +211,8 @@ fn cell(value: Value) -> Cell {
 
 /// Converts an error of the driver or the server.
 fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
-    let said = match error {
-        mysql_async::Error::Server(said) => said,
+    let refusal = match error {
+        mysql_async::Error::Server(refusal) => refusal,
         mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer) => {
             return "the server does not encrypt connections".into();
         }
@@ -221,7 +221,7 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
         }
         other => return tls::refused(place, other).unwrap_or_else(|| first_cause(other)).into(),
     };
-    let why = match said.code {
+    let why = match refusal.code {
         1049 => SqlErrorKind::NoDatabase,
         1146 => SqlErrorKind::NoTable,
         1007 | 1050 | 1062 => SqlErrorKind::Exists,
@@ -229,7 +229,8 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
         1044 | 1142 | 1143 | 1227 | 1370 => SqlErrorKind::Denied,
         _ => SqlErrorKind::Other,
     };
-    let text = if said.code == 1045 { sql::refused(place) } else { format!("it says: {}", said.message) };
+    let text =
+        if refusal.code == 1045 { sql::refused(place) } else { format!("it says: {}", refusal.message) };
     SqlError { why, text }
 }
 

@@ -122,10 +122,10 @@ impl<'a> FromSql<'a> for Cell {
 
 /// Converts an error of the driver or the server.
 fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
-    let Some(said) = error.as_db_error() else {
+    let Some(refusal) = error.as_db_error() else {
         return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
     };
-    let code = said.code();
+    let code = refusal.code();
     let why = match *code {
         SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
         SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
@@ -144,7 +144,7 @@ fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError
     let text = if *code == SqlState::INVALID_PASSWORD {
         sql::refused(place)
     } else {
-        format!("it says: {}", said.message())
+        format!("it says: {}", refusal.message())
     };
     SqlError { why, text }
 }

@@ -35,10 +35,10 @@ impl Source for Exec {
         ];
         let bounds = exec::Bounds { deadline: self.timeout, most_bytes: lines::MOST_BYTES };
         // Errors name the program, but not its arguments, because they may contain a secret.
-        let said = exec::bounded(program, args, &environment, bounds)
+        let output = exec::bounded(program, args, &environment, bounds)
             .await
             .map_err(|error| Failure::new(format!("{program}: {error}")))?;
-        lines::parse(&said, self.port).map_err(|failure| Failure::new(format!("{program}: {failure}")))
+        lines::parse(&output, self.port).map_err(|failure| Failure::new(format!("{program}: {failure}")))
     }
 }
 

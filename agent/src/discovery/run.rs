@@ -81,7 +81,7 @@ impl Discovery {
             Arc::new(Mutex::new(sources.iter().map(|source| state(source.as_ref())).collect()));
         let own = inputs.own;
         let (settled, enough) = watch::channel(false);
-        let (tell, told) = mpsc::unbounded_channel();
+        let (tell, found_addresses) = mpsc::unbounded_channel();
         let fresh = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
         for (index, source) in sources.into_iter().enumerate() {
@@ -96,8 +96,14 @@ impl Discovery {
             };
             tasks.spawn(poller.poll(source));
         }
-        let greeter =
-            Greeter { states: Arc::clone(&states), inputs, settled, told, fresh, greeted: HashMap::new() };
+        let greeter = Greeter {
+            states: Arc::clone(&states),
+            inputs,
+            settled,
+            found_addresses,
+            fresh,
+            greeted: HashMap::new(),
+        };
         tasks.spawn(greeter.greet());
         Self { states, own, _tasks: tasks }
     }
@@ -223,7 +229,7 @@ struct Greeter {
     states: SourceStates,
     inputs: DiscoveryInputs,
     settled: watch::Sender<bool>,
-    told: mpsc::UnboundedReceiver<SocketAddr>,
+    found_addresses: mpsc::UnboundedReceiver<SocketAddr>,
     fresh: Arc<Notify>,
     /// How often each candidate was greeted.
     greeted: HashMap<SocketAddr, u32>,
@@ -250,7 +256,7 @@ impl Greeter {
             tokio::select! {
                 () = tokio::time::sleep_until(next) => {}
                 () = self.fresh.notified() => self.round(true),
-                Some(address) = self.told.recv() => {
+                Some(address) = self.found_addresses.recv() => {
                     if merge::is_peer(address, self.inputs.own) && !self.greeted.contains_key(&address) {
                         self.greeted.insert(address, 1);
                         (self.inputs.meet)(address);

@@ -78,12 +78,12 @@ struct Lookup {
 }
 
 async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
-    let (tell, mut told) = mpsc::unbounded_channel();
+    let (tell, mut received) = mpsc::unbounded_channel();
     let (kind, began) = (source.kind(), Instant::now());
     // Addresses found before a deadline count.
     let early = spawn(async move {
         let (mut early, mut first_ms) = (Vec::new(), None);
-        while let Some(address) = told.recv().await {
+        while let Some(address) = received.recv().await {
             first_ms.get_or_insert_with(|| millis(began.elapsed()));
             early.push(address);
         }

@@ -28,8 +28,8 @@ impl Node {
 /// interface, usually a VPN's, comes up late.
 fn is_named_elsewhere(settings: &Settings, address: IpAddr, is_here: impl Fn(IpAddr) -> bool) -> bool {
     let listed = &settings.listed_founders;
-    let told = !settings.node_ips.is_empty() || settings.interface.is_some();
-    !told && !listed.contains(&address) && listed.iter().any(|listed| is_here(*listed))
+    let is_configured = !settings.node_ips.is_empty() || settings.interface.is_some();
+    !is_configured && !listed.contains(&address) && listed.iter().any(|listed| is_here(*listed))
 }
 
 impl Real {

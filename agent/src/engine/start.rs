@@ -64,9 +64,9 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     }
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
-    let told = settings.clone();
+    let copy = settings.clone();
     let chosen =
-        tokio::task::spawn_blocking(move || address_at(&told, clock::since_boot() < INTERFACE_TIMEOUT)).await;
+        tokio::task::spawn_blocking(move || address_at(&copy, clock::since_boot() < INTERFACE_TIMEOUT)).await;
     let chosen = chosen.unwrap_or_else(|error| Err(AddressError::Unreadable(error.to_string())));
     let chosen = chosen.map_err(|error| no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
@@ -260,8 +260,9 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
             Seed::Name(name, port) => names.push((name.clone(), *port)),
         }
     }
-    let told = settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
-    let hosts = told.filter(|name| !name.starts_with('_'));
+    let configured =
+        settings.discovery.dns.iter().filter(|dns| dns.servers.is_empty()).flat_map(|dns| &dns.names);
+    let hosts = configured.filter(|name| !name.starts_with('_'));
     names.extend(hosts.map(|name| (name.clone(), settings.gossip_port)));
     peers.resolved = resolved(&names, RESOLVE_TIMEOUT);
     // If only names lead to peers, waiting for one to resolve costs nothing.
@@ -300,8 +301,8 @@ fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
 
 /// The node's name, lower-cased as Kubernetes wants it.
 pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
-    let told = settings.node_name.clone().or_else(|| for_k3s(settings)?.node_name);
-    let name = match told {
+    let configured = settings.node_name.clone().or_else(|| for_k3s(settings)?.node_name);
+    let name = match configured {
         Some(name) => name,
         None => nix::unistd::gethostname()
             .map_err(|error| {

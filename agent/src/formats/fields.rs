@@ -123,8 +123,9 @@ fn closed() -> BTreeMap<String, BTreeSet<String>> {
                 let mut changed = sample.clone();
                 *changed.pointer_mut(&pointer).unwrap() = "word-of-tomorrow".into();
                 let Err(error) = through(&changed) else { continue };
-                let said = error.to_string();
-                let Some((_, list)) = said.split_once("unknown variant `word-of-tomorrow`, expected ") else {
+                let message = error.to_string();
+                let Some((_, list)) = message.split_once("unknown variant `word-of-tomorrow`, expected ")
+                else {
                     continue;
                 };
                 closed

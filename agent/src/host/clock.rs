@@ -30,7 +30,7 @@ pub async fn clock() -> Known<Discipline> {
         Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
     };
     match exec::run("systemd-run", &outside(&program), QUERY_TIMEOUT).await {
-        Ok(said) => parse(&said.stdout).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
+        Ok(output) => parse(&output.stdout).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
         Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
     }
 }

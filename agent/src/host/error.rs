@@ -12,7 +12,7 @@ pub enum HostError {
     File(#[from] fs::FsError),
     /// A path with an unreadable parent directory.
     #[error("cannot follow the way to {}", path.display())]
-    Way {
+    ResolvePath {
         path: PathBuf,
         #[source]
         source: std::io::Error,
@@ -24,10 +24,10 @@ pub enum HostError {
     #[error("{} is neither a file nor a link", path.display())]
     NotAFile { path: PathBuf },
     /// Swap could not be turned off or on.
-    #[error("cannot turn {way} swap on {path}")]
+    #[error("cannot turn {action} swap on {path}")]
     Swap {
         /// `off` or `on`.
-        way: &'static str,
+        action: &'static str,
         path: String,
         #[source]
         source: std::io::Error,
@@ -41,10 +41,10 @@ pub enum HostError {
         source: std::io::Error,
     },
     /// A module could not be loaded or unloaded.
-    #[error("cannot {way} the module {name}")]
+    #[error("cannot {action} the module {name}")]
     Module {
         /// `load` or `take out`.
-        way: &'static str,
+        action: &'static str,
         name: String,
         #[source]
         source: exec::ExecError,

@@ -226,12 +226,16 @@ impl Machine for LocalMachine {
 
     async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
         let done = exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await;
-        done.map(drop).map_err(|source| HostError::Module { way: "load", name: name.to_owned(), source })
+        done.map(drop).map_err(|source| HostError::Module { action: "load", name: name.to_owned(), source })
     }
 
     async fn unload_module(&mut self, name: &str) -> Result<(), HostError> {
         let done = exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await;
-        done.map(drop).map_err(|source| HostError::Module { way: "take out", name: name.to_owned(), source })
+        done.map(drop).map_err(|source| HostError::Module {
+            action: "take out",
+            name: name.to_owned(),
+            source,
+        })
     }
 
     async fn install(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
@@ -284,7 +288,7 @@ impl Machine for LocalMachine {
 
 /// A blocking swap call on a thread of its own: turning swap off moves every page of it back to memory.
 async fn swap_call(
-    way: &'static str,
+    action: &'static str,
     path: String,
     call: impl FnOnce(&CString) -> i32 + Send + 'static,
 ) -> Result<(), HostError> {
@@ -295,5 +299,5 @@ async fn swap_call(
     })
     .await
     .unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    called.map_err(|source| HostError::Swap { way, path, source })
+    called.map_err(|source| HostError::Swap { action, path, source })
 }

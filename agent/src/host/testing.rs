@@ -150,7 +150,7 @@ pub fn put(root: &Path, path: &str, text: &str) {
 }
 
 fn died() -> HostError {
-    HostError::Way { path: "the test".into(), source: std::io::Error::other("injected") }
+    HostError::ResolvePath { path: "the test".into(), source: std::io::Error::other("injected") }
 }
 
 impl PlayedMachine {
@@ -212,7 +212,7 @@ impl PlayedMachine {
     /// Fails as the kernel does for a change on a read-only file system.
     fn writable(&self, path: &str) -> Result<(), HostError> {
         match self.read_only {
-            Some(directory) if path.starts_with(directory) => Err(HostError::Way {
+            Some(directory) if path.starts_with(directory) => Err(HostError::ResolvePath {
                 path: path.into(),
                 source: std::io::Error::from_raw_os_error(libc::EROFS),
             }),
@@ -375,7 +375,7 @@ impl Machine for PlayedMachine {
     }
 
     async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
-        let fail = |source| HostError::Module { way: "load", name: name.to_owned(), source };
+        let fail = |source| HostError::Module { action: "load", name: name.to_owned(), source };
         self.tool(&format!("modprobe -- {name}")).map_err(fail)?;
         self.plain(|machine| {
             machine.lines("/proc/modules", |lines| lines.push(format!("{name} 16384 0 - Live 0x0")));

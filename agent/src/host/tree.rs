@@ -32,7 +32,7 @@ impl Tree {
         if self.root == Path::new("/") {
             return Ok(inner);
         }
-        let fail = |source| HostError::Way { path: inner.clone(), source };
+        let fail = |source| HostError::ResolvePath { path: inner.clone(), source };
         let root = self.root.canonicalize().map_err(fail)?;
         for ancestor in inner.ancestors().skip(1) {
             match ancestor.canonicalize() {
@@ -141,7 +141,7 @@ impl Tree {
         if self.root == Path::new("/") {
             return Ok(Some(inner));
         }
-        let fail = |source| HostError::Way { path: inner.clone(), source };
+        let fail = |source| HostError::ResolvePath { path: inner.clone(), source };
         let root = self.root.canonicalize().map_err(fail)?;
         match inner.canonicalize() {
             Ok(real) if real.starts_with(&root) => Ok(Some(real)),

@@ -119,8 +119,8 @@ impl Scanner<'_> {
     }
 
     /// Returns the value, or records that it could not be read.
-    fn told<T>(&mut self, path: &Path, said: Result<Option<T>, TreeError>) -> Option<T> {
-        match said {
+    fn note_failure<T>(&mut self, path: &Path, outcome: Result<Option<T>, TreeError>) -> Option<T> {
+        match outcome {
             Ok(value) => value,
             Err(error) => {
                 self.unlooked(path, format!("{error}: {}", error.source));
@@ -130,11 +130,11 @@ impl Scanner<'_> {
     }
 
     fn kind(&mut self, path: &Path) -> Option<EntryKind> {
-        self.told(path, self.tree.kind(path))
+        self.note_failure(path, self.tree.kind(path))
     }
 
     fn names(&mut self, path: &Path) -> Vec<TreeEntry> {
-        self.told(path, self.tree.names(path)).unwrap_or_default()
+        self.note_failure(path, self.tree.names(path)).unwrap_or_default()
     }
 
     /// Whether something is mounted there that is not part of the image.
@@ -157,7 +157,9 @@ impl Scanner<'_> {
             files.extend(names.into_iter().map(|entry| directory.join(entry.name)));
         }
         for file in files.iter().filter(|file| file.extension().is_some_and(|end| end == "toml")) {
-            let Some(bytes) = self.told(file, self.tree.read(file, TOKEN_SEARCH_BYTES)) else { continue };
+            let Some(bytes) = self.note_failure(file, self.tree.read(file, TOKEN_SEARCH_BYTES)) else {
+                continue;
+            };
             let text = std::str::from_utf8(&bytes).context("it is not UTF-8");
             if let Err(cause) = text.and_then(|text| self.configured.add(text)) {
                 self.unlooked(
@@ -235,7 +237,7 @@ impl Scanner<'_> {
     /// anything, so it is reported, and the link stays for the next scan to find. Returns whether the link
     /// stays.
     fn behind(&mut self, link: &Path) -> bool {
-        let Some(real) = self.told(link, self.tree.real(link)) else { return false };
+        let Some(real) = self.note_failure(link, self.tree.real(link)) else { return false };
         match self.kind(&real) {
             Some(EntryKind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
                 self.offend(real, SealAction::Remove);
@@ -307,7 +309,7 @@ impl Scanner<'_> {
 
     /// Whether a file matches. One that cannot be read is reported, and stays.
     fn holds(&mut self, path: &Path, what: fn(&[u8]) -> bool) -> bool {
-        self.told(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| what(&bytes))
+        self.note_failure(path, self.tree.read(path, TOKEN_SEARCH_BYTES)).is_some_and(|bytes| what(&bytes))
     }
 
     fn no_files(&mut self, path: &Path, depth: usize) {
@@ -330,7 +332,7 @@ impl Scanner<'_> {
 
     fn blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
-        let Some(real) = self.told(path, self.tree.real(path)) else { return };
+        let Some(real) = self.note_failure(path, self.tree.real(path)) else { return };
         if self.hidden(&real) {
             return;
         }
@@ -347,7 +349,7 @@ impl Scanner<'_> {
                 return self.unlooked(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
-        let Some(bytes) = self.told(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
+        let Some(bytes) = self.note_failure(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
             self.offend(real, SealAction::Put(""));
         }
@@ -368,9 +370,9 @@ impl Scanner<'_> {
         let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
             let real = self.tree.real(path);
-            let (real, wanted) = (self.told(path, real), self.tree.real(target).ok().flatten());
-            let said = self.tree.target(path).ok().flatten();
-            if (real.is_some() && real == wanted) || said.as_deref() == Some(target) {
+            let (real, wanted) = (self.note_failure(path, real), self.tree.real(target).ok().flatten());
+            let link_target = self.tree.target(path).ok().flatten();
+            if (real.is_some() && real == wanted) || link_target.as_deref() == Some(target) {
                 return;
             }
         }
@@ -383,7 +385,8 @@ impl Scanner<'_> {
             return self.gone(path.to_owned());
         }
         let read = self.tree.read(path, SMALL_FILE_BYTES);
-        let same = kind == EntryKind::File && self.told(path, read).as_deref() == Some(text.as_bytes());
+        let same =
+            kind == EntryKind::File && self.note_failure(path, read).as_deref() == Some(text.as_bytes());
         if !same {
             if kind == EntryKind::Link && self.behind(path) {
                 return;
@@ -468,13 +471,13 @@ impl Scanner<'_> {
                 let Some(file) = file else { return Ok(None) };
                 secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(at, source))
             });
-            if self.told(at, holds) == Some(true) {
+            if self.note_failure(at, holds) == Some(true) {
                 return self
                     .offend(at.to_owned(), SealAction::Name("the secret of --secret-file: remove it"));
             }
         }
         if !in_usr && size <= TOKEN_SEARCH_BYTES {
-            let bytes = self.told(at, self.tree.read(at, TOKEN_SEARCH_BYTES));
+            let bytes = self.note_failure(at, self.tree.read(at, TOKEN_SEARCH_BYTES));
             if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
                 self.offend(at.to_owned(), SealAction::Name(what));
             }

@@ -349,8 +349,8 @@ fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) 
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
     if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
-        let told = !ready || state.sub == "auto-restart";
-        return if told { Known::Yes(role) } else { Known::Absent };
+        let counts = !ready || state.sub == "auto-restart";
+        return if counts { Known::Yes(role) } else { Known::Absent };
     }
     if let (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) = (server, agent) {
         return Known::Unknown(unread.clone());

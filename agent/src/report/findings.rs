@@ -334,9 +334,9 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
 /// server's network may be the cause.
 fn is_database_away(status: &Status) -> bool {
     let live = || status.peers.iter().filter(|peer| peer.live);
-    let said = status.why.iter().any(|why| why.rule == DATABASE_AWAY);
+    let reported_here = status.why.iter().any(|why| why.rule == DATABASE_AWAY);
     let serves = live().any(|peer| peer.role == Role::Server && peer.phase == Phase::Serving);
-    (said || live().any(|peer| peer.why == DATABASE_AWAY)) && !serves
+    (reported_here || live().any(|peer| peer.why == DATABASE_AWAY)) && !serves
 }
 
 /// Whether the external database is backed up. Only its own tools can do that.

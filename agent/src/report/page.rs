@@ -179,7 +179,7 @@ fn what_to_do(findings: &[Finding]) -> Markup {
 fn voters(status: &Status) -> Markup {
     let own = &status.node.name;
     let mut all = Vec::new();
-    let said = |votes: Option<bool>| match votes {
+    let describe_vote = |votes: Option<bool>| match votes {
         Some(true) => None,
         Some(false) => Some(("unwell", "!", "does not vote")),
         None => Some(("unknown", "?", "not known")),
@@ -187,8 +187,8 @@ fn voters(status: &Status) -> Markup {
     for voter in status.k3s.voters.keys() {
         let mut live = status.peers.iter().filter(|peer| peer.live && peer.name == *voter);
         let state = match (voter == own, live.next()) {
-            (true, _) => said(status.k3s.voter),
-            (false, Some(peer)) => said(peer.voter),
+            (true, _) => describe_vote(status.k3s.voter),
+            (false, Some(peer)) => describe_vote(peer.voter),
             (false, None) => Some(("silent", "×", "silent")),
         };
         all.push((voter.as_str(), state));

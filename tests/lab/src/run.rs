@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 /// How long an ordinary helper (`ip`, `nft`, `mount`) may take.
-const ORDINARY: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One run of one program.
 #[derive(Debug)]
@@ -40,7 +40,12 @@ impl Done {
 impl Run {
     /// A run of `program`, found on the path, with a deadline of 30 seconds.
     pub fn new(program: &str) -> Self {
-        Self { command: Command::new(program), text: program.to_owned(), input: None, deadline: ORDINARY }
+        Self {
+            command: Command::new(program),
+            text: program.to_owned(),
+            input: None,
+            deadline: DEFAULT_TIMEOUT,
+        }
     }
 
     /// Adds one argument.

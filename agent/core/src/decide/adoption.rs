@@ -144,9 +144,9 @@ fn hears_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
         Some(AdoptRequest::TakeOver { order }) => Some(order),
         _ => None,
     };
-    let told = seen.other_servers().filter_map(|claim| Some(claim.adoption.as_ref()?.order));
+    let gossiped = seen.other_servers().filter_map(|claim| Some(claim.adoption.as_ref()?.order));
     let order =
-        told.chain(asked).max().filter(|order| *order > adoption.order && seen.is_ready(case.role))?;
+        gossiped.chain(asked).max().filter(|order| *order > adoption.order && seen.is_ready(case.role))?;
     let next = with(seen, Adoption { order, failed: None, ..adoption.clone() });
     Some(commits(Phase::Serving, member::serving(case.settings, case.role), next))
 }
@@ -318,8 +318,8 @@ fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     if seen.age(*since) < limit {
         return works(case, adoption, is_stopped.then_some(Act::Start { role }));
     }
-    let said = seen.k3s.trouble.first().map(|trouble| trouble.why().detail);
-    let cause = said
+    let logged = seen.k3s.trouble.first().map(|trouble| trouble.why().detail);
+    let cause = logged
         .as_deref()
         .or(unwell.as_ref().map(|unwell| &*unwell.cause))
         .unwrap_or("its Node has not changed");

@@ -31,10 +31,11 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
 /// closes the founder's ports, the others have it, too.
 fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.as_ref()?;
-    let says = |rule: &str| APART.iter().any(|apart| rule == apart.name());
+    let shows_partition = |rule: &str| APART.iter().any(|apart| rule == apart.name());
     // A founder waits for votes, and the others report why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
-    let apart = says(&plan.why.first()?.rule) || waits && seen.live().any(|claim| says(&claim.why));
+    let apart = shows_partition(&plan.why.first()?.rule)
+        || waits && seen.live().any(|claim| shows_partition(&claim.why));
     apart.then(|| {
         let detail = format!("{}, and may block connections between the machines", found.detail);
         let next = format!("on every machine: {}; then systemctl restart muster", found.next);

@@ -178,11 +178,11 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if lost.is_some() {
         plan.phase = Phase::Degraded;
     }
-    let said = std::mem::take(&mut plan.why);
+    let earlier = std::mem::take(&mut plan.why);
     // Do not list the symptoms of a lost quorum as causes.
     let follows = |why: &Why| lost.is_some() && why.is_any(&FOLLOW_A_LOST_QUORUM);
     let trouble: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
-    plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(said).chain(notes).collect();
+    plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(earlier).chain(notes).collect();
     plan
 }
 

@@ -103,7 +103,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
 /// The plan of a machine whose k3s is Muster's to run.
 fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
-    let followed = annulment.as_ref().and_then(|said| said.as_ref().ok());
+    let followed = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
     let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
     // Without a certificate, find peers, vote, and create the cluster.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));

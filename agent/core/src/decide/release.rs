@@ -123,7 +123,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         });
         Halted { on: here.node, release: &halted.release, back }
     });
-    let told = || {
+    let reported = || {
         let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
         let back = here.runs.or(here.installed);
         servers.find_map(|claim| {
@@ -152,7 +152,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
             .filter(|own| {
                 place != DataRole::Follows || servers.iter().flatten().any(|runs| runs == own.release)
             })
-            .or_else(told),
+            .or_else(reported),
     })
 }
 
@@ -166,9 +166,10 @@ pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
         (DataRole::Joins, _) | (_, None) => {
-            let told = scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
+            let reported =
+                scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
             // If no server reports a release, prefer a local file to this program's default.
-            let had = told.filter(|_| scene.named).or_else(|| lowest().filter(|_| !scene.named));
+            let had = reported.filter(|_| scene.named).or_else(|| lowest().filter(|_| !scene.named));
             Aim::Have(had.unwrap_or_else(|| newest(scene).unwrap_or(scene.version).to_owned()))
         }
         (DataRole::Follows, Some(kept)) => follows(scene, kept),
@@ -220,9 +221,9 @@ fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
 
 /// An agent moves to the release that all servers run.
 fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
-    let told = || scene.servers.iter().flatten().map(String::as_str);
+    let reported = || scene.servers.iter().flatten().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
-    let (Some(lowest), Some(highest)) = (told().min_by_key(by_age), told().max_by_key(by_age)) else {
+    let (Some(lowest), Some(highest)) = (reported().min_by_key(by_age), reported().max_by_key(by_age)) else {
         return Aim::Keep(None);
     };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == lowest) {

@@ -57,8 +57,8 @@ pub(super) type Step = fn(&Case<'_>) -> Option<Says>;
 /// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.
 pub(super) fn first(answers: impl Iterator<Item = Option<Says>>) -> (Option<Plan>, Vec<Why>) {
     let mut notes = Vec::new();
-    for says in answers.flatten() {
-        match says {
+    for answer in answers.flatten() {
+        match answer {
             Says::Plan(plan) => return (Some(plan), notes),
             Says::Note(why) => notes.push(why),
         }

@@ -138,7 +138,7 @@ struct RotationView<'a> {
 
 /// The next stage, or the same one if it must wait.
 fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
-    let is = |said: &Option<String>| said.as_deref() == Some(id);
+    let is = |claimed: &Option<String>| claimed.as_deref() == Some(id);
     let uses = |claim: &&Claim| is(&claim.token.uses);
     let knows = |claim: &&Claim| is(&claim.token.knows) || uses(claim);
     match stage {

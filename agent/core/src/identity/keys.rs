@@ -200,12 +200,12 @@ impl ProofKey {
     }
 
     /// Computes the proof. `said` is never the same twice.
-    pub fn proof(&self, said: &str) -> String {
-        hex::encode(ring::hmac::sign(&self.0, said.as_bytes()))
+    pub fn proof(&self, message: &str) -> String {
+        hex::encode(ring::hmac::sign(&self.0, message.as_bytes()))
     }
 
-    pub fn proves(&self, said: &str, proof: &str) -> bool {
-        hex::decode(proof).is_ok_and(|proof| ring::hmac::verify(&self.0, said.as_bytes(), &proof).is_ok())
+    pub fn proves(&self, message: &str, proof: &str) -> bool {
+        hex::decode(proof).is_ok_and(|proof| ring::hmac::verify(&self.0, message.as_bytes(), &proof).is_ok())
     }
 }
 
@@ -261,12 +261,12 @@ impl BackupKey {
 
     /// Proves possession of the token to another machine without revealing it. `said` is never the same
     /// twice.
-    pub fn proof(&self, said: &str) -> String {
-        self.exchange().proof(said)
+    pub fn proof(&self, message: &str) -> String {
+        self.exchange().proof(message)
     }
 
-    pub fn proves(&self, said: &str, proof: &str) -> bool {
-        self.exchange().proves(said, proof)
+    pub fn proves(&self, message: &str, proof: &str) -> bool {
+        self.exchange().proves(message, proof)
     }
 }
 

@@ -95,24 +95,25 @@ pub fn step(from: &str, to: &str) -> Result<(), StepError> {
         )));
     }
     let skips = new.minor > old.minor + 1;
-    let way = if skips { format!(". The whole way: {}", way_up(from, to).join(", ")) } else { String::new() };
+    let all_steps =
+        if skips { format!(". The whole way: {}", upgrade_path(from, to).join(", ")) } else { String::new() };
     if new.has_etcd_36() && !old.leads_to_etcd_36() && old.minor >= 32 {
         return Err(StepError(format!(
             "{to} has etcd 3.6, which must not follow the etcd of {from}: members that were removed would come back; upgrade \
-             to {LAST_WITH_ETCD_35} first, and continue when all servers run it{way}"
+             to {LAST_WITH_ETCD_35} first, and continue when all servers run it{all_steps}"
         )));
     }
     if skips {
         let next = old.minor + 1;
         return Err(StepError(format!(
-            "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it{way}"
+            "{to} skips a minor release after {from}; upgrade to a release of v1.{next} first, and continue when all servers run it{all_steps}"
         )));
     }
     Ok(())
 }
 
 /// The stops of an upgrade: every later minor version, and the last release with etcd 3.5 where that is needed.
-pub fn way_up(from: &str, to: &str) -> Vec<String> {
+pub fn upgrade_path(from: &str, to: &str) -> Vec<String> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Vec::new() };
     let needs_35 = new.has_etcd_36() && !old.leads_to_etcd_36();
     let stop = |minor: u32| match minor {

@@ -322,8 +322,8 @@ impl Drill<'_> {
             if clock::since_boot().saturating_sub(began) >= STOP_TIMEOUT || fs::known_there(&path).is_absent()
             {
                 let status = self.ctx.status()?;
-                let said = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
-                let cause = said.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
+                let refusal = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
+                let cause = refusal.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
                 fs::remove(&path)?;
                 bail!(cause);
             }
@@ -412,7 +412,7 @@ impl Drill<'_> {
     ) -> anyhow::Result<()> {
         let (name, needed) = (&status.node.name, shortfall(status.k3s.voters.len()));
         let began = clock::since_boot();
-        let mut told = 0;
+        let mut printed = 0;
         client.join(name, needed).await?;
         loop {
             let seen = client.read_lease().await?;
@@ -424,8 +424,8 @@ impl Drill<'_> {
                 return Ok(());
             }
             let missing = needed.saturating_sub(joined.nodes.len());
-            if told != missing {
-                told = missing;
+            if printed != missing {
+                printed = missing;
                 let servers = counted(missing, "more server");
                 self.say(format!(
                     "Run the same command on {servers} within {} minutes. Nothing stops before that.",

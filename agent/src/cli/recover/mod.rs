@@ -187,7 +187,7 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
 fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
-    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let reported = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
     let machines = status.machines();
     let is_late = |one: &&StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
     let late: Vec<&str> = machines.iter().filter(is_late).map(|one| &*one.name).collect();
@@ -195,19 +195,20 @@ fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
     let detail = first.map(|why| why.detail.to_string()).unwrap_or_default();
     let (step, note) = match is_member {
         None => (0, String::new()),
-        Some(false) if says(&[Rule::RecoveryWaitsForFence]).is_some() => (0, detail),
+        Some(false) if reported(&[Rule::RecoveryWaitsForFence]).is_some() => (0, detail),
         Some(true) if status.phase == Phase::Serving && late.is_empty() => (STEPS.len(), String::new()),
         Some(true) if status.phase == Phase::Serving => (2, format!("waiting for {}", listed(&late))),
         Some(_) => (1, detail),
     };
-    let ending = match says(&[Rule::RecoveryRefused, Rule::RecoveryResetFailed]) {
+    let ending = match reported(&[Rule::RecoveryRefused, Rule::RecoveryResetFailed]) {
         _ if step == STEPS.len() => {
             Some(Ending::new(DONE, "Done: the cluster serves. To check it: muster status"))
         }
         Some(why) => Some(Ending::because(FAILED, why)),
         None => Ending::if_parked(status),
     };
-    let waits = says(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
+    let waits =
+        reported(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
     Progress { steps: Step::sequence(&STEPS, step, &note), notes: waits.into_iter().collect(), ending }
 }
 
@@ -279,7 +280,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
     for (name, address) in &record.voters {
         let named = status.peers.iter().filter(|peer| peer.name == *name);
         let peer = named.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
-        let said = match peer {
+        let description = match peer {
             _ if *name == status.node.name => {
                 format!("this machine; its member votes: {}", yes_or_no(status.k3s.voter, "unknown"))
             }
@@ -297,7 +298,7 @@ fn evidence(record: &Record, status: &Status, paths: &Paths) {
             },
             None => "not heard since Muster started here".to_owned(),
         };
-        println!("  {name:<20} {address:<16} {said}");
+        println!("  {name:<20} {address:<16} {description}");
     }
     let db = paths.data_dir.join("server/db");
     let wal = newest_file(&db.join("etcd/member/wal"));
@@ -430,15 +431,15 @@ async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
         Known::Absent => return "it cannot be asked, there is no admin certificate".to_owned(),
         Known::Unknown(unread) => return unread.to_string(),
     };
-    let mut said = Vec::new();
+    let mut counts = Vec::new();
     for what in ["namespaces", "nodes", "pods"] {
-        said.push(match api.count(&format!("/api/v1/{what}")).await {
+        counts.push(match api.count(&format!("/api/v1/{what}")).await {
             Known::Yes(count) => format!("{count} {what}"),
             Known::Absent => format!("{what}: the API does not answer"),
             Known::Unknown(unread) => format!("{what}: {}", unread.cause),
         });
     }
-    said.join(", ")
+    counts.join(", ")
 }
 
 #[cfg(test)]

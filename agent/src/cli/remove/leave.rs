@@ -39,16 +39,16 @@ pub(crate) async fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     let end = clock::since_boot() + LEAVE_TIMEOUT;
     while clock::since_boot() < end {
         let status = ctx.status()?;
-        let says = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
+        let reported = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
         // The refusal of an earlier request may still be in the status.
-        if let Some(why) = says(Rule::LeaveRefused).filter(|why| why.detail.contains(POWERED_OFF)) {
+        if let Some(why) = reported(Rule::LeaveRefused).filter(|why| why.detail.contains(POWERED_OFF)) {
             println!("this machine goes down as a member: {}", why.detail);
             return Ok(FAILED);
         }
         // Another server has confirmed the removal. Moving the data aside needs k3s to stop, which waits for
         // this command, so it happens at the next start.
-        let out = says(Rule::Leaving).is_some() && status.phase == Phase::Joining;
-        if out || says(Rule::LeftCluster).is_some() {
+        let out = reported(Rule::Leaving).is_some() && status.phase == Phase::Joining;
+        if out || reported(Rule::LeftCluster).is_some() {
             println!("this machine has left the cluster");
             return Ok(DONE);
         }
@@ -159,14 +159,14 @@ fn claim_of(directory: &str) -> String {
 
 /// This machine's progress in leaving.
 pub(crate) fn leaving(status: &Status) -> Progress {
-    let says = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
-    let is_out = says(&[Rule::LeftCluster]).is_some();
-    let ending = match says(&[Rule::LeaveRefused]) {
+    let reported = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
+    let is_out = reported(&[Rule::LeftCluster]).is_some();
+    let ending = match reported(&[Rule::LeaveRefused]) {
         _ if is_out => Some(Ending::new(DONE, "")),
         Some(why) => Some(Ending::because(FAILED, why)),
         None => Ending::if_parked(status),
     };
-    let note = says(&[Rule::Leaving, Rule::LeavingWaits]).map(|why| why.next.to_string());
+    let note = reported(&[Rule::Leaving, Rule::LeavingWaits]).map(|why| why.next.to_string());
     let steps = vec![Step::new(is_out, "Leave the cluster", note.unwrap_or_default())];
     Progress { steps, notes: Vec::new(), ending }
 }

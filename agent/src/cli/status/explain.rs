@@ -56,18 +56,18 @@ pub(crate) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
     // Accept the name as it is copied from the output.
     let name = rule.trim().trim_end_matches(':').to_ascii_lowercase();
     let name = name.as_str();
-    let Some(said) = said(name) else {
+    let Some(sections) = sections(name) else {
         bail!("Muster has no rule \"{name}\". The nearest one is {}", nearest(name));
     };
     if json {
-        let said: serde_json::Map<_, _> = said
+        let sections: serde_json::Map<_, _> = sections
             .into_iter()
             .map(|(about, text)| (about.to_lowercase().replace(' ', "_"), text.into()))
             .collect();
-        print_json(&serde_json::json!({ "rule": name, "said": said }))?;
+        print_json(&serde_json::json!({ "rule": name, "said": sections }))?;
     } else {
         println!("{name}");
-        for (about, text) in said {
+        for (about, text) in sections {
             print!("{}", fitted(&format!("  {about}: {}\n", on_this_machine(&text))));
         }
     }
@@ -75,7 +75,7 @@ pub(crate) fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
 }
 
 /// The texts about a rule, each with its label.
-fn said(name: &str) -> Option<Vec<(&'static str, String)>> {
+fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
     if let Some((rule, section)) = Rule::named(name) {
         let texts = rule
             .texts()
@@ -98,14 +98,19 @@ mod tests {
 
     #[test]
     fn a_rule_is_explained_without_the_page() {
-        let said = said("founder-silent").unwrap();
-        let about: Vec<&str> = said.iter().map(|(about, _)| *about).collect();
+        let sections = sections("founder-silent").unwrap();
+        let about: Vec<&str> = sections.iter().map(|(about, _)| *about).collect();
         assert_eq!(about, ["what happened", "what Muster does", "what you do"]);
-        assert_eq!(said[1].1, "waits");
-        assert!(super::said("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database"));
-        assert!(super::said("host.swap").unwrap()[0].1.contains("swap"), "a row without a line of its own");
-        assert!(super::said("host.port.6444").unwrap().len() == 3);
-        assert_eq!(super::said("host.no-such-row").or_else(|| super::said("founder-silence")), None);
+        assert_eq!(sections[1].1, "waits");
+        assert!(
+            super::sections("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database")
+        );
+        assert!(
+            super::sections("host.swap").unwrap()[0].1.contains("swap"),
+            "a row without a line of its own"
+        );
+        assert!(super::sections("host.port.6444").unwrap().len() == 3);
+        assert_eq!(super::sections("host.no-such-row").or_else(|| super::sections("founder-silence")), None);
         assert_eq!(nearest("founder-silence"), "founder-silent");
     }
 }

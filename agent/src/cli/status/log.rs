@@ -43,7 +43,7 @@ pub(crate) struct LogArgs {
 pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let directory = ctx.state_dir();
     // Read the status first, so that the log contains everything it mentions.
-    let told = ctx.status().ok();
+    let running = ctx.status().ok();
     let [older, newer] = read_files(&directory)?;
     if older.is_none() && newer.is_none() {
         bail!("there is no decision log in {}: Muster has not run here", directory.display());
@@ -51,7 +51,7 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let older = older.as_deref().map(|bytes| ChainFile { name: files::OLDER, bytes });
     let newer = ChainFile { name: files::NEWER, bytes: newer.as_deref().unwrap_or_default() };
     if args.verify {
-        return verify(older, newer, told.as_ref(), ctx.json);
+        return verify(older, newer, running.as_ref(), ctx.json);
     }
     let only_events = args.kind.is_empty() && !ctx.json && !args.detail.is_verbose();
     let kinds = if only_events { &[Kind::Cluster] } else { &*args.kind };
@@ -76,7 +76,7 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
         if only_events {
             paragraph!(
                 "What {} saw of the cluster (UTC). For its own decisions: muster log -v",
-                told.as_ref().map_or("this machine", |status| &status.node.name)
+                running.as_ref().map_or("this machine", |status| &status.node.name)
             );
         }
         shown.iter().for_each(|one| one.print(form));
@@ -196,10 +196,10 @@ struct VerifyResult {
 fn verify(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
-    told: Option<&Status>,
+    status: Option<&Status>,
     json: bool,
 ) -> anyhow::Result<u8> {
-    let verdict = judged(older, newer, told);
+    let verdict = judged(older, newer, status);
     if json {
         print_json(&verdict)?;
     } else {
@@ -227,23 +227,24 @@ fn verify(
 }
 
 /// Verifies the chain, and compares its end with the one that a running agent reports.
-fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, told: Option<&Status>) -> VerifyResult {
-    let told = told.map(|status| &status.decisions).filter(|told| told.last > 0);
-    let mut said = None;
+fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&Status>) -> VerifyResult {
+    let reported = reported.map(|status| &status.decisions).filter(|reported| reported.last > 0);
+    let mut hash_in_log = None;
     let CheckedLog { lines, first, head, torn, mut faults } = walk(older, newer, |line, entry| {
-        if told.is_some_and(|told| told.last == entry.n) {
-            said = read(line).ok().map(|(_, head)| head.hash);
+        if reported.is_some_and(|reported| reported.last == entry.n) {
+            hash_in_log = read(line).ok().map(|(_, head)| head.hash);
         }
     });
     let end = newer.bytes.iter().filter(|&&byte| byte == b'\n').count();
     let fault = |what| ChainFault { file: newer.name.to_owned(), line: end, what };
-    match (told, said) {
-        (Some(told), None) if told.last > head.n => faults.push(fault(format!(
+    match (reported, hash_in_log) {
+        (Some(reported), None) if reported.last > head.n => faults.push(fault(format!(
             "(number {}) is the last, and the agent wrote number {}: lines at the end are missing",
-            head.n, told.last
+            head.n, reported.last
         ))),
-        (Some(told), Some(said)) if told.head != said => {
-            faults.push(fault(format!("and before: number {} is not the one the agent wrote", told.last)));
+        (Some(reported), Some(hash_in_log)) if reported.head != hash_in_log => {
+            faults
+                .push(fault(format!("and before: number {} is not the one the agent wrote", reported.last)));
         }
         _ => {}
     }

@@ -64,9 +64,9 @@ impl Checker<'_> {
     /// The networks to sweep. If no other source of peers is set, this is the local network: a machine with
     /// only a token must find its group.
     fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
-        let told = is_told(self.merged) || super::names_peers(self.merged);
+        let is_configured = is_told(self.merged) || super::names_peers(self.merged);
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
-            return if told || lone { Vec::new() } else { vec![SweepNetwork::Local] };
+            return if is_configured || lone { Vec::new() } else { vec![SweepNetwork::Local] };
         }
         self.list(Key::DiscoverySweepNetworks, |text| {
             if text == "local" {

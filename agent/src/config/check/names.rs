@@ -119,10 +119,10 @@ pub(crate) fn node_name(text: &str) -> anyhow::Result<String> {
     if text.len() > LONGEST_LABEL {
         let short =
             text.split('.').next().filter(|short| short.len() <= LONGEST_LABEL && short.len() < text.len());
-        let way = short.map_or_else(String::new, |short| {
+        let advice = short.map_or_else(String::new, |short| {
             format!(". Set node-name = \"{short}\", if no other machine is called that")
         });
-        bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{way}", text.len());
+        bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
     }
     if !text.bytes().all(holds) || !parts {
         let mended: String = text
@@ -131,8 +131,9 @@ pub(crate) fn node_name(text: &str) -> anyhow::Result<String> {
             .map(|c| if c.is_ascii() && holds(c as u8) { c } else { '-' })
             .collect();
         let mended = mended.trim_matches(['-', '.']);
-        let way = if mended.is_empty() { String::new() } else { format!(". Set node-name = \"{mended}\"") };
-        bail!("a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{way}");
+        let advice =
+            if mended.is_empty() { String::new() } else { format!(". Set node-name = \"{mended}\"") };
+        bail!("a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{advice}");
     }
     if text == "localhost" || text.starts_with("localhost.") {
         bail!("every machine is called that. Set node-name to a name of its own");

@@ -80,7 +80,7 @@ impl Checker<'_> {
         let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
         let texts = values.flat_map(|(_, value)| strings(value));
         let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
-        let told = |name: &str| {
+        let configured = |name: &str| {
             let of = |text: &&str| {
                 text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
             };
@@ -93,7 +93,7 @@ impl Checker<'_> {
             } else {
                 ("node-cidr-mask-size-ipv6", 64)
             };
-            let part: u8 = told(family).or_else(|| told("node-cidr-mask-size")).unwrap_or(usual);
+            let part: u8 = configured(family).or_else(|| configured("node-cidr-mask-size")).unwrap_or(usual);
             let nodes = match part.checked_sub(network.prefix()) {
                 Some(bits) => 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
                 None => 0,

@@ -35,32 +35,32 @@ pub(crate) fn is_permanent(key: &str) -> bool {
 pub(crate) fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<Unsettled> {
     let mut found = Vec::new();
     for (key, value) in keys {
-        let told = texts(value);
-        let (Some(setting), false) = (group_setting(plain_key(key)), told.is_empty()) else { continue };
+        let given = texts(value);
+        let (Some(setting), false) = (group_setting(plain_key(key)), given.is_empty()) else { continue };
         let line = match setting {
-            "k3s.cluster-cidr" => differs(setting, networks(&told), &settings.cluster_cidr),
-            "k3s.service-cidr" => differs(setting, networks(&told), &settings.service_cidr),
+            "k3s.cluster-cidr" => differs(setting, networks(&given), &settings.cluster_cidr),
+            "k3s.service-cidr" => differs(setting, networks(&given), &settings.service_cidr),
             "k3s.cluster-dns" => {
                 let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
                 let usual = || usual_dns(services.as_ref().unwrap_or(&settings.service_cidr));
-                differs(setting, told.join(","), &settings.cluster_dns.clone().unwrap_or_else(usual))
+                differs(setting, given.join(","), &settings.cluster_dns.clone().unwrap_or_else(usual))
             }
             "k3s.data-dir" => {
-                let same = told.last().is_some_and(|told| Path::new(told) == settings.data_dir);
-                (!same).then(|| assign("data-dir", told.last().map_or("", String::as_str)))
+                let same = given.last().is_some_and(|given| Path::new(given) == settings.data_dir);
+                (!same).then(|| assign("data-dir", given.last().map_or("", String::as_str)))
             }
             // k3s has dropped this flag, and ignores it.
             _ if plain_key(key) == "no-deploy" => None,
-            "k3s.disable" => disabled(&told, &settings.disable),
+            "k3s.disable" => disabled(&given, &settings.disable),
             _ if setting != "k3s.datastore" => {
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
-                shared.and_then(|(_, has)| differs(setting, told.join(","), has))
+                shared.and_then(|(_, has)| differs(setting, given.join(","), has))
             }
             // The keys that accompany the endpoint go into the same section.
             _ if plain_key(key) != "datastore-endpoint" => None,
             // This is k3s's name for its embedded datastore.
-            _ if told == ["etcd"] && settings.datastore.is_none() => None,
-            _ => match EndpointParts::of(&told.join(","), keys) {
+            _ if given == ["etcd"] && settings.datastore.is_none() => None,
+            _ => match EndpointParts::of(&given.join(","), keys) {
                 Err(reason) => {
                     found.push(Unsettled { key: key.clone(), line: Err(reason) });
                     None
@@ -92,10 +92,10 @@ pub(crate) fn texts(value: &Value) -> Vec<String> {
 }
 
 /// The networks in Muster's spelling. k3s accepts any address inside a network as that network.
-pub(crate) fn networks(told: &[String]) -> String {
+pub(crate) fn networks(given: &[String]) -> String {
     let plain =
         |text: &String| Cidr::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
-    told.iter().map(plain).collect::<Vec<_>>().join(",")
+    given.iter().map(plain).collect::<Vec<_>>().join(",")
 }
 
 /// k3s's default: the tenth address of each service network.
@@ -108,13 +108,13 @@ fn usual_dns(services: &str) -> String {
     all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn differs(setting: &str, told: String, has: &str) -> Option<String> {
-    (told != has).then(|| assign(setting.trim_start_matches("k3s."), &told))
+fn differs(setting: &str, given: String, has: &str) -> Option<String> {
+    (given != has).then(|| assign(setting.trim_start_matches("k3s."), &given))
 }
 
 /// The combined list of disabled components, if k3s's file disables more than the settings.
-fn disabled(told: &[String], has: &[String]) -> Option<String> {
-    let more = told.iter().filter(|name| names::component(name).is_ok() && !has.contains(name));
+fn disabled(given: &[String], has: &[String]) -> Option<String> {
+    let more = given.iter().filter(|name| names::component(name).is_ok() && !has.contains(name));
     let all: Vec<&String> = has.iter().chain(more).collect();
     (all.len() > has.len()).then(|| {
         format!("disable = [{}]", all.into_iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", "))

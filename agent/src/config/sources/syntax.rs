@@ -20,7 +20,7 @@ fn odd_blank(c: char) -> Option<&'static str> {
 }
 
 /// One sentence about the line in which the parser stopped.
-pub(crate) fn explain(text: &str, at: usize, said: &str) -> String {
+pub(crate) fn explain(text: &str, at: usize, parser_error: &str) -> String {
     let mut at = at.min(text.len());
     while !text.is_char_boundary(at) {
         at -= 1;
@@ -40,14 +40,14 @@ pub(crate) fn explain(text: &str, at: usize, said: &str) -> String {
     ]) {
         return "this line has curly quotes. Replace them with \"".to_owned();
     }
-    if said.contains("duplicate key") {
+    if parser_error.contains("duplicate key") {
         let key = Line::of(&text[..begin], line).and_then(|line| line.key).map(Key::name);
         return format!(
             "{} is set twice in this file. Keep one of the lines",
             key.map_or("this key".into(), |key| format!("`{key}`"))
         );
     }
-    if said.contains("escape") {
+    if parser_error.contains("escape") {
         return "a backslash in double quotes begins a special character. Write \\\\ for one backslash, or use single quotes".to_owned();
     }
     if let Some(quote) = open {
@@ -58,7 +58,7 @@ pub(crate) fn explain(text: &str, at: usize, said: &str) -> String {
             .to_owned();
     }
     Line::of(&text[..begin], line).and_then(|line| line.fault()).unwrap_or_else(|| {
-        format!("this is not TOML, or the file is half-written: {}", said.trim().replace('\n', ", "))
+        format!("this is not TOML, or the file is half-written: {}", parser_error.trim().replace('\n', ", "))
     })
 }
 

@@ -110,19 +110,20 @@ pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Fa
     if (200..300).contains(&reply.status) {
         return Ok(reply);
     }
-    let said = error_text(&reply.body).map(|said| format!(" ({said})")).unwrap_or_default();
+    let explanation =
+        error_text(&reply.body).map(|explanation| format!(" ({explanation})")).unwrap_or_default();
     let throttled = reply.status == 429
-        || ["RequestLimitExceeded", "Throttling"].iter().any(|word| said.contains(word))
+        || ["RequestLimitExceeded", "Throttling"].iter().any(|word| explanation.contains(word))
         || reason(&reply.body).as_deref() == Some("rateLimitExceeded");
     // A service that is out of order answers 503, too. Both need a pause.
     if throttled || reply.status == 503 {
         let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
         let cause = if throttled { "asked too often" } else { "out of order, status 503" };
-        return Err(Failure { again, ..Failure::new(format!("{what}: {cause}{said}")) });
+        return Err(Failure { again, ..Failure::new(format!("{what}: {cause}{explanation}")) });
     }
     Err(Failure::new(match reply.status {
-        401 | 403 => format!("{what}: not permitted, status {}{said}", reply.status),
-        status => format!("{what}: status {status}{said}"),
+        401 | 403 => format!("{what}: not permitted, status {}{explanation}", reply.status),
+        status => format!("{what}: status {status}{explanation}"),
     }))
 }
 

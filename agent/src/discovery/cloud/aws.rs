@@ -95,9 +95,10 @@ impl Aws {
                     };
                     let reply = api.ask(&request).await?;
                     let token = read_text(&reply);
-                    let told = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
-                    let life =
-                        told.and_then(|told| told.parse().ok()).map_or(TOKEN_LIFE, Duration::from_secs);
+                    let lifetime = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
+                    let life = lifetime
+                        .and_then(|lifetime| lifetime.parse().ok())
+                        .map_or(TOKEN_LIFE, Duration::from_secs);
                     self.token.keep(Secret::new(token), life)
                 }
             };
@@ -232,9 +233,9 @@ impl Aws {
     async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
         let identity = self.identity(api).await?;
         let what = "DescribeAutoScalingInstances";
-        let said =
+        let xml =
             self.query(api, "autoscaling", what, &[("InstanceIds.member.1", identity.instance)]).await?;
-        let name = find_text(&parse(what, &said)?, "AutoScalingGroupName");
+        let name = find_text(&parse(what, &xml)?, "AutoScalingGroupName");
         let name = name.ok_or_else(|| Failure::new("this instance is in no autoscaling group"))?;
         let group = self.described(api, &name).await;
         Ok((name, group))
@@ -268,7 +269,7 @@ impl Aws {
             let parameters: QueryParameters =
                 names.iter().zip(ids).map(|(name, id)| (name.as_str(), (*id).to_owned())).collect();
             match self.query(api, "ec2", what, &parameters).await {
-                Ok(said) => found.extend(machines(&parse(what, &said)?)),
+                Ok(xml) => found.extend(machines(&parse(what, &xml)?)),
                 Err(failure) => failed = Some(failure),
             }
         }
@@ -327,8 +328,8 @@ impl Provider for Aws {
                 ("MaxResults", "200".to_owned()),
             ];
             parameters.extend(token.take().map(|token| ("NextToken", token)));
-            let said = match (self.query(api, "ec2", what, &parameters).await, &own) {
-                (Ok(said), _) => said,
+            let xml = match (self.query(api, "ec2", what, &parameters).await, &own) {
+                (Ok(xml), _) => xml,
                 (Err(failure), Some(group)) if failure.again.is_none() && !group.instances.is_empty() => {
                     tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
                     listing.machines = self.by_zone(api, group).await.map_err(|_| failure)?;
@@ -336,7 +337,7 @@ impl Provider for Aws {
                 }
                 (Err(failure), _) => return Err(failure),
             };
-            let document = parse(what, &said)?;
+            let document = parse(what, &xml)?;
             listing.machines.extend(machines(&document));
             token = find_text(&document, "nextToken").filter(|token| !token.is_empty());
             if token.is_none() {
@@ -355,8 +356,8 @@ impl Provider for Aws {
             return Ok(true);
         }
         let reply = accept(what, reply)?;
-        let said = String::from_utf8_lossy(&reply.body).into_owned();
-        let machines = machines(&parse(what, &said)?);
+        let xml = String::from_utf8_lossy(&reply.body).into_owned();
+        let machines = machines(&parse(what, &xml)?);
         Ok(machines.iter().any(|machine| machine.id == id && machine.state == InstanceState::Gone))
     }
 }
@@ -374,10 +375,10 @@ fn literal(value: &str) -> String {
     value.replace('\\', r"\\").replace('*', r"\*").replace('?', r"\?")
 }
 
-fn parse<'a>(what: &str, said: &'a str) -> Result<Document<'a>, Failure> {
+fn parse<'a>(what: &str, xml: &'a str) -> Result<Document<'a>, Failure> {
     // An XML entity may expand to anything. AWS sends no document type, so a response with one is rejected.
     let options = roxmltree::ParsingOptions { allow_dtd: false, ..roxmltree::ParsingOptions::default() };
-    Document::parse_with_options(said, options)
+    Document::parse_with_options(xml, options)
         .map_err(|error| Failure::new(format!("{what}: not XML: {error}")))
 }
 

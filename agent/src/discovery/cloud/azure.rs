@@ -20,7 +20,7 @@ pub(super) struct Azure {
     settings: CloudSettings,
     token: CachedToken,
     /// Whether the scheduled events ever answered.
-    told: bool,
+    was_reported: bool,
 }
 
 struct AzureInstance {
@@ -33,7 +33,7 @@ struct AzureInstance {
 
 impl Azure {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), told: false }
+        Self { settings, token: CachedToken::default(), was_reported: false }
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
@@ -103,12 +103,12 @@ impl Azure {
     async fn ending(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
         let events = self.metadata(api, "scheduledevents?api-version=2020-07-01").await;
         // The first request enables the events, which takes up to two minutes.
-        let first = if self.told { "" } else { "; Azure may still be switching them on" };
+        let first = if self.was_reported { "" } else { "; Azure may still be switching them on" };
         let events = events.map_err(|failure| Failure {
             cause: format!("scheduled events: {}{first}", failure.cause),
             ..failure
         })?;
-        self.told = true;
+        self.was_reported = true;
         Ok(items(&events, "/Events").find_map(|event| {
             let kind = text(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
             let ours = items(event, "/Resources").any(|resource| resource.as_str() == Some(name));

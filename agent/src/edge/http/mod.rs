@@ -134,12 +134,12 @@ impl HttpResponse {
     /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
     /// from the server's own.
     pub fn retry_after(&self) -> Option<Duration> {
-        let said = self.header("retry-after")?.trim();
-        if let Ok(seconds) = said.parse() {
+        let value = self.header("retry-after")?.trim();
+        if let Ok(seconds) = value.parse() {
             return Some(Duration::from_secs(seconds));
         }
         let now = httpdate::parse_http_date(self.header("date")?).ok()?;
-        httpdate::parse_http_date(said).ok()?.duration_since(now).ok()
+        httpdate::parse_http_date(value).ok()?.duration_since(now).ok()
     }
 
     /// The body as text, for people: one line, at most its first 200 characters.

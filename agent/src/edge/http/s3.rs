@@ -353,7 +353,7 @@ fn refused(reply: &HttpResponse) -> StoreError {
     let code = code(reply);
     let in_body = || tag(&String::from_utf8_lossy(&reply.body), "Region");
     let region = reply.header("x-amz-bucket-region").map(str::to_owned).or_else(in_body);
-    let said = match (code.as_str(), region) {
+    let explanation = match (code.as_str(), region) {
         (
             "PermanentRedirect" | "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException",
             Some(region),
@@ -370,5 +370,5 @@ fn refused(reply: &HttpResponse) -> StoreError {
         ("", _) => format!("the store answers {}", reply.status),
         (code, _) => format!("the store answers {} ({})", reply.status, brief(code)),
     };
-    if code == "AccessDenied" { StoreError::Denied(said) } else { StoreError::Failed(said) }
+    if code == "AccessDenied" { StoreError::Denied(explanation) } else { StoreError::Failed(explanation) }
 }

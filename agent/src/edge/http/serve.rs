@@ -60,18 +60,18 @@ impl HttpServer {
     pub fn start(listen: SocketAddr, handler: Handler, at_most: Duration) -> Self {
         let failure = Arc::new(Mutex::new(None));
         let (at, address) = watch::channel(None);
-        let said = Arc::clone(&failure);
+        let last_failure = Arc::clone(&failure);
         let task = spawn(async move {
             loop {
                 let error = match TcpListener::bind(listen).await {
                     Ok(listener) => {
-                        *lock(&said) = None;
+                        *lock(&last_failure) = None;
                         at.send_replace(listener.local_addr().ok());
                         accept(&listener, &handler, at_most).await
                     }
                     Err(error) => error,
                 };
-                *lock(&said) = Some(format!("{listen}: {error}"));
+                *lock(&last_failure) = Some(format!("{listen}: {error}"));
                 tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         });

@@ -151,8 +151,8 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
         kept.clone()
     } else if let Some(listed) = best(usable.clone().filter(is_listed).collect()) {
         listed
-    } else if let Some(told) = still_here(facts.addresses, settings.for_k3s.first()) {
-        told.clone()
+    } else if let Some(configured) = still_here(facts.addresses, settings.for_k3s.first()) {
+        configured.clone()
     } else {
         let route = facts.route.ok_or(AddressError::NoRoute)?;
         let leads =

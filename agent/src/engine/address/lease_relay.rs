@@ -162,12 +162,12 @@ impl LeaseRelay {
         };
         let question = request.uri().path_and_query().map_or("", |text| text.as_str()).to_owned();
         let met = self.challenges.verify(request, |challenge, proof| {
-            let said = statement(challenge, &question);
+            let message = statement(challenge, &question);
             // A machine may ask only for itself. Otherwise it could release a Lease that another one still
             // uses.
             proof.split_once(':').is_some_and(|(proof, signed)| {
-                self.key.proves(&said, proof)
-                    && signed::open(&self.cluster, &said, signed).is_ok_and(|(by, _)| by == of)
+                self.key.proves(&message, proof)
+                    && signed::open(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == of)
             })
         });
         let Some(challenge) = met else { return Some(now(self.challenges.issue())) };
@@ -184,10 +184,10 @@ impl LeaseRelay {
         servers.insert(surveyor.own);
         let (signer, cluster, state) = (Arc::clone(signer), self.cluster.clone(), Arc::clone(&self.state));
         Some(Box::pin(async move {
-            let Some(told) = write_for_balancer(surveyor, &state, of.as_str(), intent).await else {
+            let Some(reply) = write_for_balancer(surveyor, &state, of.as_str(), intent).await else {
                 return response(StatusCode::SERVICE_UNAVAILABLE, "the API does not answer\n");
             };
-            let text = serde_json::to_string(&RelayReply { servers, balancers, ..told }).unwrap_or_default();
+            let text = serde_json::to_string(&RelayReply { servers, balancers, ..reply }).unwrap_or_default();
             Response::new(Body::from(signer.sign(&cluster, &statement(&challenge, &question), &text)))
         }))
     }
@@ -252,7 +252,7 @@ pub(crate) struct RelayClient {
     turn: Arc<AtomicUsize>,
     signer: Arc<Signer>,
     /// The last list of machines from a server, and when it came.
-    told: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
+    last_list: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
 }
 
 /// The Lease as a server reported it.
@@ -274,30 +274,30 @@ impl RelayClient {
             of: signer.node_id().as_str().to_owned(),
             turn: Arc::default(),
             signer: Arc::new(signer),
-            told: Arc::default(),
+            last_list: Arc::default(),
         }
     }
 
     /// The servers from a recent reply, or else from gossip.
     pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        match &*lock(&self.told) {
-            Some((at, told)) if clock::since_boot().saturating_sub(*at) < LIST_LIFETIME => {
-                told.servers.clone()
+        match &*lock(&self.last_list) {
+            Some((at, listed)) if clock::since_boot().saturating_sub(*at) < LIST_LIFETIME => {
+                listed.servers.clone()
             }
-            Some((_, told)) => heard.union(&told.servers).copied().collect(),
+            Some((_, listed)) => heard.union(&listed.servers).copied().collect(),
             None => heard,
         }
     }
 
     /// The balancers that a server listed.
     pub(crate) fn balancers(&self) -> BTreeSet<IpAddr> {
-        lock(&self.told).as_ref().map(|(_, told)| told.balancers.clone()).unwrap_or_default()
+        lock(&self.last_list).as_ref().map(|(_, listed)| listed.balancers.clone()).unwrap_or_default()
     }
 
     /// Asks for the servers unless the list is fresh.
     pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
-        let told = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_LIFETIME / 2;
-        if lock(&self.told).as_ref().is_some_and(|(at, _)| told(*at)) {
+        let is_fresh = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_LIFETIME / 2;
+        if lock(&self.last_list).as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
             return;
         }
         for server in servers {
@@ -320,21 +320,21 @@ impl RelayClient {
         let mut failed = "no server is known".to_owned();
         for number in 0..servers.len() {
             let Some(server) = servers.iter().nth((first + number) % servers.len()) else { break };
-            let mut told = self.ask(*server, if able { Intent::Keep } else { Intent::Look }).await;
-            if let Some(may) = may.take_if(|_| able && told.as_ref().is_ok_and(|(_, told)| told.free))
+            let mut reply = self.ask(*server, if able { Intent::Keep } else { Intent::Look }).await;
+            if let Some(may) = may.take_if(|_| able && reply.as_ref().is_ok_and(|(_, reply)| reply.free))
                 && may.await
             {
-                told = self.ask(*server, Intent::Take).await;
+                reply = self.ask(*server, Intent::Take).await;
             }
-            match told {
-                Ok((sent, told)) => {
+            match reply {
+                Ok((sent, reply)) => {
                     // Count from before the request, so that this machine never overestimates its Lease.
-                    let until = sent + Duration::from_millis(told.acts_ms);
-                    let mine = told.holder == self.of && told.acts_ms > 0;
-                    let holder = Holder { until: mine.then_some(until), id: told.holder };
+                    let until = sent + Duration::from_millis(reply.acts_ms);
+                    let mine = reply.holder == self.of && reply.acts_ms > 0;
+                    let holder = Holder { until: mine.then_some(until), id: reply.holder };
                     return Known::Yes(RelayedLease {
                         holder,
-                        silent: Duration::from_millis(told.silent_ms),
+                        silent: Duration::from_millis(reply.silent_ms),
                     });
                 }
                 Err(cause) => failed = format!("{cause:#}"),
@@ -357,25 +357,26 @@ impl RelayClient {
         let question = question(&self.of, intent, &hex::encode(chance));
         let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
         let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
-        let said = statement(&challenge, &question);
-        let signed = self.signer.sign(&self.cluster, &said, "");
-        let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&said));
+        let message = statement(&challenge, &question);
+        let signed = self.signer.sign(&self.cluster, &message, "");
+        let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, WRITE_TIMEOUT, 4_096) };
         let sent = clock::since_boot();
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
         let text = String::from_utf8_lossy(&answer.body);
-        let signed = signed::open(&self.cluster, &said, &text).ok().filter(|(by, _)| *by == self.directory);
-        let (_, told) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
-        let told: RelayReply = serde_json::from_str(told)?;
-        let mut known = lock(&self.told);
+        let signed =
+            signed::open(&self.cluster, &message, &text).ok().filter(|(by, _)| *by == self.directory);
+        let (_, reply) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
+        let reply: RelayReply = serde_json::from_str(reply)?;
+        let mut known = lock(&self.last_list);
         // A server that was just started does not know every balancer yet.
         let earlier = known.take().map(|(_, group)| group.balancers).unwrap_or_default();
-        let balancers = told.balancers.union(&earlier).copied().collect();
-        *known = Some((sent, ApiMachines { servers: told.servers.clone(), balancers }));
+        let balancers = reply.balancers.union(&earlier).copied().collect();
+        *known = Some((sent, ApiMachines { servers: reply.servers.clone(), balancers }));
         drop(known);
-        Ok((sent, told))
+        Ok((sent, reply))
     }
 }
 

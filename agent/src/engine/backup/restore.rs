@@ -63,7 +63,7 @@ impl Real {
         let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
         let view = self.view.borrow().clone();
         let has = |peer: &&crate::gossip::Peer| {
-            peer.live && peer.claim.backup.as_ref().is_some_and(|said| said.newest == backup)
+            peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
         let at = |peer: &crate::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);

@@ -51,11 +51,11 @@ impl Real {
         let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(member).collect();
         let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
         let view = self.view.borrow().clone();
-        let said: BTreeSet<&str> =
+        let named: BTreeSet<&str> =
             view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
         let ask = members
             .iter()
-            .filter(|member| said.contains(member.node.as_str()))
+            .filter(|member| named.contains(member.node.as_str()))
             .filter_map(|member| member.address)
             .collect();
         let reach = self.surveyor().reach_all(&ask).await;

@@ -14,19 +14,19 @@ use crate::types::{Rule, Why};
 /// This machine's identity hashes, and the duplicates that were already reported.
 pub(crate) struct Duplicates {
     pub(crate) hashes: IdentityHashes,
-    said: Vec<Why>,
+    logged: Vec<Why>,
 }
 
 impl Duplicates {
     pub(crate) fn new(settings: &Settings, interface: &str) -> Self {
-        Self { hashes: hashes(settings, interface), said: Vec::new() }
+        Self { hashes: hashes(settings, interface), logged: Vec::new() }
     }
 
     /// The current duplicates. Each is logged once.
     pub(crate) fn detect(&mut self, address: IpAddr, view: &PeerView) -> Vec<Why> {
         let shared = duplicates(&self.hashes, address, view);
-        super::warn(shared.iter().filter(|why| !self.said.contains(why)));
-        self.said.clone_from(&shared);
+        super::warn(shared.iter().filter(|why| !self.logged.contains(why)));
+        self.logged.clone_from(&shared);
         shared
     }
 }
@@ -132,8 +132,8 @@ mod tests {
             rules(&a, here, &view(IdentityHashes::default(), there, true)).is_empty(),
             "an older version"
         );
-        let said = duplicates(&a, here, &view(b, there, true));
-        assert!(said[0].detail.starts_with("this machine has the same machine-id as node2"), "{said:?}");
+        let logged = duplicates(&a, here, &view(b, there, true));
+        assert!(logged[0].detail.starts_with("this machine has the same machine-id as node2"), "{logged:?}");
     }
 
     #[test]

@@ -200,13 +200,13 @@ fn judged(plan: &HostPlan, warnings: Vec<Why>) -> Pass {
 /// which an agent is no spare.
 fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
-    let told = |finding: &&host::HostFinding| {
+    let is_reported = |finding: &&host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
             || wanted.open_firewall && finding.row == "firewall"
             || finding.row == "server-files";
         shown && finding.verdict == host::HostVerdict::Missing
     };
-    plan.findings.iter().filter(told).map(|finding| finding.why.clone()).collect()
+    plan.findings.iter().filter(is_reported).map(|finding| finding.why.clone()).collect()
 }
 
 async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {

@@ -40,8 +40,9 @@ pub(crate) fn elsewhere(
     if tables.iter().any(|table| own_choice.iter().any(|key| table.contains_key(*key))) {
         return None;
     }
-    let mut said = FLANNEL_ADDRESSES.iter().filter_map(|key| annotations.get(*key)?.parse::<IpAddr>().ok());
-    let used = said.find(|used| used.is_ipv4() == address.is_ipv4() && *used != address)?;
+    let mut annotated =
+        FLANNEL_ADDRESSES.iter().filter_map(|key| annotations.get(*key)?.parse::<IpAddr>().ok());
+    let used = annotated.find(|used| used.is_ipv4() == address.is_ipv4() && *used != address)?;
     let (by, wanted) = (interface(used)?, interface(address)?);
     (by != wanted).then(|| {
         let detail = format!(

@@ -86,9 +86,10 @@ impl K3s {
     pub(crate) fn met_other_ca(&self) -> bool {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
         let served = facts.live.yes().and_then(|live| live.ca.yes());
-        let said =
-            || facts.findings.yes().into_iter().flatten().any(|said| said.hazard.rule == Rule::K3sOtherCa);
-        served.is_some_and(|ca| !kept.has(ca)) || said()
+        let logged = || {
+            facts.findings.yes().into_iter().flatten().any(|logged| logged.hazard.rule == Rule::K3sOtherCa)
+        };
+        served.is_some_and(|ca| !kept.has(ca)) || logged()
     }
 
     /// Changes made with k3s's own commands that would make this server's next start fail.

@@ -200,11 +200,11 @@ fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
     };
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
     let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
-    let said = findings.into_iter().flatten().filter(meant).rev();
-    let said = said.map(|finding| Trouble::Logged(finding.hazard.rule, finding.line.clone()));
+    let logged = findings.into_iter().flatten().filter(meant).rev();
+    let logged = logged.map(|finding| Trouble::Logged(finding.hazard.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
-    foreign.cloned().map(Trouble::Foreign).chain(said).collect()
+    foreign.cloned().map(Trouble::Foreign).chain(logged).collect()
 }
 
 #[cfg(test)]

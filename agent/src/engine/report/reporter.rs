@@ -246,8 +246,8 @@ impl std::fmt::Write for Digest {
 fn shape(status: &Status) -> u64 {
     let mut digest = Digest::default();
     for peer in &status.peers {
-        let told = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
-        let _ = write!(digest, "{told:?}");
+        let state = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
+        let _ = write!(digest, "{state:?}");
     }
     if let Some(pause) = &status.pause {
         let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));

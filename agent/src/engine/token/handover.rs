@@ -54,10 +54,10 @@ fn statement(challenge: &str, question: &str) -> String {
 }
 
 /// The key that both sides derive from their key exchange. It encrypts a single message.
-fn shared(own: EphemeralPrivateKey, theirs: &[u8], said: &str) -> Option<LessSafeKey> {
+fn shared(own: EphemeralPrivateKey, theirs: &[u8], message: &str) -> Option<LessSafeKey> {
     agree_ephemeral(own, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
         let prk = Salt::new(HKDF_SHA256, SALT).extract(shared);
-        let info = [said.as_bytes()];
+        let info = [message.as_bytes()];
         let okm = prk.expand(&info, &AES_256_GCM).ok()?;
         Some(LessSafeKey::new(UnboundKey::from(okm)))
     })
@@ -108,18 +108,18 @@ impl Handover {
             signed.is_ok_and(|(by, _)| by == of)
         });
         let Some(challenge) = met else { return Some(self.challenges.issue()) };
-        let said = statement(&challenge, &question);
-        match self.give(&next, &key, &said) {
-            Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &said, &text)))),
+        let message = statement(&challenge, &question);
+        match self.give(&next, &key, &message) {
+            Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &message, &text)))),
             None => nothing(),
         }
     }
 
-    fn give(&self, next: &NextToken, theirs: &[u8], said: &str) -> Option<String> {
+    fn give(&self, next: &NextToken, theirs: &[u8], message: &str) -> Option<String> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         let key = hex::encode(own.compute_public_key().ok()?);
         let mut sealed = next.text().to_vec();
-        shared(own, theirs, said)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
+        shared(own, theirs, message)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
         serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
     }
 }
@@ -142,20 +142,20 @@ impl TokenClient {
         let question = question(self.signer.node_id(), public.as_ref());
         let url = format!("http://{at}{question}");
         let challenge = challenge(&self.http, &url, REPLY_TIMEOUT).await?;
-        let said = statement(&challenge, &question);
-        let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &said, ""));
+        let message = statement(&challenge, &question);
+        let proof = format!("Muster {challenge}:{}", self.signer.sign(&self.cluster, &message, ""));
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, MAX_REPLY_BYTES) };
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{at} answers {}", answer.status);
         let text = String::from_utf8_lossy(&answer.body);
-        let (by, text) = signed::open(&self.cluster, &said, &text)
+        let (by, text) = signed::open(&self.cluster, &message, &text)
             .ok()
             .with_context(|| format!("{at} gives no signed answer"))?;
         ensure!(self.trusted.contains(&by), "{at} is not a server that this machine knows");
         let opened = || {
             let given: SealedToken = serde_json::from_str(text).ok()?;
-            let key = shared(own, &hex::decode(given.key).ok()?, &said)?;
+            let key = shared(own, &hex::decode(given.key).ok()?, &message)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
             NextToken::parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
         };

@@ -53,8 +53,8 @@ pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
 }
 
 /// Explains an error of modprobe whose own text is not enough.
-pub fn refusal(said: &str) -> Option<&'static str> {
-    let has = |words: &str| said.contains(words);
+pub fn refusal(stderr: &str) -> Option<&'static str> {
+    let has = |words: &str| stderr.contains(words);
     Some(if has("Key was rejected by service") || has("Required key not available") {
         "the kernel takes only signed modules (Secure Boot or lockdown): sign it and enrol the key, use the distribution's own \
          module, or switch Secure Boot off"

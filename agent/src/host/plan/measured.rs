@@ -55,10 +55,10 @@ pub(super) fn judge(
 ) -> Option<RowResult> {
     let limits = &wanted.limits;
     Some(match check {
-        Check::DiskLatency => limited(&seen.measured, |measured| latency(measured, limits)),
-        Check::DiskFree => limited(&seen.disk_free_mib, |free| free_space(*free, &seen.largest, limits)),
-        Check::TimeOffset => limited(&seen.clock, |clock| offset(*clock, limits)),
-        Check::TimeSync => limited(&seen.clock, |clock| match clock.synchronised {
+        Check::DiskLatency => check_limit(&seen.measured, |measured| latency(measured, limits)),
+        Check::DiskFree => check_limit(&seen.disk_free_mib, |free| free_space(*free, &seen.largest, limits)),
+        Check::TimeOffset => check_limit(&seen.clock, |clock| offset(*clock, limits)),
+        Check::TimeSync => check_limit(&seen.clock, |clock| match clock.synchronised {
             true => Ok("the clock is synchronised".to_owned()),
             false => Err((
                 "the clock is not synchronised with a time source".to_owned(),
@@ -72,7 +72,7 @@ pub(super) fn judge(
     })
 }
 
-fn limited<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> RowResult {
+fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> RowResult {
     match seen {
         Known::Yes(value) => match judge(value) {
             Ok(detail) => RowResult::ok(detail),
@@ -148,9 +148,9 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     let mut well = Vec::new();
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for one in seen {
-        match way(one) {
+        match check_path_mtu(one) {
             None => {}
-            Some(Ok(said)) => well.push(said),
+            Some(Ok(description)) => well.push(description),
             Some(Err(finding)) => judged.push(finding),
         }
     }
@@ -165,7 +165,9 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
 }
 
 /// The result for one path; none if it is unknown.
-fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (HostVerdict, String, String)>> {
+fn check_path_mtu(
+    PathSeen { peer, mtu }: &PathSeen,
+) -> Option<Result<String, (HostVerdict, String, String)>> {
     let (bytes, own) = match (&mtu.bytes, mtu.own) {
         (Known::Yes(bytes), own) => (*bytes, own.unwrap_or(*bytes)),
         (Known::Unknown(unread), _) => {
@@ -199,7 +201,7 @@ fn way(PathSeen { peer, mtu }: &PathSeen) -> Option<Result<String, (HostVerdict,
 
 /// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
-    match way(seen)? {
+    match check_path_mtu(seen)? {
         Err((HostVerdict::Missing, detail, next)) => Some(Why::named("host.peer.mtu", detail, next)),
         _ => None,
     }

@@ -9,21 +9,21 @@ use crate::host::{Content, FSTAB, FileFacts, FileState, HostFacts, LiveFacts, re
 use crate::types::Known;
 
 pub(super) fn judge(facts: &HostFacts) -> RowResult {
-    let mut said: Vec<String> = Vec::new();
+    let mut details: Vec<String> = Vec::new();
     let mut judged = RowResult::ok("");
     if let Some(live) = &facts.live {
-        active(live, &mut judged, &mut said);
+        active(live, &mut judged, &mut details);
     }
-    let fstab = fstab(facts, &mut judged, &mut said);
+    let fstab = fstab(facts, &mut judged, &mut details);
     let systemd = read(&facts.files.systemd, &mut judged).is_some();
     if fstab && systemd && facts.live.is_some() {
         judged.steps.push(HostAct::ReloadUnits);
     }
-    if systemd && masks(facts, &mut judged, &mut said) && facts.live.is_some() {
+    if systemd && masks(facts, &mut judged, &mut details) && facts.live.is_some() {
         judged.steps.push(HostAct::ReloadUnits);
     }
-    if !said.is_empty() {
-        judged.detail = said.join("; ");
+    if !details.is_empty() {
+        judged.detail = details.join("; ");
         judged.verdict = HostVerdict::Missing;
     } else if judged.findings.iter().any(|(verdict, ..)| *verdict == HostVerdict::Unknown) {
         judged.verdict = HostVerdict::Unknown;
@@ -44,18 +44,18 @@ fn read<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
 }
 
 /// Active swap. In a container it belongs to the machine outside, and Muster cannot turn it off.
-fn active(live: &LiveFacts, judged: &mut RowResult, said: &mut Vec<String>) {
+fn active(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
     let Some(swaps) = read(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
     if let Some(manager) = read(&live.container, judged) {
-        said.push(format!("active on {}, outside this {manager} container", few(&paths)));
+        details.push(format!("active on {}, outside this {manager} container", few(&paths)));
         judged.findings.push((
             HostVerdict::Missing,
             format!("swap on {} belongs to the machine outside this {manager} container", few(&paths)),
             "turn it off there if you want it off; k3s runs with it".into(),
         ));
     } else if live.container.is_absent() {
-        said.push(format!("active on {}", few(&paths)));
+        details.push(format!("active on {}", few(&paths)));
         for swap in swaps {
             judged.steps.push(HostAct::SwapOff { path: swap.path.clone(), priority: swap.priority });
         }
@@ -63,7 +63,7 @@ fn active(live: &LiveFacts, judged: &mut RowResult, said: &mut Vec<String>) {
 }
 
 /// Plans to comment out lines of type swap. True if a step was planned.
-fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> bool {
+fn fstab(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
     let Some(kept) = read(&facts.files.fstab, judged) else { return false };
     let FileState::File { content, mode, uid, gid } = kept else {
         judged.findings.push((
@@ -98,7 +98,7 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
         return false;
     }
     let named = few(&named);
-    said.push(format!("{FSTAB} has {named}"));
+    details.push(format!("{FSTAB} has {named}"));
     judged.steps.push(HostAct::PutFile {
         path: FSTAB.into(),
         before: Some(kept.clone()),
@@ -116,7 +116,7 @@ fn fstab(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
 
 /// Plans to mask units and zram files that would bring swap back, with links to `/dev/null`. True if a step
 /// was planned.
-fn masks(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> bool {
+fn masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -> bool {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut planned = false;
     for config in read(&facts.files.zram, judged).into_iter().flatten() {
@@ -138,9 +138,9 @@ fn masks(facts: &HostFacts, judged: &mut RowResult, said: &mut Vec<String>) -> b
         }
     }
     if !masked.is_empty() {
-        said.push(format!("started again by {}", few(&masked)));
+        details.push(format!("started again by {}", few(&masked)));
     } else if planned {
-        said.push("made by the zram generator".into());
+        details.push("made by the zram generator".into());
     }
     planned || !masked.is_empty()
 }

@@ -120,19 +120,19 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
             values => format!("{:?}", values.join(",")),
         };
         let (name, has_shown, wanted) = (one.name(), shown(has), shown(&wanted));
-        let way =
+        let advice =
             format!("To change it: set k3s.allow-change = [{name:?}], restart Muster, and {}", one.steps);
         let overrides = effective(keys, &drop_ins, &one) != *has;
         notes.push(match drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag)) {
             Some(file) => Why::new(
                 Rule::K3sFileContradicts,
                 format!("{} changes {name} from {has_shown} to {wanted}", file.path.display()),
-                format!("undo that before k3s restarts: {}. {way}", one.harm),
+                format!("undo that before k3s restarts: {}. {advice}", one.harm),
             ),
             None => Why::new(
                 Rule::K3sChangeHeld,
                 format!("{name} is {wanted} in the settings, and k3s keeps running with {has_shown}"),
-                format!("put the setting back: {}. {way}", one.harm),
+                format!("put the setting back: {}. {advice}", one.harm),
             ),
         });
     }

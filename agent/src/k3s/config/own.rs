@@ -95,10 +95,11 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
     let has = text_for_k3s(&paths.config()).yes().and_then(|text| crate::k3s::parse_config(text).ok());
-    let (told, has) = (crate::k3s::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
+    let (wanted, has) =
+        (crate::k3s::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
     for (key, differs) in [
-        ("node-name", has.as_ref().is_some_and(|has| has.node_name != told.node_name)),
-        ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != told.node_ip)),
+        ("node-name", has.as_ref().is_some_and(|has| has.node_name != wanted.node_name)),
+        ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != wanted.node_ip)),
     ] {
         if keys.remove(key).is_some() && differs {
             notes.push(ignored(format!(

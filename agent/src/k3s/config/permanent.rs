@@ -137,19 +137,19 @@ impl Permanent {
         let keys = self.keys.as_ref()?;
         let mut found = Vec::new();
         let mut back = Vec::new();
-        let mut differs = |setting: &str, says: &str, has: &str| {
-            found.push(format!("{setting} is {says:?} there and {has:?} in this cluster"));
+        let mut differs = |setting: &str, configured: &str, has: &str| {
+            found.push(format!("{setting} is {configured:?} there and {has:?} in this cluster"));
             back.push(format!("{setting} = {has:?}"));
         };
         let has = |key: &str| keys.get(key).map_or("", String::as_str);
-        for (key, says) in [
+        for (key, configured) in [
             ("cluster-cidr", &mut settings.cluster_cidr),
             ("service-cidr", &mut settings.service_cidr),
             ("cluster-domain", &mut settings.cluster_domain),
         ] {
-            if !has(key).is_empty() && has(key) != says {
-                differs(&format!("k3s.{key}"), says, has(key));
-                has(key).clone_into(says);
+            if !has(key).is_empty() && has(key) != configured {
+                differs(&format!("k3s.{key}"), configured, has(key));
+                has(key).clone_into(configured);
             }
         }
         let dns = settings.cluster_dns.take().unwrap_or_default();
@@ -180,8 +180,8 @@ impl Permanent {
     /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
     pub fn contradicted(&self, paths: &Paths) -> Option<StartHazard> {
         let keys = self.keys.as_ref()?;
-        let (path, key) = extra_settings(paths).into_iter().find_map(|(path, says)| {
-            let (key, _) = says.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
+        let (path, key) = extra_settings(paths).into_iter().find_map(|(path, in_file)| {
+            let (key, _) = in_file.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
             Some((path, key.clone()))
         })?;
         Some(StartHazard::FileContradicts { path, key })
@@ -195,8 +195,8 @@ fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
     let mut keys = permanent_keys(all);
     keys.extend(outside);
-    for (_, says) in extra_settings(paths) {
-        keys.extend(says);
+    for (_, in_file) in extra_settings(paths) {
+        keys.extend(in_file);
     }
     Some(keys)
 }

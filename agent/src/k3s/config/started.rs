@@ -51,9 +51,10 @@ impl Started {
         for (key, value) in &config {
             if !NOT_SETTINGS.contains(&key.as_str()) {
                 // The API's certificate has this machine's names, too.
-                let said = items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
-                let said: Vec<&Value> = said.collect();
-                parts.insert(key.clone(), short(&serde_json::to_vec(&said).ok()?));
+                let foreign =
+                    items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
+                let foreign: Vec<&Value> = foreign.collect();
+                parts.insert(key.clone(), short_hash(&serde_json::to_vec(&foreign).ok()?));
             }
         }
         // Muster repeats a drop-in's value in config.yaml. That is no change.
@@ -66,7 +67,7 @@ impl Started {
         for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             if let Some(text) = fs::read_text(&path).ok()? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                parts.insert(name, short(text.as_bytes()));
+                parts.insert(name, short_hash(text.as_bytes()));
             }
         }
         let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
@@ -153,7 +154,7 @@ fn releases(paths: &Paths) -> BTreeMap<String, String> {
 }
 
 /// A digest that is just long enough to detect a change.
-fn short(bytes: &[u8]) -> String {
+fn short_hash(bytes: &[u8]) -> String {
     hex::encode(&digest(&SHA256, bytes).as_ref()[..8])
 }
 

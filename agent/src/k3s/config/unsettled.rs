@@ -80,11 +80,11 @@ pub fn blocks_founding(
     {
         let flags = flags(&text);
         look(&unit, &flags, |_| true);
-        let told = |key: &&String| {
+        let is_configured = |key: &&String| {
             let in_settings = settings.server_config.keys().any(|has| plain_key(has) == key.as_str());
             users.contains_key(*key) || in_settings
         };
-        let lost = obeyed(&flags).filter(|key| !told(key)).cloned().collect();
+        let lost = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
         elsewhere.push((unit, lost, "Muster rewrites that file"));
     }
     elsewhere.retain(|(_, keys, _)| !keys.is_empty());

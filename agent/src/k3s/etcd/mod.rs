@@ -208,8 +208,8 @@ impl<'a> EtcdApi<'a> {
             match answer {
                 Ok(answer) if answer.status == 200 => return Ok((*at, answer)),
                 Ok(answer) => {
-                    let said = brief(&String::from_utf8_lossy(&answer.body));
-                    bail!("etcd at {at} answers {}: {said}", answer.status);
+                    let excerpt = brief(&String::from_utf8_lossy(&answer.body));
+                    bail!("etcd at {at} answers {}: {excerpt}", answer.status);
                 }
                 // No request was sent. A machine without IPv6 has no such loopback address.
                 Err(error @ (HttpError::Refused { .. } | HttpError::Other { connected: false, .. })) => {

@@ -76,7 +76,8 @@ async fn attempt(
         candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
     // Images run as root. An operator who pins the binary does not trust the mirror.
-    if matches!(&binary.sums, Location::Url(url) if binary.said.is_some() && !is_trusted(url, settings)) {
+    if matches!(&binary.sums, Location::Url(url) if binary.known_sum.is_some() && !is_trusted(url, settings))
+    {
         return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
     }
     let sums = checksum_file(&binary).await?;

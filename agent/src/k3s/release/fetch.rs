@@ -226,8 +226,8 @@ pub(crate) async fn bring(
 
 /// The sum that the checksum file lists for the binary.
 pub(crate) async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
-    if let Some(said) = &candidate.said {
-        return Ok(said.clone());
+    if let Some(known_sum) = &candidate.known_sum {
+        return Ok(known_sum.clone());
     }
     let (place, text) = (candidate.sums.to_string(), checksum_file(candidate).await?);
     let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();

@@ -143,7 +143,7 @@ const KNOWN: [(&str, Arch, &str); 2] = [
 
 /// The checksum that is known independently of the source. It comes from the configuration or, for a download
 /// without an operator's checksum file, from this program.
-fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
+fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
     let built_in = || {
         let known = KNOWN.iter().find(|(version, of, _)| *version == settings.version && *of == arch);
         known.and_then(|(_, _, sum)| Sha256::parse(sum))
@@ -157,7 +157,7 @@ fn said(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha
 pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     let vouched = |source: &BinarySource| {
         settings.checksums.is_some()
-            || Arch::here().is_some_and(|arch| said(settings, source, arch).is_some())
+            || Arch::here().is_some_and(|arch| known_sum(settings, source, arch).is_some())
     };
     let url = |source: &BinarySource| match source {
         BinarySource::Url(url) if !url.starts_with(RELEASE_SITE) => Some(url.clone()),
@@ -208,7 +208,7 @@ pub struct Download {
     /// The binary.
     pub artefact: Location,
     /// The sum, where it is known without a checksum file.
-    pub said: Option<Sha256>,
+    pub known_sum: Option<Sha256>,
     /// The checksum file.
     pub sums: Location,
     /// Names under which the checksum file may list the binary, in order.
@@ -258,8 +258,8 @@ pub fn candidate(
             return Err(SourceError::Scheme { url: url.clone() });
         }
     }
-    let said = said(settings, source, arch);
-    if let (Location::Url(url), None) = (&sums, &said)
+    let known_sum = known_sum(settings, source, arch);
+    if let (Location::Url(url), None) = (&sums, &known_sum)
         && url.starts_with("http://")
     {
         return Err(SourceError::Open { url: url.clone() });
@@ -268,7 +268,7 @@ pub fn candidate(
     if names[0] != arch.asset() {
         names.push(arch.asset().to_owned());
     }
-    Ok(Download { artefact, said, sums, names })
+    Ok(Download { artefact, known_sum, sums, names })
 }
 
 /// `<base>/<version>`, with the version's `+` as the release site and its mirrors want it.
@@ -372,7 +372,8 @@ mod tests {
         let sum = "ab".repeat(32);
         let mirror = BinarySource::Url("https://mirror".into());
         let of = |settings: &K3sSettings, source: &BinarySource| {
-            candidate(source, true, settings, Arch::Amd64).map(|found| found.said.map(|sum| sum.to_string()))
+            candidate(source, true, settings, Arch::Amd64)
+                .map(|found| found.known_sum.map(|sum| sum.to_string()))
         };
         let known = K3sSettings { version: KNOWN[0].0.into(), ..settings(None) };
         assert_eq!(of(&known, &mirror), Ok(Some(KNOWN[0].2.into())));

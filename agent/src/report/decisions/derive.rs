@@ -170,7 +170,7 @@ pub struct DecisionFilter {
     /// When each pair of phase and reason was last logged.
     lately: BTreeMap<(Phase, Cow<'static, str>), Duration>,
     /// The repeated changes that count against the limit below, and when the count starts again.
-    told: u32,
+    logged: u32,
     forgets_at: Duration,
     /// Changes that were left out since the last logged one.
     left_out: u64,
@@ -213,14 +213,14 @@ impl DecisionFilter {
         let mut made = Vec::new();
         let outcomes = std::mem::take(&mut self.outcomes);
         for (act, outcome) in &report.done {
-            let said = match outcome {
+            let outcome_text = match outcome {
                 Outcome::Refused(cause) => format!("refused: {cause}"),
                 Outcome::Failed(cause) => format!("failed, tried again: {cause}"),
                 Outcome::Done => "done".to_owned(),
                 Outcome::AlreadySo => "nothing was left to do".to_owned(),
                 Outcome::Begun => "goes on".to_owned(),
             };
-            let again = outcomes.get(&key(act)) == Some(&said);
+            let again = outcomes.get(&key(act)) == Some(&outcome_text);
             let refused = matches!(outcome, Outcome::Refused(_));
             let (subject, rule, detail) = match description(act) {
                 Some(description) => description,
@@ -229,10 +229,10 @@ impl DecisionFilter {
             };
             if !again {
                 let kind = if refused { Kind::Refusal } else { Kind::Remedy };
-                made.push(Decision::new(kind, subject, rule, said.clone()).on(detail));
+                made.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
             }
             if matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)) {
-                self.outcomes.insert(key(act), said);
+                self.outcomes.insert(key(act), outcome_text);
             }
         }
         let plan = &report.plan;
@@ -280,20 +280,20 @@ impl DecisionFilter {
     }
 
     fn has_room(&mut self, now: Duration) -> bool {
-        while self.told > 0 && now >= self.forgets_at {
-            self.told -= 1;
+        while self.logged > 0 && now >= self.forgets_at {
+            self.logged -= 1;
             self.forgets_at += REPEAT_INTERVAL;
         }
-        self.told < MOST_CHANGES
+        self.logged < MOST_CHANGES
     }
 
     fn may_repeat(&mut self, now: Duration) -> bool {
         let may = self.has_room(now);
         if may {
-            if self.told == 0 {
+            if self.logged == 0 {
                 self.forgets_at = now + REPEAT_INTERVAL;
             }
-            self.told += 1;
+            self.logged += 1;
         }
         may
     }

@@ -256,12 +256,12 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     }
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
     let ends = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
-    let said = seen.heard().filter_map(|claim| claim.annulment.as_ref());
-    let mut said: Vec<&Annulment> = said.filter(ends).collect();
-    said.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
+    let annulments = seen.heard().filter_map(|claim| claim.annulment.as_ref());
+    let mut annulments: Vec<&Annulment> = annulments.filter(ends).collect();
+    annulments.sort_by_key(|annulment| std::cmp::Reverse(annulment.era));
     // A forged annulment must not hide a real one.
-    let proven = said.iter().find(|annulment| trust::ends(seen, settings, annulment));
-    let annulment = *proven.or(said.first())?;
+    let proven = annulments.iter().find(|annulment| trust::ends(seen, settings, annulment));
+    let annulment = *proven.or(annulments.first())?;
     let against = heard(seen, settings, annulment.era);
     if against.is_nobody() && proven.is_some() {
         return Some(Ok(annulment.clone()));
@@ -375,10 +375,10 @@ fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
         .find(|certificate| certificate.era == era)
         .map(|certificate| &certificate.founder)
         .or(founder(&seen.record));
-    let said = |name: &String| {
+    let is_answered = |name: &String| {
         others.iter().any(|other| other.name == *name && other.holds && Some(&other.id) != founder)
     };
-    against.silent.retain(|name| !is_over && said(name));
+    against.silent.retain(|name| !is_over && is_answered(name));
     // An operator who restores a cluster declares its servers lost, and agents have no data. Only a live
     // server objects.
     if seen.is_restored(era) {

@@ -36,14 +36,14 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
     if let Some(other) = heard.find(|other| {
         !other.certificate.as_ref().is_some_and(|one| database::is_same(seen, settings, one, certificate))
     }) {
-        let says = |claim: &Claim| {
+        let describe = |claim: &Claim| {
             let one = claim.certificate.as_ref();
             let one = one.map_or_else(String::new, |one| {
                 format!("{} of {}", one.cluster_id.short(), one.founder_name)
             });
             format!("{} reports the cluster {one}", claim.name)
         };
-        let detail = format!("{}, and {}", says(by), says(other));
+        let detail = format!("{}, and {}", describe(by), describe(other));
         let next = "this machine joins neither, and creates none. Decide which one stays (muster founding \
                     show), and make the machines of the other one new nodes: muster reset";
         return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));

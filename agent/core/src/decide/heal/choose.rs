@@ -206,14 +206,14 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         let (age, name) = (healer.age(one), &one.name);
         let evidence = one.evidence.lines();
         let what = if one.verdict == Verdict::Gone { "has been gone" } else { "has not answered" };
-        let said = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
+        let diagnosis = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
         if !is_lost(healer, one) {
             let next = format!(
                 "replaced after {} s without a sign of life",
                 healer.settings.healing.grace.as_secs()
             );
             let next = pause::holds(healer.seen).unwrap_or(next.into());
-            waiting.get_or_insert(Why::new(Rule::ServerSilent, said, next));
+            waiting.get_or_insert(Why::new(Rule::ServerSilent, diagnosis, next));
             continue;
         }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
@@ -227,15 +227,18 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
             let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
-            waiting.get_or_insert(Why::new(Rule::NoSpare, said, next));
+            waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next));
             continue;
         }
         if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {
-            let why =
-                Why::new(Rule::RemovalRefused, format!("{said}; {refusal}"), "nothing is removed meanwhile");
+            let why = Why::new(
+                Rule::RemovalRefused,
+                format!("{diagnosis}; {refusal}"),
+                "nothing is removed meanwhile",
+            );
             return Some(Advice::wait(why));
         }
-        match removal(healer, one, said) {
+        match removal(healer, one, diagnosis) {
             Ok(advice) => return Some(advice),
             Err(why) => waiting = waiting.or(Some(why)),
         }
@@ -245,27 +248,30 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 /// The remedy that removes a lost server, or why it stays for now.
-fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Why> {
+fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advice, Why> {
     let (name, evidence) = (&one.name, one.evidence.lines());
     let node = healer.node(name);
     let Some(node) = node.filter(|node| !node.deleting) else {
         let Some(address) = one.address else {
             let next = "etcd has no address for it. Remove it by hand: \
                             docs/recovery.md#a-dead-member-that-etcd-cannot-name";
-            return Err(Why::new(Rule::MemberWithoutNode, said, next));
+            return Err(Why::new(Rule::MemberWithoutNode, diagnosis, next));
         };
         let next = match node {
             Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
             None => "it has no Node: etcd is told to remove it",
         };
-        let why = Why::new(Rule::MemberWithoutNode, said, next);
+        let why = Why::new(Rule::MemberWithoutNode, diagnosis, next);
         return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
     };
     if let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
         && healer.live().any(|claim| node.is_kept_for(claim))
     {
-        let why =
-            Why::new(Rule::ServerRemoved, said, "etcd removes its member; it joins again and keeps its Node");
+        let why = Why::new(
+            Rule::ServerRemoved,
+            diagnosis,
+            "etcd removes its member; it joins again and keeps its Node",
+        );
         return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
     }
     // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
@@ -274,14 +280,15 @@ fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Wh
             let next = format!(
                 "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
             );
-            return Err(Why::new(Rule::ServerSilent, said, next));
+            return Err(Why::new(Rule::ServerSilent, diagnosis, next));
         };
-        let why = Why::new(Rule::ServerRemoved, said, "etcd removes its member; its Node keeps its volumes");
+        let why =
+            Why::new(Rule::ServerRemoved, diagnosis, "etcd removes its member; its Node keeps its volumes");
         return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
     }
     if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
         let next = "its volumes are freed first; then it is replaced";
-        return Err(Why::new(Rule::VolumesFreed, said, next));
+        return Err(Why::new(Rule::VolumesFreed, diagnosis, next));
     }
     let remedy = Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
     let next = if node.server {
@@ -289,7 +296,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, said: String) -> Result<Advice, Wh
     } else {
         "its Node is deleted; it lacks k3s's label for etcd, so etcd may have to be told, too"
     };
-    let why = Why::new(Rule::ServerRemoved, said, next);
+    let why = Why::new(Rule::ServerRemoved, diagnosis, next);
     Ok(Advice::act(why, remedy))
 }
 

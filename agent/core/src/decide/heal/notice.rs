@@ -20,10 +20,10 @@ pub fn follow(
     peers: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), Why> {
     let live = || peers.values().filter(|peer| peer.live && peer.claim.is_of(cluster));
-    let (all, told) = (1 + live().count(), 1 + live().filter(|peer| peer.claim.ending).count());
-    if told > all.div_ceil(2) {
+    let (all, notified) = (1 + live().count(), 1 + live().filter(|peer| peer.claim.ending).count());
+    if notified > all.div_ceil(2) {
         let detail = format!(
-            "{told} of {all} machines have a notice that they will be taken away (here: {notice}), which may be a false alarm"
+            "{notified} of {all} machines have a notice that they will be taken away (here: {notice}), which may be a false alarm"
         );
         let next = "no machine leaves because of a notice while more than half of them have one; if it is true: muster leave --yes";
         return Err(Why::new(Rule::NoticesDoubted, detail, next));

@@ -150,14 +150,14 @@ pub(in crate::decide) fn servers_lost(
         return nobody_left(seen, certificate, servers);
     }
     // The text is only for display. No decision depends on it.
-    let told = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
+    let reporter = &live().find(|claim| claim.why == Rule::QuorumLost)?.name;
     let missing: Vec<String> = seen
         .of_cluster(certificate)
         .filter(|(claim, live)| !live && claim.role == Role::Server && !seen.could_vote(&claim.name))
         .map(|(claim, _)| silence(seen, &claim.name, claim.address))
         .collect();
     let missing = if missing.is_empty() { "not known here".to_owned() } else { missing.join("; ") };
-    let detail = format!("{told} reports that too few servers are alive; missing: {missing}");
-    let next = format!("start the missing servers. On {told}, muster why says how many are needed");
+    let detail = format!("{reporter} reports that too few servers are alive; missing: {missing}");
+    let next = format!("start the missing servers. On {reporter}, muster why says how many are needed");
     Some(Why::new(Rule::QuorumLost, detail, next))
 }

@@ -105,8 +105,8 @@ pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
 
 /// Sets labels when there is nothing else to do.
 fn labels(healer: &Healer<'_>) -> Advice {
-    let told = healer.live().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
-    let zones: BTreeMap<&str, &str> = told
+    let gossiped = healer.live().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
+    let zones: BTreeMap<&str, &str> = gossiped
         .chain([(&*healer.seen.node.name, healer.seen.zone(healer.settings))])
         .filter(|(_, zone)| !zone.is_empty())
         .collect();

@@ -32,8 +32,8 @@ const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 /// so the cluster must list that machine as a voter.
 pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
-    let told = seen.other_servers().filter(|claim| seen.is_voter(&claim.owner) == Some(true));
-    let all = told.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
+    let voting = seen.other_servers().filter(|claim| seen.is_voter(&claim.owner) == Some(true));
+    let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
     let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
 }

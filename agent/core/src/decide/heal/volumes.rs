@@ -26,8 +26,13 @@ pub fn ended<'a>(
 
 /// The source that reports a Node's machine as permanently gone.
 pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
-    let told = || node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned());
-    if node.held.destroyed { Some("its Node says that it is destroyed".to_owned()) } else { told() }
+    let terminated_by_cloud =
+        || node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned());
+    if node.held.destroyed {
+        Some("its Node says that it is destroyed".to_owned())
+    } else {
+        terminated_by_cloud()
+    }
 }
 
 /// Whether a server's Node must stay for a moment: its volumes are about to be free.

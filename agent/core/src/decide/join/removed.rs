@@ -43,13 +43,13 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return Says::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
     }
     let notice = seen.k3s.removal_notice();
-    let says = notice.as_ref();
+    let logged = notice.as_ref();
     let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote over its outgoing connections, but its API never serves.
     let well = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
     let voteless = seen.is_voteless();
-    if well || (says.is_none() && !tombstone && !moved && !voteless) {
+    if well || (logged.is_none() && !tombstone && !moved && !voteless) {
         return None;
     }
     let silent = match (moved, tombstone) {
@@ -57,9 +57,9 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         (false, true) => "its etcd left a tombstone",
         (false, false) => "its etcd runs and does not vote",
     };
-    let said = says.map_or(silent, |why| &*why.detail);
+    let symptom = logged.map_or(silent, |why| &*why.detail);
     // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
-    if says.is_none()
+    if logged.is_none()
         && !tombstone
         && !moved
         && (seen.members.yes().is_none() || seen.target(certificate).is_none())
@@ -67,18 +67,18 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let Some(server) = seen.target(certificate) else {
-        let detail = format!("{said}; no working server can be asked");
+        let detail = format!("{symptom}; no working server can be asked");
         let next = "continues when one answers: its member list decides";
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
         // Without a quorum no server will answer. A removed server's list of voters is out of date.
         plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
         return Says::plan(plan);
     };
-    by_member_list(case, server, said, tombstone || moved || voteless)
+    by_member_list(case, server, symptom, tombstone || moved || voteless)
 }
 
 /// Decides by the members that `server` lists. Without `shown_here`, k3s's message is the only sign.
-fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool) -> Option<Says> {
+fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bool) -> Option<Says> {
     let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
     let asking_within = |wake: Duration, detail: String| {
@@ -88,17 +88,17 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
     };
     let asking = |detail: String| asking_within(WAITING_TICK, detail);
     let Known::Yes(members) = &seen.members else {
-        return asking(format!("{said}; asking {} for the cluster's members", server.name));
+        return asking(format!("{symptom}; asking {} for the cluster's members", server.name));
     };
     // A list without voters is not valid.
     if voters(members).next().is_none() {
-        return asking(format!("{said}; {} lists no voters", server.name));
+        return asking(format!("{symptom}; {} lists no voters", server.name));
     }
     let reason = match members.iter().find(|member| seen.is_this(member)) {
         None if !shown_here
             && seen.watch.out_since.is_none_or(|since| seen.age(since) < REMOVAL_NOTICE_PERIOD) =>
         {
-            return asking(format!("{said}; {} lists {}", server.name, names(members)));
+            return asking(format!("{symptom}; {} lists {}", server.name, names(members)));
         }
         None => format!("the cluster has removed this member, and {} lists {}", server.name, names(members)),
         Some(member) if member.address.is_some_and(|address| address != seen.node.address) => {
@@ -107,7 +107,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, said: &str, shown_here: bool)
             others.remove(&seen.node.name);
             let voters = voters(members).count();
             if others.len() < majority(voters) {
-                return asking(format!("{said}; {} of {voters} voters live without it", others.len()));
+                return asking(format!("{symptom}; {} of {voters} voters live without it", others.len()));
             }
             let was = member.address?;
             let detail = format!(

@@ -110,8 +110,8 @@ fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &
 
 /// Moves a machine of an earlier era to the cluster that replaced its own, such as a restored one.
 fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<Says> {
-    if let Some(says) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
-        return Some(says);
+    if let Some(refusal) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
+        return Some(refusal);
     }
     let reason =
         format!("this machine moves to the cluster of era {}, which {} serves", theirs.era, server.name);

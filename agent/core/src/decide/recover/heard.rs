@@ -320,7 +320,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         return None;
     }
     let (name, own) = (&recovery.name, &seen.node.name);
-    let told = |detail: String, next: String| {
+    let report = |detail: String, next: String| {
         Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
     };
     let has = seen.k3s.votes();
@@ -341,7 +341,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
             );
             let next = "this server's data is kept. Continues when Muster can tell, or when k3s is stopped \
                         here: systemctl stop k3s";
-            return told(detail, next.to_owned());
+            return report(detail, next.to_owned());
         }
     }
     let listed = seen.k3s.members.yes();
@@ -367,7 +367,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
         "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold --into {name} --yes. To keep this \
          one: {first}muster recover --survivor {own} --yes, then on {name}: muster fold --into {own} --yes"
     );
-    let plan = told(detail, keep)?;
+    let plan = report(detail, keep)?;
     if recovery.keeps || kept {
         return Some(plan);
     }

@@ -141,13 +141,13 @@ fn voters(mut state: &[u8]) -> Vec<u64> {
 fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
     let mut sum = 0;
     while let Some(record) = next(&mut file)? {
-        let Some(Fields { numbers: [_, kind, said, ..], bytes }) = fields(&record) else { break };
+        let Some(Fields { numbers: [_, kind, recorded, ..], bytes }) = fields(&record) else { break };
         if kind == SUM {
-            sum = said;
+            sum = recorded;
             continue;
         }
         sum = u64::from(sum_of(sum as u32, bytes));
-        if sum != said {
+        if sum != recorded {
             break;
         }
         each(kind, bytes);
