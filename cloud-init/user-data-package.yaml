@@ -1,6 +1,6 @@
 #cloud-config
 # The same text for every machine of the group, for a plain Debian or Ubuntu image: the package from a repository of yours, signed
-# with your key. The package starts the agent, because /etc/muster is there by then.
+# with your key. The package starts Muster, because /etc/muster is there by then.
 apt:
   sources:
     muster:

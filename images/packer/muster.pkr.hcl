@@ -32,7 +32,7 @@ packer {
 
 variable "muster" {
   type        = string
-  description = "The agent's static binary, for the image's architecture."
+  description = "Muster's static binary, for the image's architecture."
 }
 
 variable "k3s_dir" {

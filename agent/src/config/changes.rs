@@ -85,7 +85,7 @@ impl ConfigWatcher {
             }
             Err(errors) => {
                 self.differs = false;
-                let next = "fix it before the next start of muster. The agent still uses the settings with which it started";
+                let next = "fix it before the next start of Muster. It still uses the settings with which it started";
                 self.changed = Some(Why::new(
                     Rule::ConfigurationChanged,
                     format!("the settings have an error now: {errors}"),
@@ -107,10 +107,8 @@ fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
         .collect();
     let fixed = |name: &&str| FIXED.iter().any(|key| key.name() == *name);
     let (fixed, free): (Vec<&str>, Vec<&str>) = names.into_iter().partition(fixed);
-    let detail = format!(
-        "changed since the agent started: {}",
-        [fixed.as_slice(), free.as_slice()].concat().join(", ")
-    );
+    let detail =
+        format!("changed since Muster started: {}", [fixed.as_slice(), free.as_slice()].concat().join(", "));
     if !fixed.is_empty() {
         let next = format!(
             "put {} back: a cluster keeps that for life. Only a new cluster can have another value",
@@ -198,7 +196,7 @@ mod tests {
         for (text, words) in [
             (
                 "founding = \"never\"\nseeds = [\"10.0.0.2\"]\n",
-                ["since the agent started: seeds;", "systemctl restart muster"],
+                ["since Muster started: seeds;", "systemctl restart muster"],
             ),
             (
                 "cluster = \"b\"\nservers = 5\nseeds = [\"10.0.0.1\"]\n",

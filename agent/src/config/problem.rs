@@ -198,7 +198,7 @@ impl ConfigErrors {
         Why::new(
             Rule::ConfigurationRefused,
             self.to_string(),
-            "correct what is named; the agent reads it again when a file changes, and nothing is lost meanwhile",
+            "correct what is named; Muster reads it again when a file changes, and nothing is lost meanwhile",
         )
     }
 }

@@ -148,7 +148,7 @@ fn undone(judged: &HostPlan) -> Vec<HostFinding> {
         why: Why::named(
             format!("host.{}", row.row),
             format!("{}, and k3s runs here", row.detail),
-            "muster apply sets it at once, a running agent within a minute",
+            "muster apply sets it at once, Muster's service within a minute",
         ),
     };
     judged.rows.iter().filter(lacks).map(finding).collect()

@@ -11,7 +11,7 @@ pub enum HostError {
     #[error(transparent)]
     File(#[from] fs::FsError),
     /// A path with an unreadable parent directory.
-    #[error("cannot follow the way to {}", path.display())]
+    #[error("cannot resolve {}", path.display())]
     ResolvePath {
         path: PathBuf,
         #[source]

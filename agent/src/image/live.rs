@@ -58,7 +58,7 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
     }
     if let Some(runner) = within.iter().find(|runner| runner.name == "muster") {
         return Some(format!(
-            "the agent runs (process {}) and would write its ledger again; `systemctl stop muster.service` first, nothing was \
+            "Muster runs (process {}) and would write its ledger again; `systemctl stop muster.service` first, nothing was \
              changed",
             runner.pid
         ));

@@ -19,7 +19,7 @@ groups:
           severity: warning
         annotations:
           summary: Muster on {{ $labels.instance }} says nothing new.
-          description: The agent hangs, or what writes its metrics to a file does.
+          description: Muster hangs, or what writes its metrics to a file does.
           runbook: docs/monitoring.md#health-checks
       - alert: MusterQuorumLost
         expr: max by (cluster) (muster_why{rule="quorum-lost"}) == 1

@@ -34,7 +34,7 @@ const PHASES: [Phase; 8] = [
 pub fn text(status: &Status) -> String {
     let mut page = MetricsText(String::new());
     let (node, k3s) = (&status.node, &status.k3s);
-    page.head("muster_info", "gauge", "The agent: always 1.");
+    page.head("muster_info", "gauge", "Muster and its version: always 1.");
     let labels =
         [("version", &*status.version), ("cluster", &status.cluster), ("node", &node.name), ("id", &node.id)];
     page.labelled("muster_info", &labels, 1);
@@ -51,7 +51,7 @@ pub fn text(status: &Status) -> String {
     page.gauge("muster_certificate", help, u8::from(status.certificate.is_some()));
     let live = status.peers.iter().filter(|peer| peer.live).count();
     let peers = [("live", live), ("silent", status.peers.len() - live)];
-    page.gauges("muster_peers", "Other nodes ever heard since the agent started.", "state", peers);
+    page.gauges("muster_peers", "Other nodes ever heard since Muster started.", "state", peers);
     let help = "Whether the own etcd member votes; absent when unknown or no server.";
     page.known("muster_voter", help, k3s.voter.map(u8::from));
     let help = "Whether the own API is ready; absent when unknown or no server.";
@@ -153,7 +153,7 @@ fn gossip(page: &mut MetricsText, status: &Status) {
 
 fn decisions(page: &mut MetricsText, status: &Status) {
     let log = &status.decisions;
-    page.head("muster_decisions_total", "counter", "Decisions since the agent started.");
+    page.head("muster_decisions_total", "counter", "Decisions since Muster started.");
     for kind in Kind::ALL {
         let count = log.by_kind.get(&kind).copied().unwrap_or(0);
         page.labelled("muster_decisions_total", &[("kind", kind.word())], count);

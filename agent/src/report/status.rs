@@ -86,7 +86,7 @@ pub struct Status {
     /// The sources of peers, with their last answers.
     #[serde(default, deserialize_with = "or_default")]
     pub discovery: Vec<SourceSeen>,
-    /// The phases passed since the agent started.
+    /// The phases passed since Muster started.
     #[serde(default, deserialize_with = "or_default")]
     pub timeline: Vec<PhaseTime>,
     #[serde(default, deserialize_with = "or_default")]
@@ -347,9 +347,9 @@ pub struct StatusDecisions {
     pub last: u64,
     /// Hash of its last line; empty while the log cannot be opened.
     pub head: String,
-    /// Decisions since the agent started, by kind.
+    /// Decisions since Muster started, by kind.
     pub by_kind: BTreeMap<Kind, u64>,
-    /// Decisions since the agent started that could not be written.
+    /// Decisions since Muster started that could not be written.
     pub lost: u64,
 }
 
@@ -357,7 +357,7 @@ pub struct StatusDecisions {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PhaseTime {
     pub phase: Phase,
-    /// When, in seconds since the agent started.
+    /// When, in seconds since Muster started.
     pub at_seconds: f64,
     /// How long it lasted, in seconds; up to now for the last one.
     pub seconds: f64,

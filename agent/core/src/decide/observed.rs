@@ -159,7 +159,7 @@ pub struct NodeFacts {
 /// The results of the host checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSeen {
-    /// Whether preparation has completed since the agent started.
+    /// Whether preparation has completed since Muster started.
     pub prepared: bool,
     /// Whether the host must be checked again, after a fault or before another k3s release.
     pub due: bool,

@@ -45,7 +45,7 @@ pub const SPARES: usize = 7;
 /// dropped. chitchat asserts at about 890, or fewer with IPv6 addresses.
 pub const MOST_MEMBERS: u16 = 600;
 
-/// Datagram counters since the agent started.
+/// Datagram counters since Muster started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct GossipCounters {
@@ -80,7 +80,7 @@ pub struct GossipCounters {
 /// The whole view at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerView {
-    /// Every other node seen since the agent started, by identity. Nodes stay here even after gossip has
+    /// Every other node seen since Muster started, by identity. Nodes stay here even after gossip has
     /// forgotten them.
     pub peers: BTreeMap<NodeId, Peer>,
     /// The highest claim of this node's own identity that was received and that this process has not

@@ -323,7 +323,7 @@ impl Drill<'_> {
             {
                 let status = self.ctx.status()?;
                 let refusal = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
-                let cause = refusal.map_or("the agent did not stop k3s", |why| &*why.detail).to_owned();
+                let cause = refusal.map_or("Muster did not stop k3s", |why| &*why.detail).to_owned();
                 fs::remove(&path)?;
                 bail!(cause);
             }
@@ -463,7 +463,7 @@ impl Alarm {
         let service = K3sRole::Server.service();
         let set = ["--quiet", "--unit", &unit, &after, "systemctl", "--no-block", "start", service];
         if let Err(error) = exec::run("systemd-run", &set, SYSTEMD_TIMEOUT).await {
-            tracing::debug!(%error, "the agent alone starts k3s after the drill");
+            tracing::debug!(%error, "Muster's service starts k3s after the drill");
         }
         Self(format!("{unit}.timer"))
     }

@@ -103,7 +103,7 @@ pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes:
         println!("Refused: {}; {}.", why.detail, why.next);
         return Ok(FAILED);
     }
-    println!("The agent of this machine ends era {} within seconds. To see it: muster why", record.era);
+    println!("Muster ends era {} within seconds. To see it: muster why", record.era);
     Ok(DONE)
 }
 
@@ -148,7 +148,7 @@ fn against(
     let start = "nobody can tell who holds the cluster's data; nothing was changed. Start Muster first: systemctl start muster";
     let status = ctx.status().context(start)?;
     if status::is_old(&status) {
-        bail!("the agent does not run, so {start}");
+        bail!("Muster's service does not run, so {start}");
     }
     Ok(status.against.map(|mut against| {
         against.annulment.silent.retain(|name| !destroyed.contains(name));

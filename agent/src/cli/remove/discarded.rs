@@ -88,7 +88,7 @@ fn show(found: &[DiscardedDir]) {
 
 fn serves(status: &Status) -> Known<bool> {
     if status::age(status).abs() > status::OLD {
-        return Known::unknown("a current status", "the agent does not run");
+        return Known::unknown("a current status", "Muster's service does not run");
     }
     let votes = status.node.role != Role::Server || status.k3s.voter == Some(true);
     Known::Yes(status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes)

@@ -56,7 +56,7 @@ fn why(wanted: &ToFetch, cause: &anyhow::Error) -> Why {
     Why::new(
         Rule::BootUrlUnfetched,
         format!("{what}={} on the kernel's command line: {cause:#}", wanted.url),
-        "have the boot server answer there; the agent asks again by itself, and needs it once a boot",
+        "have the boot server answer there; Muster asks again by itself, and needs it once a boot",
     )
 }
 

@@ -239,12 +239,14 @@ fn judged(older: Option<ChainFile<'_>>, newer: ChainFile<'_>, reported: Option<&
     let fault = |what| ChainFault { file: newer.name.to_owned(), line: end, what };
     match (reported, hash_in_log) {
         (Some(reported), None) if reported.last > head.n => faults.push(fault(format!(
-            "(number {}) is the last, and the agent wrote number {}: lines at the end are missing",
+            "(number {}) is the last, and Muster wrote number {}: lines at the end are missing",
             head.n, reported.last
         ))),
         (Some(reported), Some(hash_in_log)) if reported.head != hash_in_log => {
-            faults
-                .push(fault(format!("and before: number {} is not the one the agent wrote", reported.last)));
+            faults.push(fault(format!(
+                "and before: number {} is not the one that Muster wrote",
+                reported.last
+            )));
         }
         _ => {}
     }
@@ -405,7 +407,7 @@ mod tests {
         let verdict = judged(None, part(&whole[..cut]), Some(&status));
         assert_eq!(
             verdict.faults[0].to_string(),
-            "line 2 of decisions.jsonl (number 2) is the last, and the agent wrote number 3: lines at the end are missing"
+            "line 2 of decisions.jsonl (number 2) is the last, and Muster wrote number 3: lines at the end are missing"
         );
         status.decisions.head = "0".repeat(64);
         assert!(!judged(None, part(&whole), Some(&status)).whole);

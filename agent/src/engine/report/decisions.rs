@@ -58,7 +58,7 @@ impl Decisions {
                 self.lost += 1;
                 if self.failing.is_none() {
                     tracing::warn!(error = %chain(&error), "a decision was not written to the decision log; \
-                                                            the agent continues");
+                                                            Muster continues");
                 }
                 self.failing = Some(chain(&error));
                 false

@@ -181,7 +181,7 @@ fn check_path_mtu(
     let (detail, next) = if mtu.silent {
         (
             format!(
-                "of packets to {peer}, those of {bytes} bytes arrive and those of {own} are lost without a word: large ones of etcd and pods \
+                "of packets to {peer}, those of {bytes} bytes arrive and those of {own} are silently dropped: large ones of etcd and pods \
                  never get there"
             ),
             format!("{}, or let ICMP's \"fragmentation needed\" through", next()),
@@ -263,7 +263,7 @@ mod tests {
                 vec![seen("b", Some(1_400), 1_500, true)],
                 HostVerdict::Missing,
                 1,
-                "of packets to b, those of 1400 bytes arrive and those of 1500 are lost without a word",
+                "of packets to b, those of 1400 bytes arrive and those of 1500 are silently dropped",
             ),
             (
                 "small",

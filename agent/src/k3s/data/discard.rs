@@ -331,7 +331,7 @@ fn cause(error: &DiscardError) -> String {
     let hint = match moved.io().kind() {
         // The agent's own sandbox: see its unit.
         ErrorKind::ReadOnlyFilesystem => {
-            "; the disk is read-only, or the data is in /home, /root or /usr, where the agent's unit may not write: allow it with \
+            "; the disk is read-only, or the data is in /home, /root or /usr, where Muster's unit may not write: allow it with \
              ReadWritePaths= (systemctl edit muster)"
         }
         _ => "",

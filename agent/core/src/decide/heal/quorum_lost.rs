@@ -100,7 +100,7 @@ fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
 fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Duration>) -> String {
     match since {
         Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
-        None => format!("{name} at {address}, not heard since this agent started"),
+        None => format!("{name} at {address}, not heard since Muster started here"),
     }
 }
 

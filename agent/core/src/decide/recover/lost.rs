@@ -340,7 +340,7 @@ mod tests {
         type Case<'a> = (&'a str, &'a str, &'a str, &'a str, &'a str, bool, Result<Lost, NotLost>);
         let cases: &[Case<'_>] = &[
             ("a b c", "a", "b- c-", "b c", "both are destroyed", false, gone("b c", "")),
-            ("a b c", "a", "", "b c", "never heard since the agent started", false, gone("b c", "")),
+            ("a b c", "a", "", "b c", "never heard since Muster started", false, gone("b c", "")),
             ("a b c", "a!", "b- c-", "b c", "it votes", false, Err(NotLost::OwnVotes)),
             ("a b c", "a", "b! c-", "b c", "one serves", true, Err(NotLost::Serves("b".into()))),
             ("a b c", "a", "x! b- c-", "b c", "a new one", true, Err(NotLost::Serves("x".into()))),

@@ -213,7 +213,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
             Err(reason) => return refused(reason.to_string()),
         };
     if seen.age(seen.watch.started) < LISTEN_PERIOD {
-        let next = format!("continues when the agent has listened for {} s", LISTEN_PERIOD.as_secs());
+        let next = format!("continues when Muster has listened for {} s", LISTEN_PERIOD.as_secs());
         let detail = "it is not known yet which servers are silent";
         return Says::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }

@@ -26,7 +26,7 @@ impl DrillHealth<'_> {
     /// A drill that restores a backup in a sandbox stops no server, and some findings ask for exactly that drill.
     pub fn check(&self, in_sandbox: bool) -> Result<(), String> {
         if self.is_agent_silent {
-            return Err("The agent of this machine does not run, or hangs: systemctl status muster".into());
+            return Err("Muster does not run on this machine, or hangs: systemctl status muster".into());
         }
         let counts = |why: &&&Why| !(in_sandbox && why.is_any(&[Rule::BackupUntried, Rule::DrillFailed]));
         let mut problems = self.problems.iter().filter(counts);
