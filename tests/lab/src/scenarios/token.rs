@@ -165,6 +165,12 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     // After a leak, a machine that is off does not get the next token.
     let (rest, stolen) = (&all[..4], &all[4]);
     stolen.power_off()?;
+    // A Muster that still restarts for the first token would be left out, too.
+    let has_restarted = |host: &Host| {
+        host.shell("test $(systemctl show --value -p NRestarts muster) -gt 0 && systemctl is-active muster")
+            .is_ok()
+    };
+    ctx.until("each Muster has restarted", 90, || Ok(rest.iter().all(has_restarted).then_some(())))?;
     ctx.until("the server misses it", 60, || {
         let peers = server.status().unwrap_or_default().peers;
         Ok((peers.iter().filter(|peer| peer.live).count() == 3
