@@ -111,10 +111,10 @@ pub fn refusals(found: &Found, paths: &Paths, name: &str) -> anyhow::Result<Vec<
 
 fn too_old(release: &str) -> Option<String> {
     (Release::parse(release)? < Release::parse(OLDEST_K3S)?).then(|| {
-        let way = upgrade_path(release, OLDEST_K3S).join(", ");
+        let releases = upgrade_path(release, OLDEST_K3S).join(", ");
         format!(
             "runs k3s {release}, which is too old for Muster. Upgrade it with the tool that installed it, servers first, \
-             to the last release of each: {way}"
+             to the last release of each: {releases}"
         )
     })
 }

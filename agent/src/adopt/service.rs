@@ -113,14 +113,14 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
     for (kind, path) in extra_config_files(paths).into_result()?.unwrap_or_default() {
         if kind == ForeignKind::UnitDropIn && path != gate {
             let keys = variables_of(&text_for_k3s(&path).into_result()?.unwrap_or_default());
-            let says = |key| {
+            let finding = |key| {
                 format!(
                     "has {key} in {}, which would contradict Muster. Move that setting into {}, and remove it there",
                     path.display(),
                     paths.config().display()
                 )
             };
-            found.extend(keys.into_iter().map(says));
+            found.extend(keys.into_iter().map(finding));
         }
     }
     Ok(found)

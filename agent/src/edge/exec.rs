@@ -162,8 +162,8 @@ pub async fn bounded(
     group.0 = None;
     if !status.success() {
         let stderr = crate::types::brief(&String::from_utf8_lossy(&err));
-        let said = if stderr.is_empty() { String::new() } else { format!(": {stderr}") };
-        return Err(BoundedError::Status(format!("{status}{said}")));
+        let suffix = if stderr.is_empty() { String::new() } else { format!(": {stderr}") };
+        return Err(BoundedError::Status(format!("{status}{suffix}")));
     }
     String::from_utf8(out).map_err(|_| BoundedError::NotText)
 }

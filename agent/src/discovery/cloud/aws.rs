@@ -244,8 +244,8 @@ impl Aws {
     async fn described(&mut self, api: &Api, name: &str) -> Result<AwsGroup, Failure> {
         let what = "DescribeAutoScalingGroups";
         let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
-        let said = self.query(api, "autoscaling", what, &parameters).await?;
-        let document = parse(what, &said)?;
+        let xml = self.query(api, "autoscaling", what, &parameters).await?;
+        let document = parse(what, &xml)?;
         let members = document.descendants().filter(|node| node.tag_name().name() == "member");
         let instance = |node| Some((child_text(node, "AvailabilityZone")?, child_text(node, "InstanceId")?));
         Ok(AwsGroup {
