@@ -96,7 +96,7 @@ fn a_variable_for_the_output_stops_no_service() {
     let directory = tempfile::tempdir().unwrap();
     let with = |value: &str, line: &str| run(muster(directory.path(), line).env("MUSTER_OUTPUT", value));
     assert_eq!(with("", "version").0, Some(0));
-    assert!(with("JSON", "version").1.contains("\"version\":"));
+    assert!(with("JSON", "version").1.starts_with("{\"version\":"));
     let (code, _, said) = with("yaml", "version");
     assert_eq!(
         (code, said.as_str()),
