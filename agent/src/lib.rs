@@ -28,6 +28,7 @@ pub mod ledger;
 mod manual;
 pub mod profile;
 pub mod report;
+mod revisions;
 
 pub use muster_core::{decide, founding, identity, types};
 pub use muster_gossip as gossip;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
+use super::rehearsal::{FLAGS, Rehearsal};
 use super::{Finder, snapshot};
 use crate::config::Settings;
 use crate::edge::fs::state::StateFile;
@@ -26,11 +27,14 @@ use crate::k3s::config::spec::SUPERVISOR_PORT;
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::service::logtext;
 use crate::k3s::{K3sRole, Paths, loopback};
-use crate::types::{Known, Secret};
+use crate::types::{Known, Rule, Secret, brief};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";
+/// A rehearsal has a sandbox of its own, because the agent may test a backup at the same time.
+const REHEARSAL: &str = "muster-rehearsal";
 /// Longest drill, after which systemd ends it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
@@ -76,23 +80,70 @@ pub async fn run(
     peers: &[SocketAddr],
     init: &dyn Init,
 ) -> anyhow::Result<DrillResult> {
-    ensure!(init.kind() == InitKind::Systemd, "the sandbox needs systemd");
-    let sandbox = settings.state_dir.join("drill");
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
-    let tried = attempt(settings, finder, id, peers, init, &sandbox).await;
-    // In any case the copy is deleted.
-    let stopped = init.stop(SERVICE, Duration::from_secs(30)).await;
-    fs::remove_tree(&sandbox)?;
-    stopped?;
+    let tried = in_sandbox(settings, finder, id, peers, init, None).await;
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
         Err(Attempt::Unfit(cause)) => return Err(cause),
-        Err(Attempt::Bad(cause)) => (0, Some(cause)),
+        Err(Attempt::Bad(cause) | Attempt::Refused(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
     LAST.replace(&settings.state_dir, &drilled)?;
     Ok(drilled)
+}
+
+/// Starts a k3s with other arguments or another release on a backup. Returns k3s's words if it ends.
+///
+/// # Errors
+/// Why the rehearsal has no result.
+pub async fn rehearse(
+    settings: &Settings,
+    finder: &Finder,
+    id: &str,
+    init: &dyn Init,
+    rehearsal: &Rehearsal,
+) -> anyhow::Result<Option<String>> {
+    match in_sandbox(settings, finder, id, &[], init, Some(rehearsal)).await {
+        Ok(_) => Ok(None),
+        Err(Attempt::Refused(words)) => Ok(Some(words)),
+        Err(Attempt::Bad(cause)) => Err(anyhow!(cause)),
+        Err(Attempt::Unfit(cause)) => Err(cause),
+    }
+}
+
+fn service(rehearsal: Option<&Rehearsal>) -> &'static str {
+    if rehearsal.is_some() { REHEARSAL } else { SERVICE }
+}
+
+async fn in_sandbox(
+    settings: &Settings,
+    finder: &Finder,
+    id: &str,
+    peers: &[SocketAddr],
+    init: &dyn Init,
+    rehearsal: Option<&Rehearsal>,
+) -> Result<u64, Attempt> {
+    if init.kind() != InitKind::Systemd {
+        return Err(anyhow!("the sandbox needs systemd").into());
+    }
+    let sandbox = settings.state_dir.join(if rehearsal.is_some() { "rehearsal" } else { "drill" });
+    let tried = attempt(settings, finder, id, peers, init, &sandbox, rehearsal).await;
+    // In any case the copy is deleted.
+    let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
+    fs::remove_tree(&sandbox)?;
+    tried.and_then(|objects| Ok(stopped.map(|()| objects)?))
+}
+
+/// The line with which k3s has ended, among those after `mark`.
+fn last_words(log: &str, mark: &str) -> Option<String> {
+    let is_end = |line: &&str| {
+        logtext::classify(line)
+            .is_some_and(|found| matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFatal))
+    };
+    let line = log.lines().rev().take_while(|line| !line.contains(mark)).filter(is_end).last();
+    line.filter(|_| log.contains(mark))
+        .map(|line| brief(line.split_once("msg=").map_or(line, |(_, words)| words)))
 }
 
 /// The objects that the API of the sandbox must have, and their paths.
@@ -115,6 +166,8 @@ enum Attempt {
     Unfit(anyhow::Error),
     /// The backup cannot be restored.
     Bad(String),
+    /// k3s has ended in a rehearsal, with these words.
+    Refused(String),
 }
 
 /// Any other error says nothing about the backup.
@@ -135,24 +188,32 @@ async fn attempt(
     peers: &[SocketAddr],
     init: &dyn Init,
     sandbox: &Path,
+    rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
-    let paths = Paths::of(settings);
+    let (service, mark) = (service(rehearsal), format!("k3s starts on backup {id}"));
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
     // After a disaster the copies count, not the file on this disk.
-    let file = finder.find_copy(id, peers, sandbox).await.map_err(bad)?;
+    let file = match rehearsal {
+        None => finder.find_copy(id, peers, sandbox).await.map_err(bad)?,
+        Some(_) => finder.find(id, peers, sandbox).await?,
+    };
+    let (tried, says) = (rehearsal.cloned(), mark.clone());
     let (settings, finder, place) = (settings.clone(), finder.clone(), sandbox.to_owned());
-    let laid = tokio::task::spawn_blocking(move || lay_out(&settings, &finder, &paths, &file, &place)).await;
+    let laid = tokio::task::spawn_blocking(move || {
+        lay_out(&settings, &finder, &file, &place, tried.as_ref(), &says)
+    })
+    .await;
     let free = laid??;
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
     // An old result must not count for this test.
-    let failed = async || match init.state(SERVICE).await {
+    let failed = async || match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
     let before = failed().await;
-    init.start(SERVICE).await?;
+    init.start(service).await?;
     let until = clock::since_boot() + DRILL_TIMEOUT;
     let counted = sandbox.join("counted.json");
     while clock::since_boot() < until {
@@ -162,12 +223,19 @@ async fn attempt(
                 Counted::Err(cause) => Err(Attempt::Bad(cause)),
             };
         }
-        if failed().await.is_some_and(|since| Some(since) != before) {
-            let log = init.tail(SERVICE, 3).await;
+        let has_failed = failed().await.is_some_and(|since| Some(since) != before);
+        // systemd may wait for the count although k3s has ended.
+        if rehearsal.is_some()
+            && let Some(words) = init.tail(service, 1_000).await.yes().and_then(|log| last_words(log, &mark))
+        {
+            return Err(Attempt::Refused(words));
+        }
+        if has_failed {
+            let log = init.tail(service, 3).await;
             let log = log.yes().map(|log| log.trim().replace('\n', "; ")).unwrap_or_default();
             return Err(Attempt::Bad(format!("k3s did not start with it: {log}")));
         }
-        tokio::time::sleep(Duration::from_millis(250)).await;
+        tokio::time::sleep(Duration::from_millis(if rehearsal.is_some() { 1_000 } else { 250 })).await;
     }
     Err(Attempt::Bad(format!("its API did not answer within {} s", DRILL_TIMEOUT.as_secs())))
 }
@@ -175,10 +243,16 @@ async fn attempt(
 fn lay_out(
     settings: &Settings,
     finder: &Finder,
-    paths: &Paths,
     file: &Path,
     sandbox: &Path,
+    rehearsal: Option<&Rehearsal>,
+    mark: &str,
 ) -> Result<u64, Attempt> {
+    let mut paths = Paths::of(settings);
+    if let Some(binary) = rehearsal.and_then(|rehearsal| rehearsal.binary.clone()) {
+        // Another release unpacks its programs into the sandbox.
+        (paths.binary, paths.data_dir) = (binary, sandbox.join("none"));
+    }
     let open = sandbox.join("open");
     fs::create_directory(&open, 0o700)?;
     pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
@@ -203,13 +277,13 @@ fn lay_out(
     let file = |path, text, mode| WantedFile { path, content: Secret::new(text), mode };
     let secret = |name: &str, text: &Secret| file(sandbox.join(name), format!("{}\n", text.expose()), 0o600);
     let program = std::env::current_exe()?;
-    let unit = unit(paths, sandbox, &program, settings, needed);
+    let unit = unit(&paths, sandbox, &program, settings, needed, mark);
     let files = [
         secret("token", &passwords.server),
         secret("k3s/server/token", &passwords.server),
         secret("agent-token", &passwords.agent),
-        file(sandbox.join("config.yaml"), config(settings, sandbox), 0o600),
-        file(paths.root.join(format!("run/systemd/system/{SERVICE}.service")), unit, 0o644),
+        file(sandbox.join("config.yaml"), config(settings, sandbox, rehearsal), 0o600),
+        file(paths.root.join(format!("run/systemd/system/{}.service", service(rehearsal))), unit, 0o644),
     ];
     place::put(&files)?;
     Ok(free)
@@ -232,7 +306,7 @@ fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static st
 }
 
 /// k3s's configuration: an API server over etcd, without any component that acts on the objects.
-fn config(settings: &Settings, sandbox: &Path) -> String {
+fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>) -> String {
     let at = |name: &str| sandbox.join(name).display().to_string();
     let ips: Vec<&str> =
         addresses(&settings.k3s.cluster_cidr).into_iter().map(|(_, address, _)| address).collect();
@@ -264,11 +338,25 @@ fn config(settings: &Settings, sandbox: &Path) -> String {
     if let Some(encrypts) = settings.k3s.server_config.get("secrets-encryption") {
         keys["secrets-encryption"] = json!(encrypts);
     }
+    for (flag, switch) in FLAGS {
+        let Some(arguments) = rehearsal.and_then(|rehearsal| rehearsal.arguments.get(flag)) else { continue };
+        keys[flag] = json!(arguments);
+        if !switch.is_empty() {
+            keys[switch] = Value::Bool(false);
+        }
+    }
     // JSON is valid YAML.
     format!("{keys}\n")
 }
 
-fn unit(paths: &Paths, sandbox: &Path, program: &Path, settings: &Settings, memory_mib: u64) -> String {
+fn unit(
+    paths: &Paths,
+    sandbox: &Path,
+    program: &Path,
+    settings: &Settings,
+    memory_mib: u64,
+    mark: &str,
+) -> String {
     let (k3s, muster, at) = (unit_path(&paths.binary), unit_path(program), unit_path(sandbox));
     let links: String = addresses(&settings.k3s.cluster_cidr)
         .into_iter()
@@ -308,6 +396,7 @@ ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
 {links}ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot --config {at}/config.yaml
+ExecStartPre=/usr/bin/env echo {mark}
 ExecStart={k3s} server --config {at}/config.yaml
 ExecStartPost={muster} backup count {at}
 Restart=no

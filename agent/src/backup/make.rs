@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
+use crate::config::revisions::{Failure, Stage};
+use crate::config::sources::revision;
 use crate::config::{DatastoreSettings, Settings};
 use crate::database::DatabaseAddress;
 use crate::edge::http::Http;
@@ -158,7 +160,19 @@ impl BackupMaker {
         ];
         let is_secret =
             |content: &[u8]| is_password(content) || secrets.iter().any(|secret| holds(content, secret));
-        Ok(collect(&roots, is_secret, omitted))
+        let mut files = collect(&roots, is_secret, omitted);
+        // A change that has not proved itself yet is not restored.
+        if let Some(mut revisions) = revision::FILE.read(&self.paths.state_dir).into_result()? {
+            if revisions.stamp.stage == Stage::Rolling {
+                let cause =
+                    "the cluster was restored from a backup that was made during this change".to_owned();
+                revisions = revisions.end(Err(Failure { machine: self.name.clone(), cause }));
+                // It must not win over the real end of that change.
+                revisions.stamp.stage = Stage::Proposed;
+            }
+            files.push((revision::FILE.name.to_owned(), serde_json::to_vec(&revisions)?));
+        }
+        Ok(files)
     }
 }
 

@@ -13,6 +13,7 @@ pub mod exchange;
 pub mod find;
 pub mod make;
 pub mod pack;
+pub mod rehearsal;
 pub mod rule;
 pub mod snapshot;
 pub mod store;

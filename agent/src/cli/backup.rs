@@ -9,15 +9,18 @@ use serde::Serialize;
 
 use super::{DONE, FAILED, Invocation, print_json, record, runtime};
 use crate::backup::drill::DrillResult;
+use crate::backup::rehearsal::Rehearsal;
 use crate::backup::store::Store;
 use crate::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
-use crate::config::Settings;
+use crate::config::{K3sSettings, Settings};
 use crate::database;
 use crate::decide::cluster_of;
 use crate::edge::http::Http;
 use crate::edge::{clock, systemd};
 use crate::identity::BackupKey;
 use crate::k3s::config::spec::Passwords;
+use crate::k3s::release::Arch;
+use crate::k3s::release::fetch::{self, RunBinary, WantedBinary};
 use crate::ledger;
 use crate::report::{counted, span};
 use crate::types::{Known, Rule, Why, brief, columns};
@@ -331,6 +334,57 @@ pub(super) fn bring_back(
     say(&id);
     let drilled = runtime()?.block_on(drill::run(settings, &finder, &id, &peers, init.as_ref()));
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
+}
+
+/// Makes a backup, and tries a change on it. It fails only if k3s refuses the change.
+pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
+    if !rehearsal.starts_k3s() {
+        println!("The sandbox cannot rehearse this. The first server tries it.");
+        return Ok(());
+    }
+    if !rehearsal.skipped.is_empty() {
+        paragraph!("The sandbox cannot try these: {}.", rehearsal.skipped.join(", "));
+    }
+    let tried = || {
+        outside(settings).map_or(Ok(()), |cause| Err(anyhow!(cause)))?;
+        let init = systemd::detect().into_result()?.context("the sandbox needs systemd")?;
+        let (id, finder) = (taken(ctx, settings)?.id, finder(settings)?);
+        println!("Muster rehearses it in a sandbox, on backup {id}.");
+        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), rehearsal))
+    };
+    match tried() {
+        Ok(None) => println!("The rehearsal has passed."),
+        Ok(Some(words)) => bail!("k3s ended in the rehearsal: {words}"),
+        Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
+    }
+    Ok(())
+}
+
+/// Rehearses a release, which this downloads into a directory of its own.
+pub(super) fn rehearse_release(
+    ctx: &Invocation,
+    settings: &Settings,
+    k3s: &K3sSettings,
+) -> anyhow::Result<()> {
+    let fetched = || {
+        let scratch = BackupDir::new(&settings.state_dir).scratch_dir()?;
+        let (target, lock) = (scratch.path().join("k3s"), scratch.path().join("lock"));
+        let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+        let wanted = WantedBinary { settings: k3s, any_here: false, target: &target, lock: &lock, arch };
+        let progress = tokio::sync::watch::Sender::new(Default::default());
+        println!("Muster downloads k3s {} for a rehearsal.", k3s.version);
+        runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
+        anyhow::Ok((scratch, target))
+    };
+    match fetched() {
+        Ok((_scratch, binary)) => {
+            let mut rehearsal = Rehearsal::of(settings, &ctx.load()?.revision);
+            rehearsal.binary = Some(binary);
+            rehearse(ctx, settings, &rehearsal).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
+        }
+        Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
+    }
+    Ok(())
 }
 
 fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {

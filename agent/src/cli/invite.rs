@@ -15,7 +15,8 @@ use zeroize::Zeroizing;
 use super::rollout::{ServingServer, refuse_old_machines};
 use super::up::METADATA_UNIT;
 use super::{DONE, FAILED, Invocation, output};
-use crate::config::{Env, ExplicitSetting, explicit_settings, plain_key};
+use crate::config::sources::revision::is_for_workers;
+use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, plain_key};
 use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
 use crate::gossip::Role;
@@ -39,8 +40,6 @@ const NOT_COPIED: [&str; 9] = [
 ];
 /// The flags of k3s that describe one machine.
 const FLAGS_NOT_COPIED: [&str; 3] = ["node-external-ip", "node-external-dns", "node-internal-dns"];
-/// The prefixes of the settings that only a server needs. These settings name its secrets.
-const ONLY_FOR_SERVERS: [&str; 3] = ["k3s.token-file", "k3s.datastore.", "backup."];
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct InviteArgs {
@@ -83,8 +82,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let machines = status.machines();
     let servers: Vec<IpAddr> =
         machines.iter().filter(|one| one.live && one.role == Role::Server).map(|one| one.address).collect();
-    let explicit = explicit_settings(Path::new("/"), &Env::of_process(), &ctx.flags);
-    let mut files = files(&copied(explicit, args.worker), &servers, args.worker)?;
+    let mut files = files(Path::new("/"), &Env::of_process(), &ctx.flags, &servers, args.worker)?;
     files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
     let program = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
     let address = status.node.address.context("the address of this server is not known yet")?;
@@ -133,12 +131,8 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
     if !worker {
         return settings;
     }
-    let with_secret = settings
-        .iter()
-        .filter(|setting| setting.key.starts_with("discovery.") && setting.secret_file().is_some());
-    let clouds = with_secret.filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
-    let left_out: Vec<&str> = clouds.chain(ONLY_FOR_SERVERS).collect();
-    settings.retain(|setting| !left_out.iter().any(|start| setting.key.starts_with(start)));
+    let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
+    settings.retain(|setting| is_for_workers(setting.key, all.iter().copied()));
     for ExplicitSetting { value, masked, .. } in
         settings.iter_mut().filter(|setting| setting.key == "k3s.server-config")
     {
@@ -157,9 +151,12 @@ fn without_own_flags(table: &mut Json) {
     flags.values_mut().filter_map(Json::as_array_mut).for_each(|list| list.retain(|one| !is_own(one)));
 }
 
-/// `muster.toml` for the new machine, and the files that it names.
+/// `muster.toml` for the new machine, and the files that its settings name. It fetches the cluster's settings
+/// itself: a copy in its own file would stay after `muster config unset`.
 fn files(
-    settings: &[ExplicitSetting],
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
     servers: &[IpAddr],
     worker: bool,
 ) -> anyhow::Result<Vec<(PathBuf, Zeroizing<String>)>> {
@@ -168,10 +165,14 @@ fn files(
     if worker {
         document["role"] = "agent".into();
     }
-    let mut files = Vec::new();
-    for setting in settings {
+    let [own, all] =
+        [&env.clone().without_cluster(), env].map(|env| copied(explicit_settings(root, env, flags), worker));
+    for setting in &own {
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
-        if let Some(path) = setting.file() {
+    }
+    let mut files: Vec<(PathBuf, _)> = Vec::new();
+    for setting in own.iter().chain(&all) {
+        if let Some(path) = setting.file().filter(|path| files.iter().all(|(has, _)| has != path)) {
             let text = fs::read_text(path)?
                 .with_context(|| format!("{} names {}, which is not there", setting.key, path.display()))?;
             ensure!(
@@ -247,7 +248,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::Flags;
+    use crate::config::revisions::Revision;
     use crate::config::{FoundingMode, Settings, load};
     use crate::edge::exec;
     use crate::gossip::WantedRole;
@@ -268,8 +269,7 @@ mod tests {
         let secret = server.path().join("secret");
         fs::write_atomic(&secret, b"aws_secret_access_key = hunter2-of-the-store\n", 0o600).unwrap();
         put(server.path(), Path::new(CONFIG_FILE), &config.replace("SECRET", &secret.to_string_lossy()));
-        let explicit = explicit_settings(server.path(), &Env::default(), &Flags::default());
-        let files = files(&copied(explicit, worker), &SERVERS, worker).unwrap();
+        let files = files(server.path(), &Env::default(), &Flags::default(), &SERVERS, worker).unwrap();
         files.iter().for_each(|(path, text)| put(new.path(), path, text));
         put(new.path(), Path::new(TOKEN_FILE), TOKEN);
         let loaded = load(new.path(), &Env::default(), &Flags::default()).unwrap();
@@ -309,9 +309,26 @@ mod tests {
     fn a_network_from_the_files_of_k3s_is_passed_on() {
         let server = tempfile::tempdir().unwrap();
         put(server.path(), Path::new("/etc/rancher/k3s/config.yaml"), "cluster-cidr: 10.99.0.0/16\n");
-        let explicit = explicit_settings(server.path(), &Env::default(), &Flags::default());
-        let files = files(&copied(explicit, false), &SERVERS, false).unwrap();
+        let files = files(server.path(), &Env::default(), &Flags::default(), &SERVERS, false).unwrap();
         assert!(files[0].1.contains("cluster-cidr = \"10.99.0.0/16\""), "{}", *files[0].1);
+    }
+
+    #[test]
+    fn the_settings_of_a_revision_are_not_copied_but_the_files_that_they_name_are() {
+        let server = tempfile::tempdir().unwrap();
+        put(server.path(), Path::new(CONFIG_FILE), "servers = 1\n");
+        put(server.path(), Path::new("/etc/muster/override.toml"), "healing.mode = \"off\"\n");
+        put(server.path(), Path::new("/store"), "hunter2");
+        let store = server.path().join("store").display().to_string();
+        let values = [("servers".to_owned(), json!(3)), ("backup.credentials-file".to_owned(), json!(store))];
+        let env = Env::default().with_revision(Revision { values: values.into(), ..Revision::default() });
+        let texts = |worker| -> String {
+            let files = files(server.path(), &env, &Flags::default(), &SERVERS, worker).unwrap();
+            files.iter().map(|(_, text)| text.as_str()).collect()
+        };
+        let text = texts(false);
+        assert!(text.contains("servers = 1") && text.contains("hunter2"), "{text}");
+        assert!(!text.contains("healing") && !text.contains("backup") && !texts(true).contains("hunter2"));
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod reboot;
 mod recover;
 mod remove;
 mod retry;
+mod revisions;
 mod rollout;
 mod secrets;
 mod service;
@@ -199,6 +200,7 @@ pub fn main() -> ExitCode {
             founding::annul(ctx, &reason, destroyed, yes)
         }
         Command::Config(ConfigCommand::Show(detail)) => config::show(ctx, detail.is_verbose()),
+        Command::Config(ConfigCommand::Cluster(command)) => revisions::run(ctx, command),
         Command::Config(ConfigCommand::Check) => config::check(ctx),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(ctx, founds_for),
         Command::Token(TokenCommand::Worker) => config::worker_token(ctx),

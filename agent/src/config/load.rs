@@ -70,6 +70,10 @@ pub struct Loaded {
     pub inherited: Inherited,
     /// Keys that are lost because a later file replaces their table. That may be meant, so it is no finding.
     pub dropped: Vec<String>,
+    /// The cluster's settings that are part of these.
+    pub revision: super::revisions::Revision,
+    /// The keys that this machine overrides on purpose.
+    pub overrides: Vec<String>,
 }
 
 impl Loaded {
@@ -102,15 +106,23 @@ impl Loaded {
 pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
-    let SourceValues { mut merged, mut problems, mut doubts, mut notes, emptied, dropped } =
-        places.merge(env, flags, &mut fingerprint);
+    let SourceValues {
+        mut merged,
+        mut problems,
+        mut doubts,
+        mut notes,
+        emptied,
+        dropped,
+        revision,
+        overrides,
+    } = places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &merged);
     let inherited = Inherited::read(&places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
         Inherited::default()
     });
     inherited.apply(&mut merged);
-    for (key, name) in emptied {
+    for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
         let counts = if past == Past::Ran {
             merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
@@ -197,6 +209,8 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 unprotected,
                 inherited,
                 dropped,
+                revision,
+                overrides,
             })
         }
         (checked, _) => {

@@ -25,6 +25,10 @@ pub enum SetBy {
     Environment(String),
     /// A flag of the command line.
     Flag(String),
+    /// The cluster's settings, by their number.
+    Revision(u64),
+    /// This machine's exceptions from them.
+    Override,
     /// The built-in default.
     Default,
 }
@@ -36,6 +40,8 @@ impl fmt::Display for SetBy {
             SetBy::Kernel(name) => write!(f, "kernel parameter {name}"),
             SetBy::Environment(name) => write!(f, "environment {name}"),
             SetBy::Flag(name) => write!(f, "flag {name}"),
+            SetBy::Revision(number) => write!(f, "revision {number}"),
+            SetBy::Override => f.write_str("/etc/muster/override.toml"),
             SetBy::Default => f.write_str("default"),
         }
     }

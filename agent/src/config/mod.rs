@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
-//!     < kernel < MUSTER_* < flags
+//!     < kernel < MUSTER_* < flags < the cluster's revision < /etc/muster/override.toml
 //!
 //! sources/ --> merge.rs (value + origin) --> check/ --> Settings
 //!                  |
@@ -37,6 +37,7 @@ pub(crate) mod sources;
 mod tests;
 pub mod token;
 
+pub use muster_core::config::revisions;
 #[cfg(test)]
 pub(crate) use muster_core::config::testing;
 use muster_core::config::{discovery, k3s_changes, k3s_flags, next_token, settings};

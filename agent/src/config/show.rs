@@ -72,7 +72,7 @@ fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
     }
 }
 
-fn json(key: Key, value: &Value) -> Json {
+pub(super) fn json(key: Key, value: &Value) -> Json {
     match value {
         Value::Text(text) => masked_text(key, text).into(),
         Value::Whole(number) => (*number).into(),
@@ -90,7 +90,7 @@ pub(crate) fn key_of(name: &str) -> String {
 
 /// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an
 /// environment), and so may the arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
-fn masked(name: &str, value: &Json) -> Json {
+pub(super) fn masked(name: &str, value: &Json) -> Json {
     // `secrets-encryption = true` reveals no secret.
     let tells = !matches!(value, Json::Bool(_) | Json::Null);
     if tells && is_secret(name) {

@@ -4,6 +4,7 @@
 //! GET /ready       whether the API here takes requests  balance::Ready
 //! GET /address     the Lease of the floating address    desk
 //! GET /token       the token that followed another one  handover
+//! GET /revisions   the cluster's settings               revisions::exchange
 //! GET /programs/X  a new Muster                         self_upgrade
 //! GET /backups/ID  a backup                             backup::exchange
 //! ```
@@ -19,6 +20,7 @@ use crate::balance::Ready;
 use crate::config::Settings;
 use crate::edge::http::serve::{Handler, HttpServer, now};
 use crate::host::HELD_BY_K3S;
+use crate::revisions::exchange::Exchange;
 
 /// Starts the listener. Must be called within a runtime.
 pub(super) fn begin(
@@ -36,10 +38,10 @@ pub(super) fn begin(
     let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let (ready, relay, tokens) = (Arc::clone(ready), Arc::clone(relay), Arc::clone(tokens));
     let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
-    let state_dir = settings.state_dir.clone();
+    let (state_dir, revisions) = (settings.state_dir.clone(), Exchange::new(settings));
     let answers: Handler = Arc::new(move |request| {
         let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
-        let other = other.or_else(|| tokens.answer(request).map(now));
+        let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
         let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
         other.unwrap_or_else(|| backups(request))
     });

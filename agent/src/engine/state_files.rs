@@ -12,6 +12,8 @@ const ALL: &[&dyn AnyStateFile] = &[
     &next_token_file::FILE,
     &super::token::old_tokens::FILE,
     &permanent::FILE,
+    &super::k3s::revisions::APPLIED,
+    &crate::k3s::config::cluster_files::REPLACED,
     &last_good::GOOD,
     &last_good::FAILED,
     &started::FILE,
@@ -79,8 +81,10 @@ mod tests {
 
     #[test]
     fn no_state_file_is_left_out() {
-        // The type's own test, and the macro for the requests.
-        const ELSEWHERE: [&str; 2] = ["edge/fs/state.rs", "engine/requests.rs"];
+        // The type's own test, the macro for the requests, the cluster's settings, without which the
+        // configuration does not load, and the files between them and their commands.
+        const ELSEWHERE: [&str; 4] =
+            ["edge/fs/state.rs", "engine/requests.rs", "sources/revision.rs", "revisions/mod.rs"];
         let (mut files, mut declared) = (Vec::new(), Vec::new());
         crate::manual::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
         for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {

@@ -62,6 +62,7 @@ impl Real {
         self.backups.run_probes(seen);
         self.steer_trial(seen);
         self.k3s.check_files(seen.now, &seen.record);
+        self.steer_revisions(seen);
         self.k3s.stage_images(seen.now);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
         // Gossip must use a token before the claim says so.

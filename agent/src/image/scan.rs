@@ -23,7 +23,7 @@ const DEPTH_LIMIT: usize = 64;
 /// The path of Muster's configuration in an image.
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const CONFIG_DIRS: [&str; 3] = ["/usr/lib/muster/conf.d", "/etc/muster/conf.d", "/run/muster/conf.d"];
-/// The files in Muster's state directory, in addition to the ledger.
+/// The files in Muster's state directory, in addition to the ledger and the cluster's settings.
 const STATE_FILES: [&str; 6] =
     ["lock", "token", "annul.json", "host.lock", permanent::FILE.name, inherited::FILE.name];
 
@@ -415,7 +415,10 @@ impl Scanner<'_> {
             let state = inner(&path);
             for entry in self.names(&state) {
                 let name = entry.name.to_string_lossy();
-                if name.starts_with("ledger.json") || STATE_FILES.contains(&&*name) {
+                if name.starts_with("ledger.json")
+                    || name.starts_with("revision")
+                    || STATE_FILES.contains(&&*name)
+                {
                     self.gone(state.join(&entry.name));
                 }
             }

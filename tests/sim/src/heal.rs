@@ -119,6 +119,8 @@ impl One<'_> {
             }
             self.world.observe_settings(number, seen);
         }
+        #[cfg(test)]
+        self.world.observe_revisions(number, seen);
     }
 
     /// Passes the observation on to the simulated background tasks.

@@ -39,6 +39,8 @@ mod recovery;
 mod release;
 mod removal;
 mod report;
+#[cfg(test)]
+mod revisions;
 mod routine;
 mod run;
 mod scene;

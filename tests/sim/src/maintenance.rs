@@ -24,6 +24,8 @@ pub struct Maintenance {
     pub needs_reboot: bool,
     pub passwords: crate::passwords::Passwords,
     pub settings: crate::settings::SettingsFiles,
+    #[cfg(test)]
+    pub revisions: Option<crate::revisions::Files>,
     pub tokens: crate::token::Tokens,
     pub program: crate::self_upgrade::Program,
     pub pause: Option<muster_core::types::Pause>,

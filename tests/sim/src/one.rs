@@ -230,6 +230,8 @@ impl Door for One<'_> {
         }
         self.world.choose_password(self.number, seen);
         self.world.save_settings(self.number);
+        #[cfg(test)]
+        self.keep_revisions(seen);
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {

@@ -66,6 +66,8 @@ impl World {
         machine.next = now;
         machine.crash_in = None;
         machine.maintenance.settings.restart_agent();
+        #[cfg(test)]
+        machine.maintenance.load_revision();
         if self.overlap.is_some() {
             self.load_token(number);
         }

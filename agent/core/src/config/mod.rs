@@ -5,6 +5,7 @@ pub mod discovery;
 pub mod k3s_changes;
 pub mod k3s_flags;
 pub mod next_token;
+pub mod revisions;
 pub mod settings;
 #[doc(hidden)]
 pub mod testing;

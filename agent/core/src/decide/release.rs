@@ -52,6 +52,8 @@ pub struct ReleaseFacts<'a> {
 /// A release that failed its trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Halted<'a> {
+    /// Empty if it is not known.
+    pub cause: &'a str,
     /// The machine on which it failed.
     pub on: &'a str,
     pub release: &'a str,
@@ -121,7 +123,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
             DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
             _ => may_go_back(ran, &halted.release, others(), etcd),
         });
-        Halted { on: here.node, release: &halted.release, back }
+        Halted { on: here.node, release: &halted.release, back, cause: &halted.cause }
     });
     let reported = || {
         let mut servers = peers.live().filter(|claim| claim.role == Role::Server);
@@ -130,10 +132,10 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
             if place == DataRole::Follows {
                 let agent = claim.restart.agents_wait.as_ref().filter(|agent| agent.halted)?;
                 let release = claim.k3s_version.as_deref().filter(|release| Some(*release) != back)?;
-                return Some(Halted { on: &agent.name, release, back });
+                return Some(Halted { on: &agent.name, release, back, cause: "" });
             }
             let halted = claim.restart.halted.as_ref().filter(|halted| halted.number >= number)?;
-            Some(Halted { on: &claim.name, release: &halted.release, back })
+            Some(Halted { on: &claim.name, release: &halted.release, back, cause: &halted.cause })
         })
     };
     aim(&ReleaseFacts {
@@ -194,11 +196,16 @@ pub fn halted<'a>(record: &'a Record, peers: &PeerView) -> Option<&'a Upgrade> {
     record.halted.as_ref().filter(is_current)
 }
 
-pub(super) fn halted_on_agent(name: &str, release: &str) -> Why {
+fn did_not_work(name: &str, release: &str, cause: &str) -> String {
+    let colon = if cause.is_empty() { "" } else { ": " };
+    format!("k3s {release} did not work on {name}{colon}{}", crate::types::brief(cause))
+}
+
+pub(super) fn halted_on_agent(name: &str, release: &str, cause: &str) -> Why {
     let next = format!(
         "no other agent starts the upgrade. Find the cause there with muster log -v; then, on a server: muster upgrade k3s {release}"
     );
-    Why::new(Rule::K3sUpgradeHalted, format!("k3s {release} did not work on {name}"), next)
+    Why::new(Rule::K3sUpgradeHalted, did_not_work(name, release, cause), next)
 }
 
 /// The newer release whose images this machine needs. An agent needs them before the first server starts it.
@@ -229,7 +236,7 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     if let Some(halted) = scene.halted.filter(|halted| halted.release == lowest) {
         return match halted.back.filter(|back| *back != kept) {
             Some(back) => Aim::Have(back.to_owned()),
-            None => Aim::Keep(Some(halted_on_agent(halted.on, lowest))),
+            None => Aim::Keep(Some(halted_on_agent(halted.on, lowest, halted.cause))),
         };
     }
     let own = Release::parse(kept);
@@ -259,7 +266,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
         if let Some(back) = halted.back.filter(|back| *back != kept) {
             return Aim::Have(back.to_owned());
         }
-        let detail = format!("k3s {wanted} did not work on {}", halted.on);
+        let detail = did_not_work(halted.on, wanted, halted.cause);
         let next = match halted.back {
             Some(_) => format!("no other server starts the upgrade. Find the cause there with muster log -v; then muster upgrade k3s {wanted}, or another release"),
             None => "etcd cannot go back to the previous release: every server runs the new one. Find the cause there, or install a later \
@@ -405,7 +412,7 @@ mod tests {
     fn a_release_that_failed_is_left_until_the_next_word() {
         let near = told(&["v1.35.6+k3s1"]);
         let halted = |installed, back| {
-            let halted = Some(Halted { on: "node2", release: NEW, back });
+            let halted = Some(Halted { on: "node2", release: NEW, back, cause: "" });
             word(aim(&ReleaseFacts {
                 named: true,
                 halted,
@@ -437,7 +444,7 @@ mod tests {
     fn an_agent_goes_back_from_a_release_that_failed_and_stays_there() {
         let (old, all) = ("v1.35.6+k3s1", told(&[NEW, NEW]));
         let follows = |kept| {
-            let halted = Some(Halted { on: "node4", release: NEW, back: Some(old) });
+            let halted = Some(Halted { on: "node4", release: NEW, back: Some(old), cause: "" });
             word(aim(&ReleaseFacts { halted, ..scene(DataRole::Follows, Some(kept), &all) }))
         };
         assert_eq!((follows(NEW), follows(old)), (old.into(), "keep k3s-upgrade-halted".into()));

@@ -111,6 +111,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         images: seen.heal.restart.images.clone(),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
         pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),
+        revision: seen.heal.restart.revision.claim.clone().map(Box::new),
         etcd: heal::etcd_claim(seen),
         reboot: heal::asks_for_reboot(seen),
         forced: seen.heal.restart.reboot && seen.heal.restart.forced,

@@ -6,12 +6,14 @@
 
 mod claim;
 mod remedy;
+mod revisions;
 
 use std::time::Duration;
 
 pub use crate::decide::{Outcome, Report};
 pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
+pub use revisions::{Applied, RevisionKeeper, RevisionStore};
 
 use crate::config::Settings;
 use crate::decide::guard::{self, GuardFacts, Question};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::config::revisions::RevisionClaim;
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 use crate::types::{
@@ -171,6 +172,8 @@ pub struct RestartClaim {
     /// The newest `muster pause` or `muster resume`. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Box<Pause>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Box<RevisionClaim>>,
 }
 
 /// Why a machine is not known to work, regardless of its Node's status.

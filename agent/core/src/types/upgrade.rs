@@ -22,11 +22,15 @@ pub struct Upgrade {
     /// The SHA-256 of the binary by architecture, where the operator gave it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<String, String>,
+    /// Why the release did not work, on a machine that has given it up.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cause: String,
 }
 
 impl Upgrade {
     pub fn new(number: u64, release: &str, cluster: ClusterId) -> Self {
-        Self { number, release: release.to_owned(), cluster, outage: false, sums: BTreeMap::new() }
+        let (release, sums, cause) = (release.to_owned(), BTreeMap::new(), String::new());
+        Self { number, release, cluster, outage: false, sums, cause }
     }
 }
 

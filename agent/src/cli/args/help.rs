@@ -64,7 +64,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
         "Hosts, images and settings",
         &[
-            ("config", "Show or check the settings"),
+            ("config", "Show, check or change the settings"),
             ("plan", "Show what apply would change on this host"),
             ("apply", "Prepare this host for k3s"),
             ("revert", "Undo what Muster changed on this host"),

@@ -14,6 +14,7 @@ use super::backup::BackupCommand;
 use super::drill::DrillCommand;
 use super::recover::RecoverArgs;
 use super::remove::{self, discarded, reset};
+use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
 use super::status::metrics::MetricsCommand;
 use super::status::{self, log};
@@ -281,7 +282,7 @@ pub(super) enum Command {
     /// Show who created the cluster, or start again when the machine that was creating it is destroyed.
     #[command(subcommand)]
     Founding(FoundingCommand),
-    /// Show or check the settings.
+    /// Show or check the settings, or change them for the whole cluster.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Make a cluster token, or a token for workers.
@@ -413,6 +414,8 @@ pub(super) enum ConfigCommand {
         after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 Muster would take them, 1 it would not."
     )]
     Check,
+    #[command(flatten)]
+    Cluster(RevisionCommand),
 }
 
 #[derive(Subcommand)]
@@ -473,6 +476,7 @@ impl Command {
                 | Self::Fold { .. }
                 | Self::Reset { .. }
                 | Self::Secrets(_)
+                | Self::Config(ConfigCommand::Cluster(_))
                 | Self::Upgrade { .. }
                 | Self::Drill(_)
                 | Self::Founding(_)
@@ -504,6 +508,7 @@ impl Command {
                     BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. }
                 )
                 | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
+                | Self::Config(ConfigCommand::Cluster(RevisionCommand::Diff | RevisionCommand::History))
                 | Self::Token(TokenCommand::New { .. } | TokenCommand::Show | TokenCommand::Worker)
                 | Self::Drill(DrillCommand::Last)
                 | Self::Upgrade { command: None }

@@ -15,6 +15,7 @@ use anyhow::bail;
 
 use super::wipe_check::WipeCheck;
 use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
+use crate::config::sources::revision;
 use crate::config::{FoundingMode, Settings};
 use crate::decide::heal::admission::wipe::Wipe;
 use crate::edge::fs;
@@ -63,7 +64,7 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
     let number = (1..).find(|number| !names.contains(&format!("before-reset-{number}"))).unwrap_or(1);
     let aside = paths.state_dir.join(format!("before-reset-{number}"));
-    for name in [IDENTITY, data_mounts::FILE]
+    for name in [IDENTITY, data_mounts::FILE, revision::FILE.name, crate::revisions::REQUEST.name]
         .into_iter()
         .chain(requests::FILES.iter().copied())
         .filter(|name| names.iter().any(|one| one == name))

@@ -49,7 +49,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     for why in loaded.why() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
-    let settings = loaded.settings;
+    let settings = loaded.settings.clone();
     if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
         return Ok(());
     }
@@ -81,6 +81,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let world = made.insert(world);
     world.show_in(metrics);
     world.watch(watch);
+    world.started_with(flags, &loaded);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
     engine::run(world, &settings).await;
     tracing::info!(

@@ -140,6 +140,7 @@ mod tests {
 
     use super::*;
     use crate::config::Flags;
+    use crate::config::revisions::{Revision, Revisions};
     use crate::config::{NextToken, Stage, load};
     use crate::identity::successor;
     use crate::k3s::config::spec::Passwords;
@@ -218,6 +219,12 @@ mod tests {
             leaked: false,
         };
         put(root.path(), "var/lib/muster/next-token.json", std::str::from_utf8(&next.text()).unwrap());
+        let values = [("k3s.server-config.etcd-s3-secret-key".to_owned(), "planted-value".into())].into();
+        let files = [("registries.yaml".to_owned(), "password: planted-file\n".to_owned())].into();
+        let ca = crate::founding::testing::certificate(1).ca_hash.clone();
+        let proposal = Revisions::propose(None, &ca, "a", Revision { number: 0, values, files }, 0);
+        put(root.path(), "var/lib/muster/revisions.json", &serde_json::to_string(&proposal).unwrap());
+        secrets.extend(["planted-value", "planted-file"].map(str::to_owned));
         (root, secrets)
     }
 

@@ -40,6 +40,7 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
         );
     }
     let verbose = detail.is_verbose();
+    super::revisions::set_servers(ctx)?;
     keep(ctx, verbose)?;
     install_binary(verbose)?;
     let status_file = crate::report::file::status_path(&loaded.settings.run_dir);

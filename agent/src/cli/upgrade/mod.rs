@@ -283,15 +283,21 @@ fn k3s(
         pinned: (settings.k3s.sha256.is_some() && sums.is_empty()).then_some(named),
         mirror: self_verified(&unpinned).first().map(ToString::to_string),
     };
+    let is_new = !upgrade.running.contains(&release);
     upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
     let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
         return Ok(FAILED);
     }
+    if is_new {
+        let given = crate::k3s::release::Arch::here().and_then(|arch| sums.get(&arch.to_string()));
+        let sha256 = settings.k3s.sha256.as_ref().filter(|_| named == release).or(given).cloned();
+        super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
+    }
     here.back_up()?;
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
-    let upgrade = Upgrade { number, release: release.to_owned(), cluster, outage, sums };
+    let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, cluster) };
     requests::leave(&settings.state_dir, &upgrade)?;
     paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
     println!("To withdraw the request: muster upgrade --cancel");
@@ -340,13 +346,7 @@ mod tests {
 
     #[test]
     fn a_request_is_shown_before_any_machine_has_acted_on_it() {
-        let request = Upgrade {
-            number: 1,
-            release: NEW.into(),
-            cluster: ClusterId::from_digest(&[1; 32]),
-            outage: false,
-            sums: BTreeMap::new(),
-        };
+        let request = Upgrade::new(1, NEW, ClusterId::from_digest(&[1; 32]));
         assert!(
             table(&cluster(), Some(&request)).ends_with("Ready with k3s v1.37.3+k3s1: 0 of 4 machines.\n")
         );

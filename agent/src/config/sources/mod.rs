@@ -6,6 +6,7 @@ pub(super) mod flags;
 pub(super) mod fragment;
 pub(crate) mod inherited;
 pub(super) mod kernel;
+pub(crate) mod revision;
 pub(super) mod syntax;
 pub(super) mod trust;
 
@@ -20,6 +21,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use super::keys::{Key, Value, ValueKind};
 use super::merge::{Merged, SetBy};
 use super::problem::ConfigError;
+use super::revisions::Revision;
 use crate::edge::fs::{self, text};
 use crate::types::{Known, Secret};
 use fingerprint::{SourceStamps, is_drop_in};
@@ -42,6 +44,9 @@ pub struct Env {
     pub(super) token: Option<Secret>,
     pub(super) credentials: Option<PathBuf>,
     config_dir: Option<PathBuf>,
+    /// A revision to use in place of the saved one.
+    revision: Option<Revision>,
+    is_without_cluster: bool,
 }
 
 impl Env {
@@ -87,6 +92,15 @@ impl Env {
         });
         self.credentials = self.credentials.or_else(|| given.map(PathBuf::from));
         self
+    }
+
+    pub fn with_revision(self, revision: Revision) -> Self {
+        Self { revision: Some(revision), ..self }
+    }
+
+    /// Leaves out the cluster's settings, and this machine's exceptions from them.
+    pub fn without_cluster(self) -> Self {
+        Self { is_without_cluster: true, ..self }
     }
 
     /// The output format from MUSTER_OUTPUT, empty if unset.
@@ -148,6 +162,9 @@ pub(super) struct SourceValues {
     pub(super) emptied: Vec<(Key, String)>,
     /// Keys that are lost because a later file replaces their table.
     pub(super) dropped: Vec<String>,
+    pub(super) revision: Revision,
+    /// The keys of `override.toml`.
+    pub(super) overrides: Vec<String>,
 }
 
 impl Places {
@@ -364,6 +381,7 @@ impl Places {
             values.merged.set(key, value, SetBy::Flag(key.flag()));
             values.emptied.retain(|(emptied, _)| *emptied != key);
         }
+        revision::lay(self, env, &mut values, watched);
         values
     }
 }

@@ -32,7 +32,7 @@ pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
     let by = neighbour::written(by);
     (
         format!("another machine answers at {address} (api.floating-address); its hardware address is {by}"),
-        "take it from that machine, or set a free address on all machines",
+        "take it from that machine, or set a free one: muster config set api.floating-address ADDRESS",
     )
 }
 

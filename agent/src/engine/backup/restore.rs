@@ -10,6 +10,7 @@ use anyhow::{bail, ensure};
 use crate::backup::pack::{self, SNAPSHOT};
 use crate::backup::store::{ClaimResult, Restorer, Store};
 use crate::backup::{Finder, snapshot};
+use crate::config::sources::revision;
 use crate::decide::K3sWanted;
 use crate::edge::fs;
 use crate::engine::Real;
@@ -42,7 +43,8 @@ struct RestoreJob {
     k3s: String,
     paths: Paths,
     files: ResetFiles,
-    rendered: Vec<WantedFile>,
+    /// The files for the reset: without `secrets-encryption`, and with it.
+    rendered: [Vec<WantedFile>; 2],
     encrypts: bool,
 }
 
@@ -77,7 +79,10 @@ impl Real {
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
-            rendered: reset::files(&spec, &self.k3s.paths, &files, Some(&snapshot), self.k3s.init.kind()),
+            rendered: [false, true].map(|encrypts| {
+                let spec = spec.clone().with_encryption(encrypts);
+                reset::files(&spec, &self.k3s.paths, &files, Some(&snapshot), self.k3s.init.kind())
+            }),
             encrypts: spec.encrypts(),
             paths: self.k3s.paths.clone(),
             backup,
@@ -185,14 +190,23 @@ impl RestoreJob {
         fs::remove_tree(&server)?;
         fs::remove_synced(&self.files.log)?;
         fs::create_directory(&server, 0o700)?;
-        if self.encrypts {
+        // The other settings of the backup apply once the cluster serves. It cannot serve without this one.
+        let revisions = revision::FILE.read(&room.join("files")).into_result()?;
+        let flag = revisions
+            .as_ref()
+            .and_then(|all| all.in_force().values.get("k3s.server-config.secrets-encryption"));
+        let encrypts = self.encrypts || flag.is_some_and(|flag| *flag == true);
+        if encrypts {
             crate::k3s::secrets::key_file::before_restore(&self.paths, &target)?;
         }
         // k3s takes no token from its configuration for a reset on an empty machine.
         let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
         let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };
         place::put(&[token])?;
-        place::put(&self.rendered)?;
+        place::put(&self.rendered[usize::from(encrypts)])?;
+        if let Some(revisions) = revisions {
+            crate::revisions::REQUEST.replace(&self.paths.state_dir, &revisions)?;
+        }
         Ok(())
     }
 }

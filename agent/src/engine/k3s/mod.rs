@@ -4,6 +4,7 @@ mod orders;
 mod passwords;
 mod permanent;
 pub(super) mod repair;
+pub(super) mod revisions;
 mod seen;
 pub(super) mod supervisors;
 mod sync;
@@ -99,6 +100,7 @@ pub(super) struct K3s {
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
     pub(super) last_good: LastGood,
+    pub(super) revisions: revisions::ClusterSettings,
     missing_mount: Option<MissingMount>,
     /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
     mounts_unrecorded: bool,
@@ -125,6 +127,7 @@ impl K3s {
         let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
         Self {
             last_good: LastGood::load(&paths),
+            revisions: revisions::ClusterSettings::new(settings),
             paths,
             passwords,
             history: PasswordHistory::of(settings),

@@ -38,6 +38,8 @@ pub(crate) struct Reporter {
     events: EventWriter,
     /// The warnings that the edge found in this tick.
     pub(crate) warnings: Vec<Why>,
+    /// Whether the cluster has other settings than this agent has started with.
+    pub(crate) reloads: bool,
     /// The request that the last tick refused.
     pub(crate) refusal: Option<Box<RefusalClaim>>,
 }
@@ -53,11 +55,11 @@ impl Reporter {
         Self { path: status_path(run_dir), unit, timeline: Timeline::new(started), ..Self::default() }
     }
 
-    /// Whether the agent must reload its settings. This applies only to a machine that is in no cluster.
+    /// Whether the agent must reload its settings. Its own files count only while it is in no cluster.
     pub(crate) fn is_outdated(&self, record: &Record) -> bool {
         let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
         let free = record.is_new();
-        free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
+        self.reloads || free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 
     /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
@@ -203,6 +205,7 @@ impl Real {
             reporter.unit.clone(),
             discarded_warning(&discarded),
             self.floating.why(),
+            self.k3s.revisions.why(seen),
             crate::engine::tasks::last_panic(now),
         ];
         let notes = notes.into_iter().flatten().chain(self.backups.warnings(seen));

@@ -37,6 +37,8 @@ impl Real {
         let reboot = self.reboot_ordered || reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
         let release = self.k3s.running.clone();
         let next = upcoming(&release, record, peers);
+        let mut settings = self.k3s.last_good.read();
+        settings.runs_failed |= self.k3s.revisions.keeper.runs_failed;
         RestartSeen {
             images: self.k3s.images.observe(now, &self.k3s.paths, release.runs.as_deref(), next),
             unfit: release.next.as_deref().and_then(|next| self.host.unfit_for(next)),
@@ -57,7 +59,8 @@ impl Real {
             servers: self.settings.servers,
             keys: self.k3s.keys.clone(),
             muster: self_upgrade::progress(&self.settings.state_dir, record),
-            settings: self.k3s.last_good.read(),
+            settings,
+            revision: self.k3s.revisions.keeper.seen(),
             wellness: Wellness::default(),
         }
     }

@@ -1,5 +1,6 @@
 //! k3s's configuration: the wanted and the current one, and the changes that must wait.
 
+pub(crate) mod cluster_files;
 pub(crate) mod config_file;
 pub(crate) mod extra_files;
 pub mod held;

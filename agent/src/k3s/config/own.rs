@@ -129,7 +129,7 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
         let next = match (has.is_some(), is_permanent(&key)) {
             (false, _) => "Muster's settings win. Remove the one that you do not mean".to_owned(),
             (true, false) => {
-                format!("that file counts only until the cluster exists. To change it now, set k3s.{key} on every machine")
+                format!("that file counts only until the cluster exists. To change it now: muster config set k3s.{key} VALUE")
             }
             (true, true) => {
                 "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them".to_owned()

@@ -9,6 +9,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::cluster_files::{AUDIT, REPLACED};
 use super::config_file::{items, read_mapping};
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::drop_ins;
@@ -64,7 +65,13 @@ impl Started {
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
-        for path in drop_ins.map(|(_, path)| path).chain([registries]) {
+        // Only the cluster's policy counts. Older records lack a machine's own, which is no change.
+        let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
+        let is_placed = placed.is_some_and(|files| files.contains_key(AUDIT));
+        let is_used =
+            config.get("kube-apiserver-arg").is_some_and(|arguments| arguments.to_string().contains(AUDIT));
+        let audit = (is_placed && is_used).then(|| paths.data_dir.join("server").join(AUDIT));
+        for path in drop_ins.map(|(_, path)| path).chain([registries]).chain(audit) {
             if let Some(text) = fs::read_text(&path).ok()? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 parts.insert(name, short_hash(text.as_bytes()));

@@ -49,7 +49,7 @@ fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
     Known::unknown(path.display().to_string(), cause.to_string())
 }
 
-fn check(path: &Path) -> Known<()> {
+pub(crate) fn check(path: &Path) -> Known<()> {
     let text = try_yes!(text_for_k3s(path));
     let bytes = try_known!(fs::known_bytes(path)).unwrap_or_default();
     // k3s recognises UTF-16 only by its byte order mark.

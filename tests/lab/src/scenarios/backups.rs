@@ -254,6 +254,11 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     let old_certificate = ctx.certificate(&lab.hosts)?;
     let node = lab.hosts[2].name.clone();
     server.shell("kubectl label namespace default told=before")?;
+    server.write("/root/lost.yaml", super::revisions::MANIFEST)?;
+    for change in ["put /root/lost.yaml", "set k3s.agent-config.v 2"] {
+        let done = server.inside(&["sh", "-c", &format!("muster config {change} --yes")], ctx.limit(120))?;
+        ensure!(done.success(), "{}{}", done.stdout, done.stderr);
+    }
     kept(ctx, &lab, &bucket, &server)?;
     for host in &lab.hosts {
         host.power_cut()?;
@@ -286,6 +291,13 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("served_seconds", began);
     ctx.formed(&lab, &new, 3, 120)?;
     ctx.fact_seconds("three_voters_seconds", began);
+    ctx.until("the cluster's settings are back", 30, || {
+        let has_them = |host: &Host| {
+            host.read("/var/lib/rancher/k3s/server/manifests/lost.yaml").is_some()
+                && host.shell("muster config show").is_ok_and(|shown| shown.contains("revision 2"))
+        };
+        Ok(new.iter().all(has_them).then_some(()))
+    })?;
     let certificate = ctx.certificate(&new)?;
     ensure!(certificate.identity() != old_certificate.identity(), "it is the old certificate");
     let nodes = new[0].shell("kubectl get nodes")?;

@@ -80,14 +80,23 @@ fn invite(ctx: &mut Context) -> Result<()> {
         refused.stdout,
         refused.stderr
     );
-    typed(ctx, first, "muster up --servers 3")?;
     join(ctx, first, "", second)?;
     join(ctx, first, "", third)?;
+    typed(ctx, first, "muster up --servers 3")?;
+    ctx.formed(&lab, &lab.hosts[..3], 3, 120)?;
+    let changes = "[backup]\nevery-min = 77\n[k3s.agent-config]\nnode-label = [\"lab/invited=yes\"]\n";
+    first.write("/root/changes.toml", changes)?;
+    ctx.until("the change of servers is over", 60, || {
+        Ok((!first.status_text().unwrap_or_default().contains("settings-changing")).then_some(()))
+    })?;
+    typed(ctx, first, "muster config apply /root/changes.toml")?;
     join(ctx, second, "--worker", worker)?;
     ensure!(
         run(worker, "PATH=/usr/sbin:/usr/bin sh /run/invitation 2>&1")?.contains("already has the token"),
         "a repeat is refused"
     );
+    let part = run(worker, "cat /var/lib/muster/revisions.json")?;
+    ensure!(part.contains("lab/invited") && !part.contains("every-min"), "the worker has {part}");
     run(worker, "! muster invite | sh")?;
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let token = run(first, "muster token show")?;

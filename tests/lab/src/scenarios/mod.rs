@@ -43,6 +43,7 @@ mod outside;
 mod packages;
 mod page;
 mod recover;
+mod revisions;
 mod routine;
 pub mod runner;
 mod surroundings;
@@ -185,6 +186,7 @@ const FILES: &[&[Scenario]] = &[
     drill::SCENARIOS,
     page::SCENARIOS,
     maintenance::SCENARIOS,
+    revisions::SCENARIOS,
     encryption::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,

@@ -76,8 +76,9 @@ impl Healer<'_> {
     /// Agents that may become servers, the fittest first.
     pub(super) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
+        let is_ready = |claim: &Claim| is_spare(claim) && super::revision::is_current(self.seen, claim);
         let mut spares: Vec<&Claim> =
-            self.live().filter(|claim| is_spare(claim) && !ordered(&claim.name)).collect();
+            self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
         spares.sort_by_key(|claim| {
             let rank = zones.rank(&claim.zone, claim.fitness.class);

@@ -27,6 +27,7 @@ mod quorum_lost;
 mod reboot;
 mod remedy;
 mod restart;
+pub mod revision;
 mod secrets;
 mod seen;
 mod self_upgrade;

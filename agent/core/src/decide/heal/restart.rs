@@ -208,7 +208,10 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         rule: Rule::K3sSettingsChanged,
         detail: format!("k3s was started before these settings were changed: {}", restart.changed.join(", ")),
         cure: "k3s is restarted, which applies them; pods keep running",
-        hold: if stops_api && !order.is_some_and(|order| order.outage) {
+        hold: if restart.revision.ordered {
+            let servers = super::revision::waits_for_servers(seen, role);
+            servers.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
+        } else if stops_api && !order.is_some_and(|order| order.outage) {
             let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
             server_is_missing(seen).or(Some(by_hand.into()))
         } else {

@@ -245,6 +245,7 @@ pub struct RestartSeen {
     pub servers: usize,
     pub wellness: super::Wellness,
     pub settings: super::SettingsSeen,
+    pub revision: super::revision::RevisionSeen,
     /// Why this host must not start the staged release.
     pub unfit: Option<String>,
     /// The newest release whose images are here; none on a machine that has no archive of images, and pulls

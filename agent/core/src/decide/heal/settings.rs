@@ -16,7 +16,7 @@ use crate::ledger::Data;
 use crate::types::{Rule, Unread, Why, brief};
 
 /// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
-const PROVEN_AFTER: Duration = Duration::from_secs(60);
+pub(super) const PROVEN_AFTER: Duration = Duration::from_secs(60);
 /// The length of the trial if k3s logs that it refuses an argument.
 const REFUSED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -92,11 +92,15 @@ impl SettingsTrial {
             return (well_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
         };
         self.well_since = None;
-        let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
-        let (limit, cause) =
-            refusal.as_ref().map_or((READY_WITHIN, &*unwell.cause), |why| (REFUSED_WITHIN, &*why.detail));
-        (lasts >= limit).then(|| SettingsVerdict::Failed(brief(cause)))
+        let (limit, cause) = limit_and_cause(seen, &unwell.cause);
+        (lasts >= limit).then_some(SettingsVerdict::Failed(cause))
     }
+}
+
+/// How long a trial may last on a machine that is unwell, and the cause to report.
+pub(super) fn limit_and_cause(seen: &Observed, unwell: &str) -> (Duration, String) {
+    let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
+    refusal.map_or_else(|| (READY_WITHIN, brief(unwell)), |why| (REFUSED_WITHIN, brief(&why.detail)))
 }
 
 /// Reports a trial that has not gone well so far, or that has failed.
@@ -105,7 +109,7 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<Says> {
     if let Some(cause) = &settings.failed {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
-        let next = "correct or undo the change on every machine, and restart Muster there. Planned restarts of other \
+        let next = "correct or undo the change. After an edit of a file, restart Muster. Planned restarts of other \
                     machines wait until then. See docs/maintenance.md#after-a-restart";
         return Says::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }

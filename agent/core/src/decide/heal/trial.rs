@@ -208,7 +208,9 @@ pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
     });
     let halted =
         agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.runs.as_ref());
-    faults.chain(halted.map(|(agent, release)| crate::decide::release::halted_on_agent(&agent.name, release)))
+    faults.chain(
+        halted.map(|(agent, release)| crate::decide::release::halted_on_agent(&agent.name, release, "")),
+    )
 }
 
 #[cfg(test)]

@@ -152,8 +152,11 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     if has_given_up(seen) {
         return None;
     }
-    let limit = READY_WITHIN.as_secs();
-    if lasts < READY_WITHIN {
+    let unwell =
+        seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
+    let (limit, cause) = super::settings::limit_and_cause(seen, unwell);
+    let (is_early, limit) = (lasts < limit, limit.as_secs());
+    if is_early {
         let detail =
             format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
         let next = format!("only if it does not work by then, this machine goes back to {from}");
@@ -161,9 +164,8 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     }
     let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
-    let halted = Some(Upgrade::new(number, release, cluster));
+    let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(number, release, cluster) });
     let next = Record { halted, ..Record::clone(&seen.record) };
-    let cause = seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
     let detail = format!("{release} did not work within {limit} s: {cause}");
     let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
     Says::plan(commits(Phase::Degraded, why, next))

@@ -178,6 +178,18 @@ rules! {
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
             | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
+        SettingsChanging "settings-changing" Muster:
+            "a change of the cluster's settings is on its way"
+            | "applies it one machine at a time, and takes it back if one is not well"
+            | "nothing. To see how far it is: `muster config diff`";
+        SettingsRefused "settings-refused" Person:
+            "this machine cannot use the cluster's settings"
+            | "keeps the ones that it has, and checks again. A new machine does not join"
+            | "correct the cause, or [override the key](configuration.md#change-the-cluster) there";
+        SettingsDiffer "settings-differ" Person:
+            "two machines differ in a setting that must be the same, or an older Muster lacks the cluster's settings"
+            | "uses each machine's own value"
+            | "choose one: `muster config set KEY VALUE`. Upgrade an older Muster";
         K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
@@ -1163,7 +1175,7 @@ rules! {
             | "set the clock: k3s starts by itself then";
         K3sNameNotInCertificate "k3s-name-not-in-certificate" Person:
             "the server's certificate does not have the address that was used"
-            | "add the address to `k3s.tls-san` on all servers, and restart `muster` there, one server after the other";
+            | "add the address to `k3s.tls-san` with `muster config set`";
         K3sNotEtcd "k3s-not-etcd" Person:
             "the server that was asked does not run etcd"
             | "leave that server as it is: it may hold the only copy of its data. Compare `k3s.datastore` on both machines";
@@ -1271,7 +1283,7 @@ rules! {
         ServersEven "servers-even" Either:
             "`servers` is an even number, which survives no more failures than one server less"
             | "nothing"
-            | "set an odd number in `servers` on every machine";
+            | "set an odd number: `muster config set servers 3`";
         ServersInOneZone "servers-in-one-zone" Either:
             "all servers are in one zone, and other zones have machines"
             | "spreads the servers when one is replaced"
@@ -1349,7 +1361,7 @@ rules! {
         FloatingAddressTaken "floating-address-taken" Either:
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
             | "asks again every half second, and takes the address when it is free"
-            | "take the address from that machine, or set another one on all machines";
+            | "take the address from that machine, or set another one with `muster config set`";
         FloatingAddressFailed "floating-address-failed" Either:
             "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
             | "keeps running; another server may hold the address"

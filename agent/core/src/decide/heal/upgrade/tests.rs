@@ -168,6 +168,13 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     };
     let began = seen.now;
     heal_of(&mut seen).since.tried = Some(began);
+    let mut refused = seen.clone();
+    refused
+        .k3s
+        .trouble
+        .push(crate::k3s::Trouble::Logged(crate::types::Rule::K3sComponentArgument, "unknown flag".into()));
+    refused.now = began + Duration::from_secs(30);
+    assert!(decide(&refused, &ours).commit.unwrap().halted.unwrap().cause.contains("unknown flag"));
     seen.now = began + Duration::from_secs(299);
     assert_eq!(failed(&seen), None);
     seen.now = began + Duration::from_secs(300);

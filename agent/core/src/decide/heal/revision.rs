@@ -1,0 +1,225 @@
+//! A change of the cluster's settings: how far this machine has come, and when the change is done or goes back.
+//! No progress is stored. Every server derives the result from the claims.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::admission::{Moment, Operation, admit, hazard};
+use super::settings::{PROVEN_AFTER, limit_and_cause};
+use super::upgrade::can_pass;
+use crate::config::revisions::{Failure, Progress, RevisionClaim, Stage, Stamp};
+use crate::decide::observed::Observed;
+use crate::gossip::{Claim, Role};
+use crate::ledger::Data;
+use crate::types::{Rule, Why, brief};
+
+/// How long a machine must be well if k3s does not restart. It takes some seconds until changed files show as a restart that is due.
+const WELL_FOR: Duration = Duration::from_secs(12);
+/// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RevisionSeen {
+    pub claim: Option<RevisionClaim>,
+    /// Whether the settings in force have yet to be applied here. An operator has then agreed to the restart.
+    pub ordered: bool,
+}
+
+fn own(seen: &Observed) -> Option<&RevisionClaim> {
+    seen.heal.restart.revision.claim.as_ref()
+}
+
+fn of(claim: &Claim) -> Option<&RevisionClaim> {
+    claim.restart.revision.as_deref()
+}
+
+fn stamp(claim: &Claim) -> Option<&Stamp> {
+    of(claim)?.stamp.as_ref()
+}
+
+/// The live machines that run k3s for this cluster, without this one.
+pub fn members(seen: &Observed) -> impl Iterator<Item = &Claim> {
+    seen.live_in_own().filter(|claim| matches!(claim.role, Role::Server | Role::Agent))
+}
+
+/// The machines that can give a newer copy.
+pub fn sources(seen: &Observed, has: Option<&Stamp>) -> Vec<IpAddr> {
+    let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > has);
+    newer.map(|claim| claim.address).collect()
+}
+
+/// Why this machine does not use the cluster's settings yet. A new machine does not join until it does.
+pub fn lacks(seen: &Observed) -> Option<Why> {
+    let own = own(seen)?;
+    if let Some(refused) = own.refuses.as_ref().filter(|refused| Some(*refused) > own.stamp.as_ref()) {
+        let detail = format!("this machine cannot use revision {}: {}", refused.number, own.cause);
+        let next = "correct that here, or set the key for this machine in /etc/muster/override.toml";
+        return Some(Why::new(Rule::SettingsRefused, detail, next));
+    }
+    let ahead = seen.other_servers().find(|claim| stamp(claim) > own.stamp.as_ref());
+    let detail = match ahead {
+        Some(server) => format!("this machine fetches the cluster's settings from {}", server.name),
+        None if own.progress == Progress::Receiving => "this machine takes up the cluster's settings".into(),
+        None => return None,
+    };
+    let next = "continues by itself. If it lasts, open the gossip port of the servers for TCP";
+    Some(Why::new(Rule::SettingsChanging, detail, next))
+}
+
+/// Whether a spare has the settings that it needs as a server.
+pub(super) fn is_current(seen: &Observed, spare: &Claim) -> bool {
+    let begun = |stamp: Option<&Stamp>| {
+        stamp.map_or(0, |stamp| stamp.number.saturating_sub((stamp.stage == Stage::Proposed).into()))
+    };
+    own(seen).is_none_or(|own| begun(stamp(spare)) >= begun(own.stamp.as_ref()))
+        && of(spare).is_none_or(|its| its.progress != Progress::Receiving)
+}
+
+/// A server restarts after the one before it has passed its trial: k3s is ready for a moment before its kubelet
+/// refuses an argument. Agents restart after all servers.
+pub(super) fn waits_for_servers(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    let rolling = own(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
+    let is_behind = |its: &RevisionClaim| match its.progress {
+        _ if its.stamp.as_ref() != Some(rolling) => true,
+        Progress::Applied => false,
+        Progress::Waiting => role != Role::Server,
+        _ => true,
+    };
+    let server = seen.other_servers().find(|claim| of(claim).is_some_and(is_behind))?;
+    Some(format!("waits until {} is well with revision {}", server.name, rolling.number).into())
+}
+
+/// How long this machine waits before its Muster restarts for other settings.
+pub fn reload_delay(seen: &Observed) -> Duration {
+    let earlier = seen.other_servers().filter(|claim| claim.name < seen.node.name);
+    earlier.filter(|_| seen.record.is_member_server()).map(|_| RELOAD_INTERVAL).sum()
+}
+
+/// Whether a fault of this machine from now on may be blamed on a change.
+pub fn works(seen: &Observed) -> bool {
+    matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role))
+        && seen.heal.restart.settings.failed.is_none()
+}
+
+/// Times how this machine fares with settings that its files and its Muster have.
+#[derive(Debug, Default)]
+pub struct RevisionTrial {
+    began: Option<Duration>,
+    well_since: Option<Duration>,
+    restarts: bool,
+}
+
+impl RevisionTrial {
+    /// The progress, and the cause of a failure. `worked` is [`works`] from before the change.
+    pub fn observe(&mut self, seen: &Observed, worked: bool) -> (Progress, String) {
+        let restart = &seen.heal.restart;
+        let Data::Member { role, .. } = seen.record.data else { return Default::default() };
+        if let Some(cause) = restart.settings.failed.as_ref().filter(|_| worked) {
+            return (Progress::Failed, cause.clone());
+        }
+        let is_left_alone = seen.k3s.stopped_by_hand || !can_pass(seen, role);
+        if !restart.changed.is_empty() || is_left_alone {
+            *self = Self { restarts: self.restarts || !restart.changed.is_empty(), ..Self::default() };
+            let waits = !restart.changed.is_empty() || seen.k3s.stopped_by_hand;
+            return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
+        }
+        let lasts = seen.age(*self.began.get_or_insert(seen.now));
+        if let Some(unwell) = restart.wellness.unwell.as_ref().filter(|_| worked) {
+            self.well_since = None;
+            let (limit, cause) = limit_and_cause(seen, &unwell.cause);
+            return if lasts >= limit {
+                (Progress::Failed, cause)
+            } else {
+                (Progress::Trying, String::new())
+            };
+        }
+        let needed = if self.restarts { PROVEN_AFTER } else { WELL_FOR };
+        let is_proven = seen.age(*self.well_since.get_or_insert(seen.now)) >= needed;
+        let is_over = is_proven && restart.settings.tried.is_none();
+        (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
+    }
+}
+
+/// The result of the change that is rolling, once these machines show it. Older ones take no part.
+pub fn result<'a>(
+    rolling: &Stamp,
+    machines: impl Iterator<Item = (&'a str, &'a RevisionClaim)>,
+) -> Option<Result<(), Failure>> {
+    let mut is_done = true;
+    for (name, claim) in machines {
+        let has_it = claim.stamp.as_ref() == Some(rolling);
+        if has_it && claim.progress == Progress::Failed || claim.refuses.as_ref() == Some(rolling) {
+            return Some(Err(Failure { machine: name.to_owned(), cause: brief(&claim.cause) }));
+        }
+        is_done &= has_it && claim.progress == Progress::Applied;
+    }
+    is_done.then_some(Ok(()))
+}
+
+/// [`result`] as this server sees it. A server that is silent, perhaps for its restart, has not passed.
+pub fn result_here(seen: &Observed, own: &RevisionClaim) -> Option<Result<(), Failure>> {
+    let rolling = own.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
+    let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
+    let is_voter = |claim: &Claim| claim.role == Role::Server && seen.record.voters.contains_key(&claim.name);
+    let tries = |claim: &Claim| stamp(claim) == Some(rolling) && is_voter(claim);
+    let silent = seen.of_cluster(certificate).filter(|(claim, live)| !live && tries(claim));
+    let others = members(seen).chain(silent.map(|(claim, _)| claim));
+    let others = others.filter_map(|claim| Some((&*claim.name, of(claim)?)));
+    result(rolling, others.chain([(&*seen.node.name, own)]))
+}
+
+/// Why no change may be proposed on this server now.
+pub fn refusal(seen: &Observed) -> Option<Why> {
+    let admitted = admit(Operation::ChangeSettings, Moment::Request, |one| hazard(seen, one));
+    admitted.err().map(|refusal| refusal.why).or_else(|| lacks(seen)).or_else(|| {
+        let detail = "this server hears fewer than a majority of the servers";
+        (!can_pass(seen, Role::Server)).then(|| Why::new(Rule::SettingsChanging, detail, "see muster status"))
+    })
+}
+
+/// The settings that must be the same on all servers, and that a peer has with another value.
+pub fn differences(seen: &Observed, claim: &Claim) -> Vec<String> {
+    let theirs = seen.peers.peers.get(&claim.owner).and_then(|peer| peer.parameters.as_ref());
+    let Some(theirs) = theirs.filter(|_| claim.eligible && claim.parameters != seen.shared.hash) else {
+        return Vec::new();
+    };
+    let (ours, theirs) = (&seen.shared.values.0, &theirs.0);
+    let keys = ours.keys().chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
+    // `founders` counts only until the cluster exists.
+    keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
+}
+
+/// What the status says about the cluster's settings.
+pub fn warning(seen: &Observed) -> Option<Why> {
+    let stamp = own(seen)?.stamp.as_ref();
+    if let Some(why) = lacks(seen) {
+        return Some(why).filter(|_| seen.record.data != Data::None);
+    }
+    if let Some(stamp) = stamp.filter(|stamp| stamp.stage == Stage::Rolling) {
+        let detail = format!("revision {} of the cluster's settings is being rolled out", stamp.number);
+        let next = "continues by itself. To see how far: muster config diff. To stop it: muster config undo";
+        return Some(Why::new(Rule::SettingsChanging, detail, next));
+    }
+    let others = || members(seen).filter(|_| seen.record.is_member_server());
+    let has_begun = stamp.is_some_and(|stamp| stamp.number > 1 || stamp.stage != Stage::Proposed);
+    if let Some(older) = others().find(|claim| has_begun && of(claim).is_none()) {
+        let detail = format!(
+            "{} runs an older Muster, which lacks the cluster's settings. It is not promoted",
+            older.name
+        );
+        return Some(Why::new(Rule::SettingsDiffer, detail, "muster upgrade muster"));
+    }
+    let is_settled = |its: &RevisionClaim| {
+        its.overrides.is_empty() && its.stamp.as_ref() == stamp && its.progress == Progress::Applied
+    };
+    let (other, keys) = others()
+        .filter(|claim| own(seen).is_some_and(is_settled) && of(claim).is_some_and(is_settled))
+        .map(|claim| (claim, differences(seen, claim)))
+        .find(|(_, keys)| !keys.is_empty())?;
+    let detail = format!("{} and this server differ in {}", other.name, brief(&keys.join(", ")));
+    Some(Why::new(Rule::SettingsDiffer, detail, "choose one value for all: muster config set KEY VALUE"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,102 @@
+use super::*;
+use crate::decide::heal::tests::healer;
+use crate::decide::tests::{heal_of, hears, server, settings, view};
+use crate::gossip::Unwell;
+
+fn rolling() -> Stamp {
+    Stamp { number: 2, stage: Stage::Rolling, attempt: 0, by: "node1".into() }
+}
+
+fn at(progress: Progress) -> RevisionClaim {
+    RevisionClaim { stamp: Some(rolling()), progress, ..RevisionClaim::default() }
+}
+
+/// One of three servers. The others have come this far.
+fn member(others: [RevisionClaim; 2]) -> Observed {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    for (number, claim) in (2..).zip(others) {
+        let mut other = server(number, &born, &ours);
+        other.restart.revision = Some(Box::new(claim));
+        hears(&mut seen, other, &ours);
+    }
+    heal_of(&mut seen).restart.revision.claim = Some(at(Progress::Applied));
+    seen
+}
+
+#[test]
+fn a_change_is_done_when_all_have_applied_it_and_goes_back_when_one_fails() {
+    let with = |third| result_here(&member([at(Progress::Applied), third]), &at(Progress::Applied));
+    assert_eq!(with(at(Progress::Applied)), Some(Ok(())));
+    assert_eq!(with(at(Progress::Trying)), None);
+    assert_eq!(with(RevisionClaim::default()), None, "it has not received the change");
+    assert!(matches!(with(at(Progress::Failed)), Some(Err(_))));
+    assert!(matches!(with(RevisionClaim { refuses: Some(rolling()), ..Default::default() }), Some(Err(_))));
+    let earlier = Some(Stamp { number: 1, ..rolling() });
+    assert_eq!(with(RevisionClaim { stamp: earlier, ..at(Progress::Failed) }), None);
+}
+
+#[test]
+fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
+    let after = |seconds, worked, changed: &[&str]| {
+        let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+        let restart = &mut heal_of(&mut seen).restart;
+        restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        restart.changed = changed.iter().map(ToString::to_string).collect();
+        trial.observe(&seen, worked);
+        seen.now += Duration::from_secs(seconds);
+        trial.observe(&seen, worked).0
+    };
+    assert_eq!([after(299, true, &[]), after(300, true, &[])], [Progress::Trying, Progress::Failed]);
+    assert_eq!(after(300, true, &["registries.yaml"]), Progress::Waiting);
+    assert_eq!(after(300, false, &[]), Progress::Applied);
+}
+
+#[test]
+fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute() {
+    let waits = |other, role| waits_for_servers(&member([at(Progress::Applied), at(other)]), role).is_some();
+    assert!(waits(Progress::Trying, Role::Server) && waits(Progress::Failed, Role::Server));
+    assert!(!waits(Progress::Waiting, Role::Server) && waits(Progress::Waiting, Role::Agent));
+
+    let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+    heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+    trial.observe(&seen, true);
+    heal_of(&mut seen).restart.changed.clear();
+    let progress = [0, 59, 1].map(|seconds| {
+        seen.now += Duration::from_secs(seconds);
+        trial.observe(&seen, true).0
+    });
+    assert_eq!(progress, [Progress::Trying, Progress::Trying, Progress::Applied]);
+}
+
+#[test]
+fn a_machine_that_is_behind_waits_and_is_not_promoted() {
+    let mut seen = member([at(Progress::Applied), RevisionClaim::default()]);
+    let mut current: Vec<bool> = members(&seen).map(|claim| is_current(&seen, claim)).collect();
+    current.sort_unstable();
+    assert_eq!(current, [false, true]);
+    assert!(lacks(&seen).is_none() && waits_for_servers(&seen, Role::Agent).is_some());
+    heal_of(&mut seen).restart.revision.claim = Some(RevisionClaim::default());
+    assert!(lacks(&seen).is_some() && sources(&seen, None).len() == 1);
+}
+
+#[test]
+fn the_status_names_a_setting_that_must_be_the_same_and_an_older_muster() {
+    let mut seen = member(Default::default());
+    heal_of(&mut seen).restart.revision.claim = Some(RevisionClaim::default());
+    assert_eq!(warning(&seen), None);
+    let mut theirs = settings(&[]);
+    theirs.k3s.disable.push("traefik".into());
+    let peer = view(&mut seen).peers.values_mut().next().unwrap();
+    let mut claim = Claim::clone(&peer.claim);
+    (claim.parameters, peer.parameters) = (theirs.parameters().hash(), Some(theirs.parameters()));
+    peer.claim = claim.clone().into();
+    assert!(warning(&seen).unwrap().detail.ends_with("differ in k3s.disable"));
+
+    claim.restart.revision = None;
+    view(&mut seen).peers.values_mut().next().unwrap().claim = claim.into();
+    assert_eq!(warning(&seen), None, "the cluster has no settings that it could lack");
+    let stamp = Some(rolling().at(Stage::Done));
+    heal_of(&mut seen).restart.revision.claim = Some(RevisionClaim { stamp, ..RevisionClaim::default() });
+    assert!(warning(&seen).unwrap().detail.contains("older Muster"));
+}

@@ -1,0 +1,107 @@
+//! What a rehearsal starts in the sandbox of `drill.rs`: a k3s, and the arguments of its control plane.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::config::revisions::Revision;
+use crate::config::{Settings, plain_key, texts};
+use crate::k3s::Paths;
+use crate::k3s::config::cluster_files::DROP_INS;
+use crate::k3s::config::config_file::read_mapping;
+use crate::k3s::config::own;
+
+/// The flags that work without a kubelet, each with the switch that keeps its component off in a drill.
+pub(super) const FLAGS: [(&str, &str); 4] = [
+    ("kube-apiserver-arg", ""),
+    ("etcd-arg", ""),
+    ("kube-controller-manager-arg", "disable-controller-manager"),
+    ("kube-scheduler-arg", "disable-scheduler"),
+];
+const GATES: &str = "feature-gates=";
+
+#[derive(Clone)]
+pub struct Rehearsal {
+    /// Another release than the installed one.
+    pub binary: Option<PathBuf>,
+    pub(super) arguments: BTreeMap<String, Vec<String>>,
+    /// The names of the arguments that cannot work in the sandbox.
+    pub skipped: Vec<String>,
+}
+
+impl Rehearsal {
+    /// A server with these settings, and with the drop-ins of this revision.
+    pub fn of(settings: &Settings, revision: &Revision) -> Self {
+        let keys = own::with_users_keys(&settings.k3s, &Paths::of(settings)).0.server_config;
+        let drop_ins = revision.files.iter().filter(|(name, _)| name.starts_with(DROP_INS));
+        let drop_ins = drop_ins.filter_map(|(_, text)| read_mapping(text).ok()).flatten();
+        let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (key, value) in keys.into_iter().chain(drop_ins) {
+            let given = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
+            let given =
+                given.iter().map(|one| one.as_str().map_or_else(|| texts(one).concat(), str::to_owned));
+            all.entry(plain_key(&key).to_owned()).or_default().extend(given);
+        }
+        Self::of_arguments(all)
+    }
+
+    fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
+        let (mut arguments, mut skipped, mut gates) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let name = |one: &str| one.trim_start_matches('-').split('=').next().unwrap_or_default().to_owned();
+        // All components of k3s share one process, so the API server knows the kubelet's feature gates.
+        for flag in ["kubelet-arg", "kube-proxy-arg", FLAGS[0].0] {
+            let (of_gates, rest): (Vec<String>, _) =
+                all.remove(flag).unwrap_or_default().into_iter().partition(|one| one.contains(GATES));
+            gates.extend(of_gates.iter().filter_map(|one| Some(one.split_once(GATES)?.1.to_owned())));
+            all.insert(flag.to_owned(), rest);
+        }
+        if !gates.is_empty() {
+            all.entry(FLAGS[0].0.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
+        }
+        for (flag, given) in all.into_iter().filter(|(flag, _)| flag.ends_with("-arg")) {
+            // The sandbox has neither the machine's files nor its network. Arguments such as oidc-client-id
+            // are refused without the rest of their family.
+            let family = |one: &str| name(one).split('-').next().unwrap_or_default().to_owned();
+            let is_local = |one: &&String| {
+                one.contains('/') || name(one).ends_with("-address") || name(one).ends_with("-port")
+            };
+            let local: Vec<String> = given.iter().filter(is_local).map(|one| family(one)).collect();
+            let runs = FLAGS.iter().any(|(one, _)| *one == flag);
+            let (works, rest): (Vec<_>, Vec<_>) =
+                given.into_iter().partition(|one| runs && !local.contains(&family(one)));
+            skipped.extend(rest.iter().map(|one| format!("{flag} {}", name(one))));
+            arguments.extend((!works.is_empty()).then_some((flag, works)));
+        }
+        Self { binary: None, arguments, skipped }
+    }
+
+    /// It starts no k3s if a change leaves the arguments of the sandbox as they are.
+    pub fn of_change(old: &Settings, before: &Revision, new: &Settings, after: &Revision) -> Self {
+        let (old, mut new) = (Self::of(old, before), Self::of(new, after));
+        new.skipped.retain(|name| !old.skipped.contains(name));
+        if old.arguments == new.arguments {
+            new.arguments.clear();
+        }
+        new
+    }
+
+    /// Whether there is anything to try.
+    pub fn starts_k3s(&self) -> bool {
+        self.binary.is_some() || !self.arguments.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sandbox_gets_every_feature_gate_and_nothing_that_needs_the_machine() {
+        let list = |items: &[&str]| items.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let api = list(&["oidc-issuer-url=https://a", "oidc-client-id=b", "v=2", "feature-gates=A=true"]);
+        let kubelet = list(&["max-pods=9", "feature-gates=B=true"]);
+        let all = [("kube-apiserver-arg".to_owned(), api), ("kubelet-arg".to_owned(), kubelet)];
+        let rehearsal = Rehearsal::of_arguments(all.into());
+        assert_eq!(rehearsal.arguments["kube-apiserver-arg"], ["v=2", "feature-gates=B=true,A=true"]);
+        assert_eq!(rehearsal.skipped.len(), 3);
+    }
+}

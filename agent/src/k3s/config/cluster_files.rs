@@ -1,0 +1,157 @@
+//! The files of a revision: which names are allowed, who gets them, and putting them in place and back.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+
+use super::config_file::read_mapping;
+use super::place;
+use super::render::WantedFile;
+use crate::config::{is_for_agents, refused_k3s_keys};
+use crate::edge::fs;
+use crate::edge::fs::state::StateFile;
+use crate::k3s::Paths;
+use crate::types::{Secret, brief};
+
+pub(crate) const MAX_BYTES: usize = 1 << 20;
+pub(crate) const REGISTRIES: &str = "registries.yaml";
+pub(crate) const AUDIT: &str = "audit.yaml";
+pub(crate) const DROP_INS: &str = "config.yaml.d/";
+pub(crate) const MANIFESTS: &str = "manifests/";
+/// k3s writes these manifests at every start.
+const PACKAGED: [&str; 6] = ["ccm", "coredns", "local-storage", "rolebindings", "runtimes", "traefik"];
+
+/// The files that Muster has placed, each with the content that it replaced.
+pub(crate) const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
+    StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
+
+/// The place of a file, which is never outside k3s's directories.
+pub(crate) fn path(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
+    let is_plain = |file: &str| {
+        let stem = file.strip_suffix(".yaml").or_else(|| file.strip_suffix(".yml")).unwrap_or_default();
+        stem.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && stem.len() <= 100
+            && stem.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
+    if name == REGISTRIES || name.strip_prefix(DROP_INS).is_some_and(is_plain) {
+        Ok(paths.config_dir().join(name))
+    } else if name == AUDIT || name.strip_prefix(MANIFESTS).is_some_and(is_plain) {
+        Ok(paths.data_dir.join("server").join(name))
+    } else {
+        bail!("{:?} is not {REGISTRIES}, {AUDIT}, {DROP_INS}NAME.yaml or {MANIFESTS}NAME.yaml", brief(name))
+    }
+}
+
+pub(crate) fn agents_need(name: &str) -> bool {
+    name == REGISTRIES || name.starts_with(DROP_INS)
+}
+
+/// The place of a file, unless the file or its directory is a link.
+fn unlinked(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
+    let path = path(paths, name)?;
+    for part in path.ancestors().take(name.split('/').count()) {
+        let is_link = fs::known_entry(part).into_result()?.is_some_and(|entry| entry.is_symlink());
+        ensure!(!is_link, "{} is a link, and Muster writes through none", part.display());
+    }
+    Ok(path)
+}
+
+pub(crate) fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
+    unlinked(paths, name)?;
+    ensure!(text.len() <= MAX_BYTES, "{name} is larger than 1 MiB");
+    let stem = name.strip_prefix(MANIFESTS).and_then(|file| file.strip_suffix(".yaml"));
+    ensure!(stem.is_none_or(|stem| !PACKAGED.contains(&stem)), "k3s overwrites {name}. Choose another name");
+    if name.starts_with(DROP_INS) {
+        let keys = read_mapping(text).ok().with_context(|| format!("{name} is not a list of k3s's flags"))?;
+        if let Some((key, reason)) = refused_k3s_keys(&keys).into_iter().next() {
+            bail!("{name} sets {}: {reason}", brief(key));
+        }
+        // The file reaches agents, which do not start with a flag that they do not know.
+        if let Some(key) = keys.keys().find(|key| !is_for_agents(key)).map(|key| brief(key)) {
+            bail!(
+                "{name} sets {key}, which agents do not know. Use: muster config set k3s.server-config.{key}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Makes these the files that Muster has placed. The original of a file is saved before it is replaced, and
+/// forgotten after it is back, so this may be repeated after a crash at any point.
+pub(crate) fn put(paths: &Paths, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    let state = &paths.state_dir;
+    let mut replaced = REPLACED.read(state).into_result()?.unwrap_or_default();
+    let write =
+        |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
+    for (name, text) in files {
+        let path = unlinked(paths, name)?;
+        if !replaced.contains_key(name) {
+            replaced.insert(name.clone(), fs::read_text(&path)?);
+            REPLACED.write(state, &replaced)?;
+        }
+        fs::create_directory(fs::directory_of(&path), 0o700)?;
+        write(path, text)?;
+    }
+    for (name, original) in replaced.clone().into_iter().filter(|(name, _)| !files.contains_key(name)) {
+        let path = unlinked(paths, &name)?;
+        match original {
+            Some(text) => _ = write(path, &text)?,
+            None if fs::known_there(&path).is_absent() => {}
+            None => fs::remove_synced(&path)?,
+        }
+        replaced.remove(&name);
+        REPLACED.write(state, &replaced)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_goes_back_leaves_what_was_there_before() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let read = |name| fs::read_text(&path(&paths, name).unwrap()).unwrap();
+        for directory in [&paths.state_dir, &paths.config_dir()] {
+            fs::create_directory(directory, 0o700).unwrap();
+        }
+        fs::write_atomic(&path(&paths, REGISTRIES).unwrap(), b"own", 0o600).unwrap();
+        for text in ["one", "two"] {
+            let files = [REGISTRIES, "manifests/app.yaml"].map(|name| (name.to_owned(), text.to_owned()));
+            put(&paths, &files.into()).unwrap();
+            assert_eq!(read(REGISTRIES).as_deref(), Some(text));
+        }
+        for file in [path(&paths, REGISTRIES).unwrap(), REPLACED.path(&paths.state_dir)] {
+            assert_eq!(fs::known_entry(&file).yes().unwrap().mode() & 0o777, 0o600);
+        }
+        put(&paths, &BTreeMap::new()).unwrap();
+        assert_eq!((read(REGISTRIES).as_deref(), read("manifests/app.yaml")), (Some("own"), None));
+    }
+
+    #[test]
+    fn files_stay_in_their_directories_and_follow_no_link() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        for name in ["config.yaml", "manifests/../token.yaml", "/a.yaml", "manifests/coredns.yaml"] {
+            assert!(check(&paths, name, "").is_err(), "{name}");
+        }
+        assert!(check(&paths, "config.yaml.d/a.yaml", "debug: true\n").is_ok());
+        for text in ["cluster-init: true\n", "etcd-s3-secret-key: x\n", "disable: [traefik]\n"] {
+            assert!(check(&paths, "config.yaml.d/a.yaml", text).is_err(), "{text}");
+        }
+        let large = "#".repeat(MAX_BYTES + 1);
+        assert!(check(&paths, REGISTRIES, &large[1..]).is_ok() && check(&paths, REGISTRIES, &large).is_err());
+        fs::create_directory(&paths.config_dir(), 0o700).unwrap();
+        std::os::unix::fs::symlink(root.path(), paths.config_dir().join("config.yaml.d")).unwrap();
+        std::os::unix::fs::symlink(root.path().join("a.yaml"), paths.config_dir().join(REGISTRIES)).unwrap();
+        for name in ["config.yaml.d/a.yaml", REGISTRIES, "manifests/../../a.yaml"] {
+            assert!(put(&paths, &[(name.to_owned(), String::new())].into()).is_err(), "{name}");
+        }
+        assert!(fs::known_there(&root.path().join("a.yaml")).is_absent());
+    }
+}

@@ -1,0 +1,166 @@
+//! Hands the cluster's settings from machine to machine. A copy is encrypted with a key of the cluster token, or
+//! for workers with theirs. It is signed with the members' key, which no worker has.
+//!
+//! ```text
+//! GET /revisions           everything
+//! GET /revisions/workers   only what agents need
+//! ```
+
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use hyper::{Request, Response};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::signature::Ed25519KeyPair;
+
+use crate::config::Settings;
+use crate::config::revisions::Revisions;
+use crate::config::sources::revision::{FILE, is_for_workers};
+use crate::edge::http::serve::Body;
+use crate::edge::http::{Http, HttpRequest};
+use crate::edge::{clock, fs};
+use crate::gossip::{Signer, signed};
+use crate::identity::keys::SealingKey;
+use crate::k3s::config::cluster_files::agents_need;
+use crate::types::{NodeId, lock};
+
+const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The most that one revision may hold, as JSON. A copy has three of them and the history, in hexadecimal.
+pub(crate) const MAX_BYTES: usize = 4 << 20;
+
+fn for_workers(revisions: &Revisions) -> Revisions {
+    let mut copy = Revisions { earlier: None, ..revisions.clone() };
+    for revision in [&mut copy.before, &mut copy.after] {
+        let all: Vec<String> = revision.values.keys().cloned().collect();
+        revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
+        revision.files.retain(|name, _| agents_need(name));
+    }
+    copy.history.iter_mut().for_each(|change| change.lines.clear());
+    copy
+}
+
+/// A file's inode and the time of its last change.
+type FileVersion = (u64, i64, i64);
+
+pub(crate) struct Exchange {
+    cluster: String,
+    /// The keys for [`PATHS`]. A worker has only the second.
+    keys: [Option<SealingKey>; 2],
+    members: NodeId,
+    signer: Option<Signer>,
+    state_dir: PathBuf,
+    offers: Mutex<(FileVersion, [Option<String>; 2])>,
+}
+
+fn cipher(key: &SealingKey) -> Option<LessSafeKey> {
+    let secret = Salt::new(HKDF_SHA256, b"muster revisions v1").extract(key.expose());
+    Some(LessSafeKey::new(UnboundKey::from(secret.expand(&[], &AES_256_GCM).ok()?)))
+}
+
+impl Exchange {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let (members, workers) = (settings.cluster_keys(), settings.worker_keys());
+        let pair = members
+            .as_ref()
+            .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
+        Self {
+            cluster: settings.cluster.clone(),
+            keys: [members.map(|keys| keys.gossip), Some(workers.gossip)],
+            members: workers.directory,
+            signer: pair.map(Signer::new),
+            state_dir: settings.state_dir.clone(),
+            offers: Mutex::default(),
+        }
+    }
+
+    /// The sealed copy on this disk. Anybody may ask, so it is sealed once for each version of the file.
+    fn offer(&self, at: usize) -> Option<String> {
+        let file = fs::known_metadata(&FILE.path(&self.state_dir)).assume_absent("nothing is offered")?;
+        let (version, mut offers) = ((file.ino(), file.mtime(), file.mtime_nsec()), lock(&self.offers));
+        if offers.0 != version {
+            let all = FILE.read(&self.state_dir).assume_absent("nothing is offered")?;
+            *offers = (version, [self.seal(0, &all), self.seal(1, &for_workers(&all))]);
+        }
+        offers.1[at].clone()
+    }
+
+    fn seal(&self, at: usize, revisions: &Revisions) -> Option<String> {
+        let (signer, key) = (self.signer.as_ref()?, cipher(self.keys[at].as_ref()?)?);
+        let (nonce, mut bytes): ([u8; NONCE_LEN], _) =
+            (clock::random().ok()?, serde_json::to_vec(revisions).ok()?);
+        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes).ok()?;
+        Some(signer.sign(&self.cluster, PATHS[at], &(hex::encode(nonce) + &hex::encode(bytes))))
+    }
+
+    fn open(&self, at: usize, text: &str) -> Option<Revisions> {
+        let (_, text) =
+            signed::open(&self.cluster, PATHS[at], text).ok().filter(|(by, _)| *by == self.members)?;
+        let mut bytes = hex::decode(text).ok()?;
+        let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let plain = cipher(self.keys[at].as_ref()?)?.open_in_place(nonce, Aad::empty(), sealed).ok()?;
+        serde_json::from_slice(plain).ok()
+    }
+
+    /// `None` for any other request, and while there is no revision.
+    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+        let at = PATHS.iter().position(|path| *path == request.uri().path())?;
+        Some(Response::new(Body::from(self.offer(at)?)))
+    }
+
+    pub(crate) async fn fetch(&self, http: &Http, from: SocketAddr) -> anyhow::Result<Revisions> {
+        let at = usize::from(self.keys[0].is_none());
+        let url = format!("http://{from}{}", PATHS[at]);
+        let answer = http.get(&HttpRequest::anonymous(&url, TIMEOUT, 8 * MAX_BYTES)).await?;
+        ensure!(answer.status == 200, "{url} answers {}", answer.status);
+        self.open(at, &String::from_utf8_lossy(&answer.body)).context("the answer is not from a member")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::revisions::Revision;
+    use crate::founding::testing::certificate;
+    use crate::gossip::testing::signer;
+
+    #[test]
+    fn a_worker_gets_only_its_part_and_cannot_make_a_revision() {
+        let state = tempfile::tempdir().unwrap();
+        let settings =
+            Settings { state_dir: state.path().to_owned(), ..crate::config::testing::settings(&[]) };
+        let server = Exchange::new(&settings);
+        let keys = [None, server.keys[1].clone()];
+        let worker = Exchange { keys, signer: Some(signer(9)), ..Exchange::new(&settings) };
+        let values = "k3s.server-config.etcd-s3-secret-key k3s.server-config.embedded-registry k3s.agent-config.v \
+            backup.bucket k3s.datastore.user discovery.hetzner.find discovery.hetzner.token-file discovery.aws.find";
+        let values = values.split(' ').map(|key| (key.to_owned(), 1.into())).collect();
+        let files = [("registries.yaml", "hunter2"), ("manifests/a.yaml", ""), ("audit.yaml", "")];
+        let files = files.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
+        let after = Revision { number: 0, values, files };
+        let all = Revisions::propose(None, &certificate(1).ca_hash, "a", after, 0).unwrap();
+        let all = all.begin(vec!["backup.bucket: 1".into()], 0);
+        FILE.write(state.path(), &all).unwrap();
+        let [whole, part] = [0, 1].map(|at| server.offer(at).unwrap());
+        assert!(server.open(0, &whole) == Some(all.clone()) && !part.contains(&hex::encode("hunter2")));
+        assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
+        let Revisions { after: got, history, .. } = worker.open(1, &part).unwrap();
+        assert!(history[0].lines.is_empty());
+        assert_eq!(
+            Vec::from_iter(got.differences(&Revision::default())),
+            [
+                "discovery.aws.find",
+                "k3s.agent-config.v",
+                "k3s.server-config.embedded-registry",
+                "registries.yaml"
+            ]
+        );
+        assert!(worker.open(1, &worker.seal(1, &all).unwrap()).is_none());
+    }
+}

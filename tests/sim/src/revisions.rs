@@ -1,0 +1,213 @@
+//! A change of the cluster's settings, with a crash before and after each of its writes in turn.
+
+use std::time::Duration;
+
+use muster_core::config::revisions::{Progress, Revision, Revisions, Stage};
+use muster_core::decide::{Observed, Readings};
+use muster_core::engine::{Applied, RevisionKeeper, RevisionStore};
+use muster_core::gossip::WantedRole;
+
+use crate::dice::Dice;
+use crate::healing::{FORMATION_TIMEOUT, one, until};
+use crate::history::Script;
+use crate::machine::{Crash, Machine};
+use crate::maintenance::Maintenance;
+use crate::one::One;
+use crate::release::Releases;
+use crate::scene::Heals;
+use crate::settings::Edits;
+use crate::world::World;
+
+const MACHINES: u8 = 4;
+
+#[derive(Default)]
+struct Disk {
+    stored: Option<Revisions>,
+    applied: Applied,
+    /// The revision whose files are in place.
+    placed: u64,
+    /// The moments before and after its writes so far.
+    points: usize,
+    crashes_at: Option<(usize, Crash)>,
+}
+
+impl Disk {
+    fn write(&mut self, write: impl FnOnce(&mut Self)) -> Result<(), Crash> {
+        self.point()?;
+        write(self);
+        self.point()
+    }
+
+    fn point(&mut self) -> Result<(), Crash> {
+        self.points += 1;
+        self.crashes_at.filter(|(at, _)| *at == self.points).map_or(Ok(()), |(_, crash)| Err(crash))
+    }
+}
+
+impl RevisionStore for Disk {
+    type Error = Crash;
+
+    fn save(&mut self, copy: Option<&Revisions>) -> Result<(), Crash> {
+        self.write(|disk| disk.stored = copy.cloned())
+    }
+
+    fn save_applied(&mut self, applied: &Applied) -> Result<(), Crash> {
+        self.write(|disk| disk.applied = applied.clone())
+    }
+
+    fn place_files(&mut self, revision: &Revision) -> Result<(), Crash> {
+        if self.placed == revision.number { Ok(()) } else { self.write(|disk| disk.placed = revision.number) }
+    }
+
+    fn objection(&self, _: &Revision, _: bool) -> Option<String> {
+        None
+    }
+}
+
+#[derive(Default)]
+pub struct Files {
+    disk: Disk,
+    request: Option<Revisions>,
+    keeper: RevisionKeeper,
+}
+
+impl std::fmt::Debug for Files {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.keeper.claim.fmt(out)
+    }
+}
+
+impl Maintenance {
+    /// The start of the agent.
+    pub fn load_revision(&mut self) {
+        let Some(Files { disk, keeper, .. }) = &mut self.revisions else { return };
+        *keeper = RevisionKeeper::new(disk.stored.clone(), disk.applied.clone());
+        keeper.running =
+            disk.stored.as_ref().map(|stored| stored.in_force().values.clone()).unwrap_or_default();
+        let has = |key| keeper.running.contains_key(key);
+        self.settings.wanted = Edits { good: has("good").into(), bad: has("bad") };
+    }
+}
+
+impl One<'_> {
+    pub fn keep_revisions(&mut self, seen: &Observed) {
+        let Some(own) = &self.world.machines[usize::from(self.number) - 1].maintenance.revisions else {
+            return;
+        };
+        let sources = own.keeper.sources(seen);
+        let source =
+            self.world.machines.iter().find(|other| other.agent && sources.contains(&other.address()));
+        let fetched = source.and_then(|source| files(source).disk.stored.clone());
+        let Files { disk, request, keeper } = self.world.revisions(self.number);
+        let taken =
+            request.clone().into_iter().chain(fetched).try_for_each(|copy| keeper.take(seen, disk, copy));
+        let stepped = taken.and_then(|()| {
+            *request = None;
+            keeper.advance(seen, disk)
+        });
+        if let Some(crash) = stepped.err().or(keeper.is_outdated(seen.now).then_some(Crash::Agent)) {
+            self.world.stop(self.number, crash);
+            self.crashed = true;
+        }
+    }
+}
+
+fn files(machine: &Machine) -> &Files {
+    machine.maintenance.revisions.as_ref().unwrap()
+}
+
+impl World {
+    fn revisions(&mut self, number: u8) -> &mut Files {
+        self.machine(number).maintenance.revisions.as_mut().unwrap()
+    }
+
+    pub fn observe_revisions(&mut self, number: u8, seen: &mut Readings) {
+        if self.machine(number).maintenance.revisions.is_none() {
+            return;
+        }
+        self.observe_settings(number, seen);
+        let keeper = &self.revisions(number).keeper;
+        seen.heal.restart.revision = keeper.seen();
+        seen.heal.restart.settings.runs_failed |= keeper.runs_failed;
+    }
+
+    /// Waits until every machine has applied a copy at this stage, or fails the test.
+    fn wait_for_stage(&mut self, stage: Stage, what: &str) {
+        let has_it = |machine: &Machine| {
+            let claim = &files(machine).keeper.claim;
+            machine.agent
+                && claim.progress == Progress::Applied
+                && claim.stamp.as_ref().is_some_and(|stamp| stamp.stage == stage)
+        };
+        let is_there = |world: &World| world.machines.iter().all(has_it) && world.is_whole();
+        let took = until(self, Duration::from_secs(1_500), World::come_back, is_there);
+        let all: Vec<_> = self.machines.iter().map(|one| (files(one), &one.why)).collect();
+        assert!(
+            took.is_some() && self.violation.is_none(),
+            "{what}: {stage:?}: {:?}: {all:#?}",
+            self.violation
+        );
+    }
+}
+
+/// Plays one change, and returns the number of moments at which each machine could have crashed.
+fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
+    let (script, mut dice, what) = (Script::of(1), Dice::new(1), format!("{key}, {crash:?}"));
+    let mut group: Vec<_> = (0..MACHINES).map(|at| one(usize::from(at), 3, script, &mut dice)).collect();
+    for settings in &mut group {
+        (settings.role, settings.floating_address) = (WantedRole::Auto, None);
+    }
+    let mut world = World::new(script.seed, group, script.control, script.tell);
+    world.hand_out_keys();
+    (world.heals, world.releases, world.prompt) =
+        (Some(Heals::default()), Some(Releases::without_flaw()), None);
+    for number in 1..=MACHINES {
+        world.machine(number).maintenance.revisions = Some(Files::default());
+        world.revisions(number).disk.crashes_at =
+            crash.filter(|(on, ..)| *on == number).map(|(_, at, crash)| (at, crash));
+        world.start(number);
+    }
+    let has_way_back = |one: &Machine| one.maintenance.settings.has_good_ones();
+    let is_formed = |world: &World| world.is_whole() && world.machines.iter().all(has_way_back);
+    until(&mut world, FORMATION_TIMEOUT, |_| {}, is_formed).unwrap();
+
+    let server = world.voters()[0];
+    let ca = world.machine(server).record.certificate.as_ref().unwrap().ca_hash.clone();
+    let after = Revision { values: [(key.to_owned(), true.into())].into(), ..Revision::default() };
+    let proposal = Revisions::propose(None, &ca, "a server", after, 0).unwrap();
+    world.revisions(server).request = Some(proposal.clone());
+    world.wait_for_stage(Stage::Proposed, &what);
+    world.revisions(server).request = Some(proposal.begin(Vec::new(), 0));
+    let is_good = key == "good";
+    world.wait_for_stage(if is_good { Stage::Done } else { Stage::Undone }, &what);
+    for machine in &world.machines {
+        let has = (machine.maintenance.settings.started, files(machine).disk.placed);
+        assert_eq!(
+            has,
+            (Edits { good: is_good.into(), bad: false }, is_good.into()),
+            "{what}: {}",
+            machine.name
+        );
+    }
+    world.machines.iter().map(|machine| files(machine).disk.points).collect()
+}
+
+fn crashes_at_every_step(key: &str) {
+    for (number, points) in (1..).zip(play(key, None)) {
+        assert!(points >= 12, "{points}");
+        // The moment after one write differs from the moment before the next only in memory.
+        for (at, crash) in (1..=points).zip([Crash::Agent, Crash::Power].into_iter().cycle()) {
+            play(key, Some((number, at, crash)));
+        }
+    }
+}
+
+#[test]
+fn a_good_change_reaches_every_machine_whatever_crashes() {
+    crashes_at_every_step("good");
+}
+
+#[test]
+fn a_bad_change_goes_back_on_every_machine_whatever_crashes() {
+    crashes_at_every_step("bad");
+}
