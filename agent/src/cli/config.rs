@@ -158,6 +158,7 @@ fn unsettled(settings: &Settings) -> Option<Why> {
     let paths = Paths::of(settings);
     blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
         .filter(|_| founds)
+        .map(|obstacle| obstacle.why())
 }
 
 /// Keys that Muster overrides, and changes that it holds back.

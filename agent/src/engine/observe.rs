@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use super::Real;
 use super::host::duplicates::same_address;
-use crate::config::other_networks;
 use crate::decide::heal::{LeaveRequest, Requests};
-use crate::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
+use crate::decide::{AnnulRequest, Fault, HealReadings, HostSeen, NodeFacts, Obstacle, Readings};
 use crate::edge::clock;
 use crate::engine::requests::{current, reported};
 use crate::founding::PermissionSeen;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{ClusterId, MusterProgress, Rule, Why, lock};
+use crate::types::{ClusterId, MusterProgress, Why, lock};
 
 impl Real {
     pub(super) async fn read(&mut self) -> Readings {
@@ -46,12 +45,13 @@ impl Real {
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         let host = self.host_seen(now, &peers, &record);
-        let mut warnings = self.warnings(&peers, &record);
+        let mut faults = Vec::new();
         let discovery = self.discovery.seen();
-        let (annul, permission) = self.read_founding(&record, &mut warnings);
-        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut warnings);
-        let request = or_report(current(&self.settings.state_dir, &record), &mut warnings);
-        self.reporter.warnings = warnings;
+        let (annul, permission) = self.read_founding(&record, &mut faults);
+        let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut faults);
+        let request = or_report(current(&self.settings.state_dir, &record), &mut faults);
+        self.reporter.warnings = self.warnings(&peers, &record);
+        self.reporter.warnings.extend(faults.iter().map(Fault::why));
         let adoption = self.read_adoption(&record, request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         Readings {
@@ -131,10 +131,10 @@ impl Real {
     fn read_founding(
         &self,
         record: &Record,
-        warnings: &mut Vec<Why>,
+        faults: &mut Vec<Fault>,
     ) -> (Option<AnnulRequest>, PermissionSeen) {
-        let annul = or_report(current(&self.settings.state_dir, record), warnings);
-        let opened = or_report(current(&self.settings.run_dir, record), warnings);
+        let annul = or_report(current(&self.settings.state_dir, record), faults);
+        let opened = or_report(current(&self.settings.run_dir, record), faults);
         (annul, PermissionSeen { today: super::permission::today(), opened, backups: self.backups.found() })
     }
 
@@ -144,29 +144,30 @@ impl Real {
         now: Duration,
         record: &Record,
         notice: Option<String>,
-        warnings: &mut Vec<Why>,
+        faults: &mut Vec<Fault>,
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
-        warnings.extend(reported::<MusterProgress>(state).err());
+        faults.extend(reported::<MusterProgress>(state).err());
         // The request of a power-off is the more urgent one.
-        let (leave, stays) =
+        let (leave, unread_leave) =
             match reported(run).transpose().or_else(|| reported(state).transpose()).transpose() {
                 Ok(leave) => (leave, None),
                 // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
-                Err(why) if record.data == Data::None => {
-                    (Some(LeaveRequest::new(why.detail.to_string())), None)
+                Err(fault) if record.data == Data::None => {
+                    (Some(LeaveRequest::new(fault.why().detail.to_string())), None)
                 }
-                Err(why) => (None, Some(why)),
+                Err(fault) => (None, Some(fault)),
             };
         let (recover, fold) = (or_report(current(state, record), &mut unread), current(state, record));
         // The plan has room for one.
-        let fold = or_report(fold, if unread.is_empty() { &mut unread } else { &mut *warnings });
+        let fold = or_report(fold, if unread.is_empty() { &mut unread } else { &mut *faults });
         Requests {
             leave,
-            stays,
-            upgrade: or_report(current(state, record), warnings),
-            pause: or_report(current(state, record), warnings),
-            keys: or_report(current(state, record), warnings),
+            stays: None,
+            unread_leave,
+            upgrade: or_report(current(state, record), faults),
+            pause: or_report(current(state, record), faults),
+            keys: or_report(current(state, record), faults),
             recover,
             fold,
             unread: unread.into_iter().next(),
@@ -176,19 +177,15 @@ impl Real {
     }
 }
 
-fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
-    found.map_err(|why| unread.push(why)).ok()?
+fn or_report<R>(found: Result<Option<R>, Fault>, unread: &mut Vec<Fault>) -> Option<R> {
+    found.map_err(|fault| unread.push(fault)).ok()?
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
-fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
+fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Obstacle> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
-    (record.is_new() && address.is_ipv4() != is_ipv4).then(|| {
-        let detail = format!(
-            "this machine has the address {address}, and the pods of k3s.cluster-cidr have {pods}: k3s would not start"
-        );
-        Why::new(Rule::PodsOfOtherFamily, detail, other_networks(is_ipv4))
-    })
+    (record.is_new() && address.is_ipv4() != is_ipv4)
+        .then(|| Obstacle::PodsOfOtherFamily { address, pods: pods.to_owned() })
 }
 
 #[cfg(test)]
@@ -198,7 +195,7 @@ mod tests {
     #[test]
     fn a_machine_with_ipv6_alone_is_told_both_networks_before_anything_is_founded() {
         let (new, v6) = (Record::new("lab"), "fd00::1".parse().unwrap());
-        let why = other_family("10.42.0.0/16", v6, &new).unwrap();
+        let why = other_family("10.42.0.0/16", v6, &new).unwrap().why();
         for key in ["cluster-cidr = \"fd42::/56\"", "service-cidr = \"fd43::/112\""] {
             assert!(why.next.contains(key), "{why:?}");
         }

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decide::AnnulRequest;
+use crate::decide::Fault;
 use crate::decide::adoption::AdoptRequest;
 use crate::decide::heal::{Hold, KeysRequest, LeaveRequest};
 use crate::decide::recover::{FoldRequest, RecoverRequest};
@@ -18,7 +19,7 @@ use crate::edge::fs::state::StateFile;
 use crate::edge::fs::{self, FsError};
 use crate::founding::OpenRequest;
 use crate::ledger::Record;
-use crate::types::{Known, MusterProgress, Pause, Rule, Upgrade, Why, chain};
+use crate::types::{Known, MusterProgress, Pause, Upgrade, chain};
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.
@@ -86,16 +87,14 @@ pub(crate) fn read<R: Request>(directory: &Path) -> Known<R> {
     R::FILE.read(directory)
 }
 
-/// Reads a request, or gives the reason to report.
-pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
-    read(directory).into_result().map_err(|unread| {
-        let detail = format!("the request in {} cannot be read: {}", unread.what, unread.cause);
-        Why::new(Rule::RequestUnreadable, detail, R::FILE.advice)
-    })
+pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Fault> {
+    read(directory)
+        .into_result()
+        .map_err(|unread| Fault::RequestUnreadable { unread, advice: R::FILE.advice })
 }
 
 /// Reads a request that still counts.
-pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
+pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Fault> {
     Ok(reported(directory)?.filter(|request| counts(request, directory, record)))
 }
 
@@ -139,7 +138,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let (state, path) = (state.path(), path::<R>(state.path()));
         fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
-        assert!(reported::<R>(state).is_err_and(|why| why.detail.contains(R::FILE.name)));
+        assert!(reported::<R>(state).is_err_and(|fault| fault.why().detail.contains(R::FILE.name)));
         delete_expired(state, state, &Record::new("lab"));
         assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
     }
@@ -177,7 +176,7 @@ mod tests {
         assert_eq!(ask(), Ok(None));
         assert!(path.exists() && !stays());
         put("{\"after\":0,");
-        let why = ask().unwrap_err();
+        let why = ask().unwrap_err().why();
         assert_eq!(why.rule, "request-unreadable");
         assert!(why.detail.contains("recover.json"), "{why:?}");
         assert!(stays());

@@ -25,9 +25,10 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::decide::Fault;
 use crate::edge::clock;
 use crate::edge::task::{Task, spawn};
-use crate::types::{Rule, Why, lock};
+use crate::types::{Why, lock};
 
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long a panic is reported.
@@ -48,10 +49,7 @@ pub(crate) fn record_panics() {
 
 pub(super) fn last_panic(now: Duration) -> Option<Why> {
     let (_, place) = lock(&LAST_PANIC).clone().filter(|(at, _)| now.saturating_sub(*at) < REPORT_PERIOD)?;
-    let detail = format!("a background task of Muster failed at {place}");
-    let next =
-        "this is a bug: please report it, with journalctl -u muster. Then run systemctl restart muster";
-    Some(Why::new(Rule::TaskFailed, detail, next))
+    Some(Fault::TaskFailed { place }.why())
 }
 
 /// The work of a [`Probe`].
@@ -212,6 +210,7 @@ impl<T: Send + 'static> Job<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Rule;
 
     #[tokio::test]
     async fn a_job_wakes_the_loop_and_gives_its_result_once() {

@@ -30,7 +30,7 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
 /// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall
 /// closes the founder's ports, the others have it, too.
 fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
-    let found = seen.host.firewall.as_ref()?;
+    let found = seen.host.firewall.as_ref()?.why();
     let shows_partition = |rule: &str| APART.iter().any(|apart| rule == apart.name());
     // A founder waits for votes, and the others report why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
@@ -39,7 +39,7 @@ fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
     apart.then(|| {
         let detail = format!("{}, and may block connections between the machines", found.detail);
         let next = format!("on every machine: {}; then systemctl restart muster", found.next);
-        Why::named(found.rule.clone(), detail, next)
+        Why::named(found.rule, detail, next)
     })
 }
 
@@ -65,8 +65,7 @@ mod tests {
             (why[0].rule.to_string(), why.iter().any(|why| why.rule == *"host.firewall"))
         };
         assert_eq!(said(&seen), ("no-peer-answers".to_owned(), false), "there is none");
-        let why = Why::named("host.firewall", "firewalld starts at boot", "host.firewall = \"open\"");
-        seen.host.firewall = Some(why);
+        seen.host.firewall = Some(crate::decide::tests::unmet("firewall"));
         assert_eq!(said(&seen), ("no-peer-answers".to_owned(), true));
         hears(&mut seen, claim(3, &ours), &ours);
         assert_eq!(said(&seen), ("waiting-for-founders".to_owned(), false));

@@ -102,6 +102,12 @@ fn refuse(rule: Rule, detail: impl Into<Cow<'static, str>>, next: &'static str) 
     Err(Why::new(rule, detail, next))
 }
 
+/// Why the last start was refused, from the gate's answer now.
+pub fn last_refusal(asked: Result<(), Why>) -> Why {
+    let (detail, next) = ("the gate refused the last start", "started again by itself; journalctl -u k3s");
+    asked.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next))
+}
+
 fn no_record() -> Result<(), Why> {
     refuse(Rule::GateNoWord, "Muster has no record of a cluster", MUSTER_WRITES)
 }

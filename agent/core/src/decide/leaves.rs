@@ -33,8 +33,13 @@ const SERVER: &[Step] = &[
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Option<Says> {
-    if case.seen.heal.requests.leave.is_none() {
-        return case.seen.heal.requests.stays.clone().map(Says::Note);
+    let requests = &case.seen.heal.requests;
+    if requests.leave.is_none() {
+        return requests
+            .stays
+            .clone()
+            .or_else(|| Some(requests.unread_leave.as_ref()?.why()))
+            .map(Says::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
     rules.iter().find_map(|rule| rule(case))

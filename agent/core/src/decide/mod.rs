@@ -11,6 +11,7 @@ mod by_hand;
 pub(crate) mod damage;
 mod database;
 mod drill;
+mod fault;
 mod firewall;
 pub mod founding;
 pub mod gate;
@@ -22,6 +23,7 @@ mod late_disk;
 mod leaves;
 mod member;
 mod observed;
+pub mod obstacle;
 mod parked;
 pub mod pause;
 mod plan;
@@ -46,12 +48,14 @@ pub mod warnings;
 use std::collections::BTreeMap;
 
 pub use database::{bar, cluster_of, complete as complete_by_database};
+pub use fault::Fault;
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub use observed::{
     AddressSeen, AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts,
     Observed, SourceSeen, UnitSeen, Watch,
 };
+pub use obstacle::Obstacle;
 pub use plan::{Act, BackupStep, K3sWanted, Plan, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub use report::{Outcome, Report};

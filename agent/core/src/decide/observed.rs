@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Obstacle;
 use super::heal::HealSeen;
 use crate::backup::BackupsSeen;
 use crate::database::DatabaseSeen;
@@ -15,7 +16,7 @@ use crate::k3s::Trouble;
 use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
-use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Why};
+use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId};
 
 /// One observation of the world.
 #[derive(Debug, Clone)]
@@ -164,11 +165,11 @@ pub struct HostSeen {
     /// Whether the host must be checked again, after a fault or before another k3s release.
     pub due: bool,
     /// Reasons why nothing may run here.
-    pub blocks_all: Vec<Why>,
+    pub blocks_all: Vec<Obstacle>,
     /// Reasons why no server may run here.
-    pub blocks_server: Vec<Why>,
+    pub blocks_server: Vec<Obstacle>,
     /// The active firewall, if it is not known to let k3s through and no warning names it.
-    pub firewall: Option<Why>,
+    pub firewall: Option<Obstacle>,
     /// The other live machines that claim this machine's address.
     pub address_shared_with: Vec<String>,
     /// The servers' ports that this machine cannot reach, one for each port number.

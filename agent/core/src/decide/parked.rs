@@ -89,8 +89,8 @@ fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<Says> {
-    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING_TICK);
-    Says::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
+    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.why(), WAITING_TICK);
+    Says::plan(Plan { why: seen.host.blocks_all.iter().map(super::Obstacle::why).collect(), ..plan })
 }
 
 fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<Says> {

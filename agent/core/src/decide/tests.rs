@@ -8,7 +8,7 @@ pub(super) use crate::config::testing::settings;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::{Claim, Echo, Peer, PeerView};
-use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule, Why};
+use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule};
 
 pub(super) fn address(n: u8) -> IpAddr {
     [10, 0, 0, n].into()
@@ -904,4 +904,8 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     Since::default().update(&seen, &mut heal, settings.servers, settings.healing.grace);
     heal_of(&mut seen).judged = heal.judged;
     super::decide(&seen, settings)
+}
+
+pub(crate) fn unmet(row: &str) -> super::Obstacle {
+    super::Obstacle::Requirement { row: row.to_owned(), found: String::new(), fix: String::new() }
 }

@@ -81,7 +81,7 @@ pub fn of_backups(seen: &Observed) -> Vec<Why> {
     [not_made, not_uploaded, not_restored].into_iter().flatten().collect()
 }
 
-pub fn not_stored(cause: &str, next: &'static str) -> Why {
+pub(super) fn not_stored(cause: &str, next: &'static str) -> Why {
     Why::new(Rule::BackupNotStored, format!("the store does not have the newest backup: {cause}"), next)
 }
 

@@ -6,7 +6,7 @@ mod discovery;
 mod founders;
 pub(super) mod k3s_keys;
 pub(super) mod names;
-pub(super) mod networks;
+mod networks;
 pub(super) mod node_labels;
 pub(super) mod remarks;
 pub(super) mod words;

@@ -11,15 +11,7 @@ use super::names;
 use crate::config::k3s_flags::plain_key;
 use crate::config::keys::Key;
 use crate::config::problem::ConfigError;
-
-/// The line that gives pods and services networks of the other address family.
-pub(crate) fn other_networks(is_ipv4: bool) -> &'static str {
-    if is_ipv4 {
-        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"fd42::/56\", service-cidr = \"fd43::/112\" }"
-    } else {
-        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"10.42.0.0/16\", service-cidr = \"10.43.0.0/16\" }"
-    }
-}
+use crate::decide::obstacle::other_networks;
 
 impl Checker<'_> {
     /// The pod networks. They are empty if they have an error, which [`Self::networks`] reports.

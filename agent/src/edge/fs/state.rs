@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
 use super::FsError;
-use crate::types::{Known, Rule, Why, chain};
+use crate::decide::Fault;
+use crate::types::{Known, Why, chain};
 
 /// The advice for a file whose content Muster finds out again.
 pub const LEARNED_AGAIN: &str = "Muster learns its content again";
@@ -94,8 +95,7 @@ impl<T> AnyStateFile for StateFile<T> {
 
     fn damage(&self, directory: &Path) -> Option<Why> {
         let unread = self.read(directory).into_result().err()?;
-        let next = format!("put a good copy back, or delete the file: {}", self.advice);
-        Some(Why::new(Rule::StateFileUnreadable, unread.to_string(), next))
+        Some(Fault::StateFileUnreadable { unread, advice: self.advice }.why())
     }
 }
 

@@ -16,6 +16,7 @@ use super::api_proxy::{ApiProxy, HealthChecker};
 use super::lease_relay::{LeaseRelay, RelayClient};
 use super::programs::{self, Programs};
 use crate::config::{Engine, Settings};
+use crate::decide::Fault;
 use crate::decide::address;
 use crate::decide::heal::Holder as LeaseHolder;
 use crate::edge::address::floating::{NetworkCard, address_in_use};
@@ -27,7 +28,7 @@ use crate::edge::task::spawn;
 use crate::engine::heal::survey::Surveyor;
 use crate::k3s::lease::{FLOATING, FLOATS, LeaseTracker};
 use crate::report::StatusFloating;
-use crate::types::{Known, Rule, Why, lock};
+use crate::types::{Known, Why, lock};
 
 /// How often the Lease is read.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,7 +83,7 @@ struct FloatingTask {
 #[derive(Default)]
 struct FloatingState {
     holder: Option<(String, Duration)>,
-    why: Option<Why>,
+    fault: Option<Fault>,
     /// When another machine last answered at the address.
     foreign: Option<Duration>,
 }
@@ -96,7 +97,7 @@ impl FloatingState {
         }
         // The new holder has found the address free, and has its own failures.
         if turned && id.is_some() {
-            (self.foreign, self.why) = (None, None);
+            (self.foreign, self.fault) = (None, None);
         }
         turned
     }
@@ -110,7 +111,7 @@ impl FloatingState {
 
     fn forget_foreign(&mut self) {
         self.foreign = None;
-        self.why.take_if(|why| why.rule == Rule::FloatingAddressTaken);
+        self.fault.take_if(|fault| matches!(fault, Fault::AddressTaken { .. }));
     }
 }
 
@@ -193,7 +194,7 @@ impl Floating {
                 let (stop, stopped) = oneshot::channel();
                 let state = Arc::clone(&self.state);
                 let programs = match &self.own {
-                    Some(LocalProxy::Others(programs)) => Some(programs.whys()),
+                    Some(LocalProxy::Others(programs)) => Some(programs.fault()),
                     _ => None,
                 };
                 let holder = AddressHolder {
@@ -244,14 +245,11 @@ impl Floating {
     /// Why the address does not work, if it does not.
     pub(crate) fn why(&self) -> Option<Why> {
         let own = match &self.own {
-            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|detail| {
-                let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
-                Why::new(Rule::BalancerPortTaken, detail, next)
-            }),
-            Some(LocalProxy::Others(programs)) => lock(&programs.whys()).clone(),
+            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(Fault::BalancerPortTaken),
+            Some(LocalProxy::Others(programs)) => lock(&programs.fault()).clone(),
             None => None,
         };
-        own.or_else(|| lock(&self.state).why.clone())
+        Some(own.or_else(|| lock(&self.state).fault.clone())?.why())
     }
 }
 
@@ -275,7 +273,7 @@ struct AddressHolder {
     /// The kind of proxy.
     engine: Engine,
     /// Why HAProxy or Keepalived fails, if it does.
-    programs: Option<Arc<Mutex<Option<Why>>>>,
+    programs: Option<Arc<Mutex<Option<Fault>>>>,
     /// Consecutive failures to reach an API through this balancer's own port. It starts high.
     failed: AtomicU32,
     run_dir: PathBuf,
@@ -318,7 +316,7 @@ impl AddressHolder {
         self.leave(&mut held, DRAIN_TIMEOUT).await;
         self.end_hold().await;
         let mut state = lock(&self.state);
-        (state.holder, state.why) = (None, None);
+        (state.holder, state.fault) = (None, None);
     }
 
     async fn turn(&self, memory: &mut LeaseTracker, held: &mut Option<AssignedAddress>) {
@@ -372,7 +370,7 @@ impl AddressHolder {
     /// stopped.
     async fn is_able(&self) -> bool {
         let own = SocketAddr::new(self.who.own, 6443);
-        let fits = self.programs.as_ref().is_none_or(|why| lock(why).is_none());
+        let fits = self.programs.as_ref().is_none_or(|fault| lock(fault).is_none());
         if fits && self.checker.takes_requests(own).await {
             self.failed.store(0, Ordering::Relaxed);
             return true;
@@ -391,8 +389,8 @@ impl AddressHolder {
         if lock(&self.state).foreign.replace(clock::since_boot()).is_none() {
             return false;
         }
-        let (detail, next) = address_in_use(address, hardware);
-        self.say(Why::new(Rule::FloatingAddressTaken, detail, next));
+        let (by, advice) = address_in_use(address, hardware);
+        self.report(Fault::AddressTaken { by, advice });
         false
     }
 
@@ -417,9 +415,8 @@ impl AddressHolder {
         let AssignedAddress { card, times, proxy, .. } = match given {
             Ok(given) => given,
             Err(error) => {
-                let detail = format!("this machine cannot take {}: {error}", self.address);
-                let next = "set an address in the network of the nodes";
-                return self.say(Why::new(Rule::FloatingAddressFailed, detail, next));
+                return self
+                    .report(Fault::AddressNotAssigned { address: self.address, cause: error.to_string() });
             }
         };
         if times == 0 {
@@ -427,12 +424,12 @@ impl AddressHolder {
         }
         if times < ANNOUNCEMENTS.0 || times % ANNOUNCEMENTS.1 == 0 {
             match card.announce(self.address) {
-                Ok(()) => drop(lock(&self.state).why.take()),
+                Ok(()) => drop(lock(&self.state).fault.take()),
                 Err(error) => {
-                    let detail =
-                        format!("cannot announce to the network that {} is here: {error}", self.address);
-                    let next = "run muster up: it installs this version's unit, which allows that";
-                    self.say(Why::new(Rule::FloatingAddressFailed, detail, next));
+                    self.report(Fault::AddressNotAnnounced {
+                        address: self.address,
+                        cause: error.to_string(),
+                    });
                 }
             }
         }
@@ -483,11 +480,12 @@ impl AddressHolder {
         }
     }
 
-    fn say(&self, why: Why) {
+    fn report(&self, fault: Fault) {
         let mut state = lock(&self.state);
-        if state.why.as_ref() != Some(&why) {
+        if state.fault.as_ref() != Some(&fault) {
+            let why = fault.why();
             tracing::warn!(rule = %why.rule, "{}", why.detail);
-            state.why = Some(why);
+            state.fault = Some(fault);
         }
     }
 }
@@ -497,25 +495,25 @@ mod tests {
     use super::*;
 
     fn address_taken() -> FloatingState {
-        let why = Why::new(Rule::FloatingAddressTaken, "another machine answers", "take it");
-        FloatingState { holder: None, why: Some(why), foreign: Some(Duration::ZERO) }
+        let fault = Fault::AddressTaken { by: String::new(), advice: "" };
+        FloatingState { holder: None, fault: Some(fault), foreign: Some(Duration::ZERO) }
     }
 
     #[test]
     fn a_server_that_was_faster_is_not_reported_as_a_stranger() {
         let mut state = address_taken();
         state.turn(None);
-        assert!(state.why.is_some());
+        assert!(state.fault.is_some());
         state.turn(Some("faster"));
-        assert!(state.foreign.is_none() && state.why.is_none());
+        assert!(state.foreign.is_none() && state.fault.is_none());
     }
 
     #[test]
     fn a_stranger_is_reported_only_while_it_answers() {
         let mut state = address_taken();
         state.expire_foreign(FOREIGN_TIMEOUT / 2);
-        assert!(state.why.is_some());
+        assert!(state.fault.is_some());
         state.expire_foreign(FOREIGN_TIMEOUT);
-        assert!(state.foreign.is_none() && state.why.is_none());
+        assert!(state.foreign.is_none() && state.fault.is_none());
     }
 }

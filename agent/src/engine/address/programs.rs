@@ -11,11 +11,12 @@ use super::api_proxy::HealthChecker;
 use super::lease_relay::RelayClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 use crate::config::{Engine, Settings};
+use crate::decide::Fault;
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
 use crate::edge::task::{Task, spawn};
 use crate::edge::{clock, exec, fs};
-use crate::types::{Rule, Why, chain, lock};
+use crate::types::{chain, lock};
 
 /// How often the server list is checked, and after how many checks the programs are checked and failures
 /// retried.
@@ -89,7 +90,7 @@ pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
 
 /// Maintains the programs' files until it is dropped. The programs keep running.
 pub(crate) struct Programs {
-    why: Arc<Mutex<Option<Why>>>,
+    fault: Arc<Mutex<Option<Fault>>>,
     init: Arc<dyn Init>,
     task: Task,
 }
@@ -103,20 +104,23 @@ impl Programs {
         run_dir: &Path,
         init: &Arc<dyn Init>,
     ) -> Self {
-        let why = Arc::default();
+        let fault = Arc::default();
         // Read it once, because the path changes when the program is replaced.
         let muster = std::env::current_exe().unwrap_or_default();
         // Another machine may have the address.
         yields(run_dir, true);
-        let keeper =
-            ProgramWorker { init: Arc::clone(init), why: Arc::clone(&why), runs: BTreeMap::new(), muster };
+        let keeper = ProgramWorker {
+            init: Arc::clone(init),
+            fault: Arc::clone(&fault),
+            runs: BTreeMap::new(),
+            muster,
+        };
         let task = Task(spawn(keeper.run(checker, relay_client, floating)));
-        Self { why, init: Arc::clone(init), task }
+        Self { fault, init: Arc::clone(init), task }
     }
 
-    /// Why the programs fail, if they do.
-    pub(crate) fn whys(&self) -> Arc<Mutex<Option<Why>>> {
-        Arc::clone(&self.why)
+    pub(crate) fn fault(&self) -> Arc<Mutex<Option<Fault>>> {
+        Arc::clone(&self.fault)
     }
 
     /// Stops the programs, too: this machine is no balancer any more.
@@ -129,7 +133,7 @@ impl Programs {
 
 struct ProgramWorker {
     init: Arc<dyn Init>,
-    why: Arc<Mutex<Option<Why>>>,
+    fault: Arc<Mutex<Option<Fault>>>,
     /// The configuration that each program runs with.
     runs: BTreeMap<&'static str, String>,
     muster: PathBuf,
@@ -148,17 +152,17 @@ impl ProgramWorker {
                         Some((KEEPALIVED, keepalived(at, own, &relay_client, &self.muster)?))
                     }));
                 let looks = look % CHECK_INTERVAL.1 == 0;
-                let mut why = lock(&self.why).clone().filter(|_| !looks);
-                if why.is_none() {
+                let mut fault = lock(&self.fault).clone().filter(|_| !looks);
+                if fault.is_none() {
                     for (program, text) in texts {
-                        why = why.or(self.keep(program, &text, looks).await.err());
+                        fault = fault.or(self.keep(program, &text, looks).await.err());
                     }
                 }
-                if *lock(&self.why) != why {
-                    if let Some(why) = &why {
+                if *lock(&self.fault) != fault {
+                    if let Some(why) = fault.as_ref().map(Fault::why) {
                         tracing::warn!(rule = %why.rule, "{}", why.detail);
                     }
-                    *lock(&self.why) = why;
+                    *lock(&self.fault) = fault;
                     checker.who.wake.notify_one();
                 }
             }
@@ -167,17 +171,13 @@ impl ProgramWorker {
     }
 
     /// Makes a program run with this file.
-    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Why> {
+    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Fault> {
         let same = self.runs.get(program.name).is_some_and(|runs| runs == text);
         if same && !looks {
             return Ok(());
         }
         let Program { name, file, .. } = program;
-        let failed = |detail: String| {
-            let next =
-                format!("fix what is named; Muster tries again by itself. To see more: journalctl -u {name}");
-            Why::new(Rule::BalancerProgramFailed, detail, next)
-        };
+        let failed = |cause| Fault::ProgramFailed { name, cause };
         self.write(program, text).await?;
         let state = self.init.state(name).await;
         let state = state.yes();
@@ -201,24 +201,16 @@ impl ProgramWorker {
     }
 
     /// Replaces the file after the program has validated the new one.
-    async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
+    async fn write(&self, program: Program, text: &str) -> Result<(), Fault> {
         let Program { name, file, checks } = program;
-        let failed = |detail: String| {
-            let next = "fix what is named; Muster tries again by itself";
-            Why::new(Rule::BalancerProgramFailed, detail, next)
-        };
+        let failed = Fault::ProgramFileNotWritten;
         let path = Path::new(file);
         let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
         if there == text {
             return Ok(());
         }
         if !may_replace(&there) {
-            let detail =
-                format!("{file} has frontends or addresses that Muster did not write: it is left alone");
-            let next = format!(
-                "move what it serves to another machine and remove the file, or set balancer.engine = \"muster\" and stop {name}"
-            );
-            return Err(Why::new(Rule::BalancerFileKept, detail, next));
+            return Err(Fault::ProgramFileForeign { name, file });
         }
         let new = format!("{file}.muster");
         fs::write_atomic(Path::new(&new), text.as_bytes(), 0o644).map_err(|error| {

@@ -12,6 +12,7 @@ use super::tasks::{Job, Probe};
 use crate::backup::store::Store;
 use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
 use crate::config::Settings;
+use crate::decide::Fault;
 use crate::decide::{BackupStep, Observed, tasks, warnings};
 use crate::edge::clock;
 use crate::edge::http::Http;
@@ -22,7 +23,7 @@ use crate::gossip::{BackupClaim, Claim};
 use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
-use crate::types::{ClusterId, Known, Rule, Why};
+use crate::types::{ClusterId, Known, Why};
 use probes::{Heartbeat, Search};
 use worker::{Finished, Worker};
 
@@ -198,20 +199,14 @@ impl Backups {
     /// Why backups fail, if they do.
     pub(super) fn warnings(&self, seen: &Observed) -> Vec<Why> {
         let Some(worker) = &self.worker else { return Vec::new() };
-        let unfit = |cause| {
-            warnings::not_stored(&format!("{cause:#}"), "correct that, then: systemctl restart muster")
-        };
-        let unshared = self.served.as_ref().and_then(HttpServer::failure).map(|cause| {
-            // Nobody may stop k3s for this.
-            let next = if HELD_BY_K3S.contains(&worker.settings.gossip_port) {
-                "everything else works. To copy backups, set another gossip-port on all machines within a few minutes"
-            } else {
-                "free the port, or set another gossip-port on all machines within a few minutes; tried again by itself"
-            };
-            Why::new(Rule::BackupNotShared, format!("other machines cannot fetch backups here: {cause}"), next)
-        });
-        let failed = self.heartbeat.output.peek(Clone::clone).into_iter().chain(warnings::of_backups(seen));
-        failed.chain(self.unfit.as_ref().map(unfit)).chain(unshared).collect()
+        let is_port_of_k3s = HELD_BY_K3S.contains(&worker.settings.gossip_port);
+        let unshared = self.served.as_ref().and_then(HttpServer::failure);
+        let faults = [
+            self.heartbeat.output.peek(Clone::clone),
+            self.unfit.as_ref().map(|cause| Fault::StoreUnusable(format!("{cause:#}"))),
+            unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
+        ];
+        faults.iter().flatten().map(Fault::why).chain(warnings::of_backups(seen)).collect()
     }
 
     pub(super) fn stop(&mut self) {

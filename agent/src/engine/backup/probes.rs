@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backup::store::{Store, StoreError};
+use crate::decide::Fault;
 use crate::engine::tasks::{Output, Sensor};
 use crate::founding::NewestBackup;
-use crate::types::{Known, Rule, Why};
+use crate::types::Known;
 
 /// How often a machine without a cluster asks the store.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
@@ -55,21 +56,19 @@ pub(super) struct Heartbeat(pub(super) Arc<Store>);
 
 impl Sensor for Heartbeat {
     /// Why the last write failed.
-    type Reading = Option<Why>;
+    type Reading = Option<Fault>;
 
-    async fn read(&mut self, output: &Output<Option<Why>>) -> Duration {
+    async fn read(&mut self, output: &Output<Option<Fault>>) -> Duration {
         let Err(cause) = self.0.write_heartbeat().await else {
             output.publish(None);
             return HEARTBEAT_INTERVAL;
         };
-        let detail = format!("this server could not write to the store that the cluster runs: {cause}");
-        let next = "fix the cause soon: new machines that reach no server restore the cluster next to this one \
-                    after 5 minutes without such a mark; tried again every 5 seconds";
-        let why = Why::new(Rule::BackupNotStored, detail, next);
-        if output.peek(|last| last.as_ref() != Some(&why)) {
+        let fault = Fault::HeartbeatFailed(cause.to_string());
+        if output.peek(|last| last.as_ref() != Some(&fault)) {
+            let why = fault.why();
             tracing::warn!(rule = %why.rule, "{}", why.detail);
         }
-        output.publish(Some(why));
+        output.publish(Some(fault));
         HEARTBEAT_RETRY_DELAY
     }
 }

@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use crate::config::Settings;
+use crate::decide::Fault;
 use crate::edge::fs;
 use crate::gossip::{Peer, PeerView};
 use crate::host::{Tree, container};
 use crate::identity::hashes::{UniqueFact, tells_nothing};
 use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
-use crate::types::{Rule, Why};
+use crate::types::Why;
 
 /// This machine's identity hashes, and the duplicates that were already reported.
 pub(crate) struct Duplicates {
@@ -61,28 +62,8 @@ fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
     let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
-    let reason = |(what, names): (UniqueFact, Vec<&str>)| {
-        let with = names.join(", ");
-        match what {
-            UniqueFact::MachineId => Why::new(
-                Rule::MachineIdShared,
-                format!(
-                    "this machine has the same machine-id as {with}: one was copied from the other, or both from one image"
-                ),
-                "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
-            ),
-            UniqueFact::ProductUuid => Why::new(
-                Rule::ProductUuidShared,
-                format!("this machine has the same hardware UUID as {with}"),
-                "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing \
-                 else is needed",
-            ),
-            UniqueFact::HardwareAddress => Why::new(
-                Rule::HardwareAddressShared,
-                format!("this machine has the same hardware address as {with}"),
-                "give each machine one of its own: otherwise they lose packets in a common network",
-            ),
-        }
+    let reason = |(fact, names): (UniqueFact, Vec<&str>)| {
+        Fault::Shared { fact, with: names.into_iter().map(str::to_owned).collect() }.why()
     };
     shared.into_iter().map(reason).collect()
 }

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::tasks::{Job, Probe};
 use crate::config::{Limits, Settings};
 use crate::decide::HostSeen;
+use crate::decide::Obstacle;
 use crate::edge::clock;
 use crate::gossip::PeerView;
 use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
@@ -47,7 +48,7 @@ pub(super) struct Host {
 struct Pass {
     seen: HostSeen,
     /// The faults that block nothing here.
-    warnings: Vec<Why>,
+    tolerated: Vec<Obstacle>,
     /// Whether the kubelet of that release would refuse this host's cgroups.
     has_old_cgroups: bool,
     wanted: HostWanted,
@@ -144,7 +145,8 @@ impl Host {
     /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
     pub(super) fn warnings(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| host::shortcomings(seen, &self.limits));
-        let mut warnings = [self.last.warnings.clone(), own.unwrap_or_default()].concat();
+        let mut warnings =
+            Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
         self.repairs.output.peek(|repairs| warnings.extend_from_slice(repairs));
         warnings
@@ -152,10 +154,10 @@ impl Host {
 
     /// Whether a pass is due: something is wrong, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
-        let Pass { seen, warnings, ended, .. } = &self.last;
+        let Pass { seen, tolerated, ended, .. } = &self.last;
         let blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
         let pause = if blocked { HOST_INTERVAL } else { HOST_SLOW_INTERVAL };
-        let faulty = blocked || !warnings.is_empty();
+        let faulty = blocked || !tolerated.is_empty();
         let due = faulty && now.saturating_sub(*ended) >= pause || !self.last.is_for(release);
         seen.prepared && due && !self.job.runs()
     }
@@ -176,29 +178,34 @@ impl Host {
     }
 }
 
+fn obstacle(finding: &host::HostFinding) -> Obstacle {
+    let Why { detail, next, .. } = &finding.why;
+    Obstacle::Requirement { row: finding.row.clone(), found: detail.to_string(), fix: next.to_string() }
+}
+
 /// The plan's findings by what they block.
-fn judged(plan: &HostPlan, warnings: Vec<Why>) -> Pass {
+fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
     let of = |blocks| {
         let findings = plan.findings.iter().filter(move |finding| finding.blocks == blocks);
-        findings.map(|finding| finding.why.clone()).collect()
+        findings.map(obstacle).collect()
     };
     let finding = |row: &str| plan.findings.iter().find(|one| one.row == row);
     let seen = HostSeen {
         prepared: true,
         blocks_all: of(Blocks::Everything),
         blocks_server: of(Blocks::Server),
-        firewall: finding("firewall").map(|one| one.why.clone()).filter(|why| !warnings.contains(why)),
+        firewall: finding("firewall").map(obstacle).filter(|one| !tolerated.contains(one)),
         ..HostSeen::default()
     };
     let has_old_cgroups =
         finding("cgroup.version").is_some_and(|one| one.verdict == host::HostVerdict::Missing);
-    Pass { seen, warnings, has_old_cgroups, ..Pass::default() }
+    Pass { seen, tolerated, has_old_cgroups, ..Pass::default() }
 }
 
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
 /// a new machine out; a firewall that the settings ask to open and that Muster cannot open; and files without
 /// which an agent is no spare.
-fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
+fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
@@ -206,7 +213,7 @@ fn warnings(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
             || finding.row == "server-files";
         shown && finding.verdict == host::HostVerdict::Missing
     };
-    plan.findings.iter().filter(is_reported).map(|finding| finding.why.clone()).collect()
+    plan.findings.iter().filter(is_reported).map(obstacle).collect()
 }
 
 async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
@@ -216,17 +223,15 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
             }
-            judged(&prepared.plan, warnings(&prepared.plan, wanted))
+            judged(&prepared.plan, tolerated(&prepared.plan, wanted))
         }
         // A journal that cannot be read stops changes of the host, and nothing else on a member.
         Err(error) if wanted.k3s_runs => {
             let plan = host::plan(&host::probe_as(machine.tree(), machine.scope()), wanted);
-            let next = "nothing is changed on this host until it can be read; k3s keeps running";
-            judged(&plan, vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)])
+            judged(&plan, vec![Obstacle::HostUnchecked { cause: chain(&error), k3s_runs: true }])
         }
         Err(error) => {
-            let next = "nothing runs here until the host has been checked; tried again";
-            let blocks_all = vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)];
+            let blocks_all = vec![Obstacle::HostUnchecked { cause: chain(&error), k3s_runs: false }];
             Pass { seen: HostSeen { prepared: true, blocks_all, ..HostSeen::default() }, ..Pass::default() }
         }
     }
@@ -324,9 +329,9 @@ mod tests {
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = host::plan(&facts, &wanted);
-            let Pass { seen, warnings, .. } = judged(&plan, warnings(&plan, &wanted));
-            let is = |why: &Why| why.rule == "host.cgroup.controllers";
-            assert_eq!((seen.blocks_all.iter().any(is), warnings.iter().any(is)), (blocked, told));
+            let Pass { seen, tolerated, .. } = judged(&plan, tolerated(&plan, &wanted));
+            let is = |one: &Obstacle| one.why().rule == "host.cgroup.controllers";
+            assert_eq!((seen.blocks_all.iter().any(is), tolerated.iter().any(is)), (blocked, told));
         }
     }
 
@@ -341,8 +346,8 @@ mod tests {
         let facts = host::probe_as(&host::Tree::new(tree.path()), host::Scope::Live);
         for open_firewall in [false, true] {
             let wanted = HostWanted { open_firewall, ..HostWanted::default() };
-            let shown = warnings(&host::plan(&facts, &wanted), &wanted);
-            assert_eq!(shown.iter().any(|why| why.rule == "host.firewall"), open_firewall);
+            let shown = tolerated(&host::plan(&facts, &wanted), &wanted);
+            assert_eq!(shown.iter().any(|one| one.why().rule == "host.firewall"), open_firewall);
         }
     }
 }

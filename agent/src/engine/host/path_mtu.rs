@@ -29,12 +29,12 @@ const PEERS_PER_ROUND: usize = 8;
 /// The paths that are too narrow, by peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NarrowPaths {
-    narrow: BTreeMap<IpAddr, Why>,
+    narrow: BTreeMap<IpAddr, PathSeen>,
 }
 
 impl NarrowPaths {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Why> {
-        self.narrow.values().cloned()
+        self.narrow.values().filter_map(host::narrow)
     }
 
     /// Records new measurements and forgets peers that are gone. Returns true if the warnings changed.
@@ -45,10 +45,10 @@ impl NarrowPaths {
             let Ok(peer) = path.peer.parse() else { continue };
             match host::narrow(path) {
                 Some(why) => {
-                    if before.get(&peer) != Some(&why) {
+                    if before.get(&peer) != Some(path) {
                         tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
                     }
-                    self.narrow.insert(peer, why);
+                    self.narrow.insert(peer, path.clone());
                 }
                 // An unknown path MTU is no fault, as with every other measurement.
                 None => drop(self.narrow.remove(&peer)),

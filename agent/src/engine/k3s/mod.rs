@@ -22,6 +22,7 @@ use super::upgrade::images::Images;
 use crate::config::{K3sSettings, Settings};
 use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
 use crate::decide::release::{OwnRelease, choose, requested};
+use crate::decide::{Fault, Obstacle};
 use crate::edge::http::Http;
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
@@ -48,7 +49,7 @@ use crate::k3s::service::last_run::{LastRun, Reading, log_identity};
 use crate::k3s::step::Release;
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
-use crate::types::{Known, Rule, Why};
+use crate::types::{Known, Why};
 
 pub(super) use seen::member;
 
@@ -312,7 +313,11 @@ impl K3s {
     }
 
     /// Before a cluster is known: a value in k3s's own files that Muster's settings lack.
-    pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
+    pub(super) fn blocks_founding(
+        &self,
+        record: &Record,
+        is_ours: &dyn Fn(&str) -> bool,
+    ) -> Option<Obstacle> {
         unsettled::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
@@ -351,12 +356,7 @@ impl K3s {
         let has = self
             .release()
             .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
-        let detail = format!("k3s.version is {named} on this machine, and its cluster has {has}");
-        Some(Why::new(
-            Rule::K3sVersionOverruled,
-            detail,
-            "nothing to do. To change the cluster: muster upgrade k3s",
-        ))
+        Some(Fault::VersionOverruled { named: named.to_owned(), cluster_has: has.to_owned() }.why())
     }
 
     /// Reads the certificates now and then: they change only when k3s restarts.

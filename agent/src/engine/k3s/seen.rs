@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::K3s;
-use crate::decide::gate::may_start;
+use crate::decide::gate::{last_refusal, may_start};
 use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
+use crate::decide::{Fault, Obstacle};
 use crate::edge::fs::any_there;
 use crate::edge::systemd::UnitState;
 use crate::k3s::Paths;
@@ -50,7 +51,7 @@ impl K3s {
     pub(crate) fn report_foreign_k3s(&self, record: &Record, host: &mut HostSeen) {
         let unknown = record.data == Data::None && host.blocks_all.is_empty();
         let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
-        host.blocks_all.extend(found.map(stranger));
+        host.blocks_all.extend(found.map(Obstacle::ForeignK3s));
     }
 }
 
@@ -165,29 +166,15 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let role = ledger.role?;
     facts.unit(role).yes().filter(|unit| unit.was_gated() && unit.is_down())?;
     let asked = may_start(role, &gate_facts(paths, Known::Yes(ledger)), &paths.data_dir);
-    let (detail, next) = ("the gate refused the last start", "started again by itself; journalctl -u k3s");
-    Some(asked.err().unwrap_or_else(|| Why::new(Rule::GateRefused, detail, next)))
-}
-
-/// The reason for a k3s that Muster does not know. Somebody may depend on it, so Muster leaves it alone and
-/// the advice does no harm.
-fn stranger(words: String) -> Why {
-    let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that cluster: muster adopt. Or leave this machine out of \
-                the group (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
-    Why::new(Rule::ForeignK3s, words, next)
+    Some(last_refusal(asked))
 }
 
 /// Variables for k3s that Muster decides, in files that its service reads.
 pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
     let files = facts.foreign.yes().into_iter().flatten();
-    files.filter(|file| file.kind == ForeignKind::Environment).map(|file| {
-        let detail = format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", "));
-        Why::new(
-            Rule::K3sVariableIgnored,
-            detail,
-            "Muster decides it; remove the line, or set the key of that name in muster.toml",
-        )
-    })
+    files
+        .filter(|file| file.kind == ForeignKind::Environment)
+        .map(|file| Fault::VariablesIgnored(file.clone()).why())
 }
 
 /// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::decide::Act;
+use crate::decide::Fault;
 use crate::decide::heal::{Judged, Verdict};
 use crate::engine::Report;
 use crate::report::decisions::chain::Entry;
@@ -14,7 +15,7 @@ use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
 use crate::report::history::{History, SHOWN, StatusEvent};
 use crate::report::{Status, StatusDecisions};
-use crate::types::{Rule, Why, chain};
+use crate::types::{Why, chain};
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -160,13 +161,8 @@ impl Decisions {
 
     /// Why the log cannot be written, if it cannot.
     pub(crate) fn why(&self) -> Option<Why> {
-        let cause = self.failing.as_ref()?;
-        let detail = format!("{} decisions may not have been written: {cause}", self.lost);
-        let next = format!(
-            "make {} writable; tried again every minute",
-            self.directory.join(files::NEWER).display()
-        );
-        Some(Why::new(Rule::DecisionLogUnwritable, detail, next))
+        let (cause, path) = (self.failing.clone()?, self.directory.join(files::NEWER));
+        Some(Fault::DecisionsLost { count: self.lost, path, cause }.why())
     }
 }
 

@@ -9,12 +9,13 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
 
 use super::page;
+use crate::decide::Fault;
 use crate::edge::clock;
 use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
 use crate::report::decisions::chain::Entry;
 use crate::report::findings::{FindingContext, findings};
 use crate::report::{Status, metrics};
-use crate::types::{Rule, Why};
+use crate::types::Why;
 
 const PATH: &str = "/metrics";
 
@@ -72,8 +73,7 @@ impl Metrics {
     /// Why the metrics are not served, if they should be.
     pub(crate) fn why(&self) -> Option<Why> {
         let (_, served) = self.served.as_ref()?;
-        let next = "free the port, or set metrics-listen; tried again by itself";
-        Some(Why::new(Rule::MetricsNotServed, served.failure()?, next))
+        Some(Fault::MetricsNotServed(served.failure()?).why())
     }
 }
 

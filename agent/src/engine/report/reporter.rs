@@ -10,6 +10,7 @@ use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
 use crate::config::ConfigWatcher;
+use crate::decide::Fault;
 use crate::decide::Observed;
 use crate::edge::{clock, fs};
 use crate::engine::Real;
@@ -19,7 +20,7 @@ use crate::ledger::{Data, Record};
 use crate::report::discarded::{self, Discarded, DiscardedDir};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Status, Timeline, status};
-use crate::types::{Phase, Rule, Why, lock};
+use crate::types::{Phase, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -120,14 +121,7 @@ const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
     let (path, own) = UNIT;
     found.filter(|found| *found != own)?;
-    let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
-    let next = if packaged {
-        "it hides the one that came with Muster: delete it, then systemctl daemon-reload and systemctl \
-         restart muster; k3s keeps running"
-    } else {
-        "run muster up: it installs the unit; k3s keeps running"
-    };
-    Some(Why::new(Rule::UnitOfAnotherVersion, detail, next))
+    Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged }.why())
 }
 
 /// How often the size of discarded data is measured.
@@ -162,12 +156,7 @@ impl DiscardedSize {
 }
 
 fn discarded_warning(seen: &Discarded) -> Option<Why> {
-    let detail = format!(
-        "{} of data that was moved aside, more than is in use",
-        discarded::words(seen.count, seen.bytes)
-    );
-    let next = "look with muster discarded; muster discarded --remove --yes deletes all but the newest";
-    seen.is_large().then(|| Why::new(Rule::DiscardedData, detail, next))
+    seen.is_large().then(|| Fault::MuchDiscarded { amount: discarded::words(seen.count, seen.bytes) }.why())
 }
 
 impl Real {

@@ -9,12 +9,13 @@ use tokio::sync::{Notify, watch};
 
 use super::fetch::INSTALL_LOCK;
 use crate::config::K3sSettings;
+use crate::decide::Fault;
 use crate::engine::tasks::Job;
 use crate::k3s::Paths;
 use crate::k3s::release::Arch;
 use crate::k3s::release::archive;
 use crate::k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
-use crate::types::{Rule, Why};
+use crate::types::Why;
 
 /// The time between two attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -90,13 +91,7 @@ impl Images {
 
     pub(crate) fn why(&self) -> Option<Why> {
         let (release, (_, cause)) = self.lacks.as_ref().zip(self.failed.as_ref())?;
-        let detail =
-            format!("this machine has k3s's images in an archive, and none for {release}: {cause:#}");
-        let next = format!(
-            "put the release's archive next to its binary, and list it in the checksum file there. Or put it into agent/images in k3s's \
-             data directory, with {release} in its name. If this machine can pull images, delete the old archive there"
-        );
-        Some(Why::new(Rule::K3sImagesMissing, detail, next))
+        Some(Fault::ImagesMissing { release: release.clone(), cause: format!("{cause:#}") }.why())
     }
 }
 

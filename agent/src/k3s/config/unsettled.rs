@@ -10,10 +10,11 @@ use super::extra_files::{extra_config_files, text_for_k3s, variables};
 use super::own::users_file;
 use super::render::is_musters_service;
 use crate::config::{K3sSettings, Unsettled, is_permanent, plain_key, refused_k3s_keys, unsettled};
+use crate::decide::Obstacle;
 use crate::k3s::facts::{ForeignKind, critical_keys_of};
 use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
-use crate::types::{Known, Rule, Why, url_host};
+use crate::types::{Known, url_host};
 
 /// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own;
 /// another installer's service is about to be replaced; and a file that names a server may mean another
@@ -24,16 +25,12 @@ pub fn blocks_founding(
     settings: &K3sSettings,
     paths: &Paths,
     is_ours: &dyn Fn(&str) -> bool,
-) -> Option<Why> {
+) -> Option<Obstacle> {
     let begun = |record: &Record| record.certificate.is_some() || record.data != Data::None;
     if record.is_some_and(begun) {
         return None;
     }
-    let unread = |what: String| {
-        let next = "correct that file, or remove it. Until then no cluster is \
-                    created, because the file may set its networks";
-        Some(Why::new(Rule::K3sConfigUnsettled, what, next))
-    };
+    let unread = |cause| Some(Obstacle::K3sFileUnreadable(cause));
     let mut found = Vec::new();
     let mut look = |path: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
         let all = unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours));
@@ -89,21 +86,17 @@ pub fn blocks_founding(
     }
     elsewhere.retain(|(_, keys, _)| !keys.is_empty());
     removed.retain(|(_, keys)| !keys.is_empty());
-    let mut by_file: BTreeMap<&Path, BTreeSet<&str>> = BTreeMap::new();
+    let mut by_file: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
     for (path, one) in &found {
-        by_file.entry(path).or_default().insert(&one.key);
+        by_file.entry(path.clone()).or_default().insert(one.key.clone());
     }
     let moved = elsewhere.iter().map(|(path, keys, _)| (path, keys));
     for (path, keys) in moved.chain(removed.iter().map(|(path, keys)| (path, keys))) {
-        by_file.entry(path).or_default().extend(keys.iter().map(String::as_str));
+        by_file.entry(path.clone()).or_default().extend(keys.iter().cloned());
     }
     if by_file.is_empty() {
         return None;
     }
-    let sets = by_file
-        .into_iter()
-        .map(|(path, keys)| format!("{} sets {}", path.display(), Vec::from_iter(keys).join(", ")));
-    let detail = format!("{}, which Muster cannot take from there", sets.collect::<Vec<_>>().join("; "));
     let lines: Vec<&str> = found.iter().filter_map(|(_, one)| one.line.as_deref().ok()).collect();
     let cannot = found.iter().filter_map(|(path, one)| Some((path, &one.key, one.line.as_ref().err()?)));
     let mut steps: Vec<String> =
@@ -125,10 +118,8 @@ pub fn blocks_founding(
     if lines.iter().any(|line| line.starts_with("datastore")) {
         steps.push("put the database's password into the file that it names, with mode 0600".to_owned());
     }
-    let for_life = found.iter().any(|(_, one)| is_permanent(&one.key));
-    let reason = if for_life { ", because a cluster keeps this for life" } else { "" };
-    let next = format!("{}. Until then no cluster is created{reason}", steps.join("; "));
-    Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
+    let are_permanent = found.iter().any(|(_, one)| is_permanent(&one.key));
+    Some(Obstacle::K3sKeys { by_file, fixes: steps, are_permanent })
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
@@ -189,17 +180,26 @@ mod tests {
     use crate::database::{DatabaseKind, DatabaseTrust};
     use crate::k3s::testing::settings;
 
+    fn reason(
+        record: Option<&Record>,
+        settings: &K3sSettings,
+        paths: &Paths,
+        is_ours: &dyn Fn(&str) -> bool,
+    ) -> Option<crate::types::Why> {
+        blocks_founding(record, settings, paths, is_ours).map(|obstacle| obstacle.why())
+    }
+
     #[test]
     fn networks_and_components_in_k3s_own_files_block_nothing() {
         let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\nno-deploy: [servicelb]\n");
         write(&paths, "etc/rancher/k3s/config.yaml.d/10-net.yaml", "flannel-backend: host-gw\n");
-        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| false), None);
+        assert_eq!(reason(None, &settings(), &paths, &|_| false), None);
     }
 
     #[test]
     fn a_database_blocks_only_a_new_cluster_and_has_one_advice() {
         let (_root, paths) = host("datastore-endpoint: postgres://k3s:hunter2@db/k3s\n");
-        let why = |record: Option<&Record>| blocks_founding(record, &settings(), &paths, &|_| false);
+        let why = |record: Option<&Record>| reason(record, &settings(), &paths, &|_| false);
         assert_eq!(why(Some(&Record::new("lab"))).unwrap().rule, "k3s-config-unsettled");
         assert_eq!(with_users_keys(&settings(), &paths).1, []);
         let member = Record { data: Data::Discarding { reason: String::new() }, ..Record::new("lab") };
@@ -222,14 +222,8 @@ mod tests {
             client: None,
             backup_within: std::time::Duration::ZERO,
         });
-        let why = || {
-            blocks_founding(
-                None,
-                &K3sSettings { datastore: datastore.clone(), ..settings() },
-                &paths,
-                &|_| false,
-            )
-        };
+        let why =
+            || reason(None, &K3sSettings { datastore: datastore.clone(), ..settings() }, &paths, &|_| false);
         assert_eq!(why(), None);
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", other);
         assert!(why().is_some());
@@ -243,7 +237,7 @@ mod tests {
             "etc/rancher/k3s/config.yaml.d/10.yaml",
             "token: hunter2\nserver: https://10.0.0.1:6443\n",
         );
-        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
+        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
         assert!(told.next.starts_with("remove server, token from"), "{told:?}");
     }
 
@@ -253,7 +247,7 @@ mod tests {
         let text =
             "K3S_DATASTORE_ENDPOINT='postgres://k3s:hunter2@db:5432/k3s' # ours\nK3S_DATA_DIR=/srv/k3s\n";
         write(&paths, "etc/default/k3s", text);
-        let told = blocks_founding(None, &settings(), &paths, &|_| false).unwrap();
+        let told = reason(None, &settings(), &paths, &|_| false).unwrap();
         assert!(told.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{told:?}");
         assert!(told.next.contains("database = \"k3s\""), "{told:?}");
         assert!(!format!("{told:?}").contains("hunter2"));
@@ -262,7 +256,7 @@ mod tests {
     #[test]
     fn a_server_to_join_stops_a_founding_unless_it_is_of_this_group() {
         let (_root, paths) = host("server: https://10.9.9.9:6443\ndebug: true\n");
-        let why = || blocks_founding(None, &settings(), &paths, &|host| host == "10.0.0.1");
+        let why = || reason(None, &settings(), &paths, &|host| host == "10.0.0.1");
         let told = why().unwrap();
         assert!(told.next.contains("take server out of") && told.next.contains("config.yaml"), "{told:?}");
         write(&paths, "etc/rancher/k3s/config.yaml", "server: https://10.0.0.1:6443\n");
@@ -276,12 +270,12 @@ mod tests {
         let (_root, paths) = host("debug: true\n");
         let drop_in = "etc/rancher/k3s/config.yaml.d/10-node.yaml";
         write(&paths, drop_in, "node-name: k3s-m1\nkubelet-arg+: [max-pods=200]\n");
-        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
+        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
         assert!(told.next.contains("move node-name from") && !told.next.contains("kubelet-arg"), "{told:?}");
         assert!(!told.next.contains("for life"), "{told:?}");
         write(&paths, drop_in, "kubelet-arg+: [max-pods=200]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", "node-name: k3s-m1\n");
-        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| true), None);
+        assert_eq!(reason(None, &settings(), &paths, &|_| true), None);
     }
 
     #[test]
@@ -290,7 +284,7 @@ mod tests {
         let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--cluster-init' \\\n\t'--cluster-cidr=10.52.0.0/16' \\\n\
                     \t'--kubelet-arg' \\\n\t'max-pods=200' \\\n\t'--token' \\\n\t'hunter2' \\\n";
         write(&paths, "etc/systemd/system/k3s.service", unit);
-        let told = blocks_founding(None, &settings(), &paths, &|_| true).unwrap();
+        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
         assert!(told.next.contains("k3s = { cluster-cidr = \"10.52.0.0/16\" }"), "{told:?}");
         assert!(told.next.contains("move kubelet-arg from"), "{told:?}");
         assert!(
@@ -299,12 +293,8 @@ mod tests {
         );
         let obeyed = K3sSettings { cluster_cidr: "10.52.0.0/16".into(), ..settings() };
         write(&paths, "etc/rancher/k3s/config.yaml", "kubelet-arg: [max-pods=200]\n");
-        assert_eq!(
-            blocks_founding(None, &obeyed, &paths, &|_| true),
-            None,
-            "whoever obeyed may leave that file"
-        );
+        assert_eq!(reason(None, &obeyed, &paths, &|_| true), None, "whoever obeyed may leave that file");
         write(&paths, "etc/systemd/system/k3s.service", "ExecStart=k3s server '--cluster-init'\n");
-        assert_eq!(blocks_founding(None, &settings(), &paths, &|_| true), None);
+        assert_eq!(reason(None, &settings(), &paths, &|_| true), None);
     }
 }

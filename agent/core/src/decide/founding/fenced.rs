@@ -142,7 +142,7 @@ fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<Says> {
 }
 
 fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<Says> {
-    stays_out(Phase::Parked, seen.host.blocks_server.first()?.clone())
+    stays_out(Phase::Parked, seen.host.blocks_server.first()?.why())
 }
 
 fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<Says> {

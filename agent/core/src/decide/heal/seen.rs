@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Stage;
+use crate::decide::Fault;
 use crate::decide::adoption::AdoptionSeen;
 use crate::decide::pause::PauseSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
@@ -310,8 +311,9 @@ pub struct Requests {
     pub recover: Option<RecoverRequest>,
     pub fold: Option<FoldRequest>,
     pub drill: Option<super::Hold>,
-    /// A request that cannot be read, and is not carried out.
-    pub unread: Option<Why>,
+    /// A request to recover or fold that cannot be read, and is not carried out.
+    pub unread: Option<Fault>,
+    pub unread_leave: Option<Fault>,
 }
 
 /// The progress of a recovery or a restore on this machine.

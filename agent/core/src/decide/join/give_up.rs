@@ -71,7 +71,8 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
 
 /// Why no server may run here, if there is a reason.
 pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
-    seen.host.blocks_server.first().cloned().or_else(|| gave_up(seen)).or_else(|| failing_disk(seen))
+    let obstacle = seen.host.blocks_server.first().map(|obstacle| obstacle.why());
+    obstacle.or_else(|| gave_up(seen)).or_else(|| failing_disk(seen))
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ const RECOVERING: &[RecoveryRule] = &[
     // Only notes are left.
     heard::judge,
     heard::disputed,
-    |seen, _| seen.heal.requests.unread.clone().map(Says::Note),
+    |seen, _| seen.heal.requests.unread.as_ref().map(|fault| Says::Note(fault.why())),
 ];
 
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {

@@ -142,7 +142,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
         record(&mut seen).data = data.clone();
         record(&mut seen).recovery = known;
         // This also takes precedence over parking.
-        seen.host.blocks_all = vec![Why::new(Rule::NoDefaultRoute, "", "")];
+        seen.host.blocks_all = vec![unmet("route")];
         says(&mut seen, 2, recovery(2, 2), &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), "recovery-heard", "{data:?}");

@@ -489,7 +489,7 @@ fn an_ordered_agent_changes_its_role_and_stops_the_old_one_first() {
     let (mut stays, _) = (seen.clone(), ());
     record(&mut stays).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
     assert!(decide(&stays, &settings(&[("MUSTER_ROLE", "agent")])).commit.is_none());
-    stays.host.blocks_server = vec![Why::named("memory", "too little", "")];
+    stays.host.blocks_server = vec![crate::decide::tests::unmet("memory")];
     assert_eq!(rule(&decide(&stays, &ours)), "host-unfit-for-server");
 }
 

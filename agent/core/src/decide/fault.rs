@@ -1,0 +1,183 @@
+//! The faults that the agent's tasks find on this machine, and the warning for each. None blocks k3s.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use crate::identity::hashes::UniqueFact;
+use crate::k3s::facts::Foreign;
+use crate::types::{Rule, Unread, Why};
+
+/// A lone `String` is the cause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[rustfmt::skip]
+pub enum Fault {
+    RequestUnreadable { unread: Unread, advice: &'static str },
+    StateFileUnreadable { unread: Unread, advice: &'static str },
+    UnitOfAnotherVersion { path: &'static str, is_packaged: bool },
+    MuchDiscarded { amount: String },
+    TaskFailed { place: String },
+    MetricsNotServed(String),
+    DecisionsLost { count: u64, path: PathBuf, cause: String },
+    Shared { fact: UniqueFact, with: Vec<String> },
+    /// Each is an interface with its address.
+    PodsByOtherInterface { used: (String, IpAddr), own: (String, IpAddr) },
+    VariablesIgnored(Foreign),
+    VersionOverruled { named: String, cluster_has: String },
+    ImagesMissing { release: String, cause: String },
+    StoreUnusable(String),
+    HeartbeatFailed(String),
+    BackupsNotShared { cause: String, is_port_of_k3s: bool },
+    BalancerPortTaken(String),
+    ProgramFailed { name: &'static str, cause: String },
+    ProgramFileNotWritten(String),
+    ProgramFileForeign { name: &'static str, file: &'static str },
+    AddressTaken { by: String, advice: &'static str },
+    AddressNotAssigned { address: IpAddr, cause: String },
+    AddressNotAnnounced { address: IpAddr, cause: String },
+}
+
+impl Fault {
+    pub fn why(&self) -> Why {
+        match self {
+            Self::RequestUnreadable { unread, advice } => Why::new(
+                Rule::RequestUnreadable,
+                format!("the request in {} cannot be read: {}", unread.what, unread.cause),
+                *advice,
+            ),
+            Self::StateFileUnreadable { unread, advice } => Why::new(
+                Rule::StateFileUnreadable,
+                unread.to_string(),
+                format!("put a good copy back, or delete the file: {advice}"),
+            ),
+            Self::UnitOfAnotherVersion { path, is_packaged } => {
+                let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
+                let next = if *is_packaged {
+                    "it hides the one that came with Muster: delete it, then systemctl daemon-reload and systemctl \
+                     restart muster; k3s keeps running"
+                } else {
+                    "run muster up: it installs the unit; k3s keeps running"
+                };
+                Why::new(Rule::UnitOfAnotherVersion, detail, next)
+            }
+            Self::MuchDiscarded { amount } => Why::new(
+                Rule::DiscardedData,
+                format!("{amount} of data that was moved aside, more than is in use"),
+                "look with muster discarded; muster discarded --remove --yes deletes all but the newest",
+            ),
+            Self::TaskFailed { place } => Why::new(
+                Rule::TaskFailed,
+                format!("a background task of Muster failed at {place}"),
+                "this is a bug: please report it, with journalctl -u muster. Then run systemctl restart muster",
+            ),
+            Self::MetricsNotServed(cause) => {
+                let next = "free the port, or set metrics-listen; tried again by itself";
+                Why::new(Rule::MetricsNotServed, cause.clone(), next)
+            }
+            Self::DecisionsLost { count, path, cause } => Why::new(
+                Rule::DecisionLogUnwritable,
+                format!("{count} decisions may not have been written: {cause}"),
+                format!("make {} writable; tried again every minute", path.display()),
+            ),
+            Self::Shared { fact, with } => shared(*fact, &with.join(", ")),
+            Self::PodsByOtherInterface { used: (by, used), own: (wanted, address) } => {
+                let detail = format!(
+                    "pods' packets to other machines leave by {by} ({used}), and this node's address is on {wanted} ({address}). The cluster was created that way by version 0.1.0 or another installer, and its new machines do the same"
+                );
+                let next = "to change it, name the interface as flannel-iface in k3s.server-config and k3s.agent-config on every machine and restart \
+                            k3s on all: pods on changed and unchanged machines do not reach each other";
+                Why::new(Rule::PodsByOtherInterface, detail, next)
+            }
+            Self::VariablesIgnored(file) => Why::new(
+                Rule::K3sVariableIgnored,
+                format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", ")),
+                "Muster decides it; remove the line, or set the key of that name in muster.toml",
+            ),
+            Self::VersionOverruled { named, cluster_has } => Why::new(
+                Rule::K3sVersionOverruled,
+                format!("k3s.version is {named} on this machine, and its cluster has {cluster_has}"),
+                "nothing to do. To change the cluster: muster upgrade k3s",
+            ),
+            Self::ImagesMissing { release, cause } => {
+                let detail =
+                    format!("this machine has k3s's images in an archive, and none for {release}: {cause}");
+                let next = format!(
+                    "put the release's archive next to its binary, and list it in the checksum file there. Or put it into agent/images in k3s's \
+                     data directory, with {release} in its name. If this machine can pull images, delete the old archive there"
+                );
+                Why::new(Rule::K3sImagesMissing, detail, next)
+            }
+            Self::StoreUnusable(cause) => {
+                super::warnings::not_stored(cause, "correct that, then: systemctl restart muster")
+            }
+            Self::HeartbeatFailed(cause) => Why::new(
+                Rule::BackupNotStored,
+                format!("this server could not write to the store that the cluster runs: {cause}"),
+                "fix the cause soon: new machines that reach no server restore the cluster next to this one \
+                 after 5 minutes without such a mark; tried again every 5 seconds",
+            ),
+            Self::BackupsNotShared { cause, is_port_of_k3s } => {
+                // Nobody may stop k3s for this.
+                let next = if *is_port_of_k3s {
+                    "everything else works. To copy backups, set another gossip-port on all machines within a few minutes"
+                } else {
+                    "free the port, or set another gossip-port on all machines within a few minutes; tried again by itself"
+                };
+                let detail = format!("other machines cannot fetch backups here: {cause}");
+                Why::new(Rule::BackupNotShared, detail, next)
+            }
+            Self::BalancerPortTaken(cause) => {
+                let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
+                Why::new(Rule::BalancerPortTaken, cause.clone(), next)
+            }
+            Self::ProgramFailed { name, cause } => Why::new(
+                Rule::BalancerProgramFailed,
+                cause.clone(),
+                format!("fix what is named; Muster tries again by itself. To see more: journalctl -u {name}"),
+            ),
+            Self::ProgramFileNotWritten(cause) => {
+                let next = "fix what is named; Muster tries again by itself";
+                Why::new(Rule::BalancerProgramFailed, cause.clone(), next)
+            }
+            Self::ProgramFileForeign { name, file } => Why::new(
+                Rule::BalancerFileKept,
+                format!("{file} has frontends or addresses that Muster did not write: it is left alone"),
+                format!(
+                    "move what it serves to another machine and remove the file, or set balancer.engine = \"muster\" and stop {name}"
+                ),
+            ),
+            Self::AddressTaken { by, advice } => Why::new(Rule::FloatingAddressTaken, by.clone(), *advice),
+            Self::AddressNotAssigned { address, cause } => Why::new(
+                Rule::FloatingAddressFailed,
+                format!("this machine cannot take {address}: {cause}"),
+                "set an address in the network of the nodes",
+            ),
+            Self::AddressNotAnnounced { address, cause } => Why::new(
+                Rule::FloatingAddressFailed,
+                format!("cannot announce to the network that {address} is here: {cause}"),
+                "run muster up: it installs this version's unit, which allows that",
+            ),
+        }
+    }
+}
+
+fn shared(fact: UniqueFact, with: &str) -> Why {
+    match fact {
+        UniqueFact::MachineId => Why::new(
+            Rule::MachineIdShared,
+            format!(
+                "this machine has the same machine-id as {with}: one was copied from the other, or both from one image"
+            ),
+            "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
+        ),
+        UniqueFact::ProductUuid => Why::new(
+            Rule::ProductUuidShared,
+            format!("this machine has the same hardware UUID as {with}"),
+            "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing else is needed",
+        ),
+        UniqueFact::HardwareAddress => Why::new(
+            Rule::HardwareAddressShared,
+            format!("this machine has the same hardware address as {with}"),
+            "give each machine one of its own: otherwise they lose packets in a common network",
+        ),
+    }
+}
