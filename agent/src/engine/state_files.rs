@@ -125,6 +125,26 @@ mod tests {
     }
 
     #[test]
+    fn a_start_is_recorded_without_a_new_file_and_a_lost_record_is_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = server(root.path());
+        let record = started::FILE.path(&paths.state_dir);
+        // The file cannot be replaced, as on a full disk.
+        assert!(fs::overwrite_volatile(&record, b"{").unwrap());
+        fs::create_directory(&record.with_extension("json.damaged"), 0o700).unwrap();
+        fs::write_atomic(&paths.config(), config_text(&spec(250)).as_bytes(), 0o600).unwrap();
+        Started::note(&paths);
+        let mut kept = last_good::LastGood::load(&paths);
+        kept.note_written(&spec(250));
+        assert!(kept.untried().is_some(), "the new settings have their trial");
+        assert_eq!(Started::lost(&paths), None);
+
+        fs::remove(&record).unwrap();
+        assert!(kept.untried().is_none(), "k3s may run with other settings");
+        assert!(Started::lost(&paths).is_some_and(|why| why.detail.contains(started::FILE.name)));
+    }
+
+    #[test]
     fn a_changed_drop_in_waits_while_it_cannot_be_judged() {
         let root = tempfile::tempdir().unwrap();
         let paths = server(root.path());
