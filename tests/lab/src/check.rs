@@ -55,6 +55,8 @@ pub struct Invariants {
     wrong: BTreeMap<String, u32>,
     /// The voters in the last member list.
     voters: BTreeSet<String>,
+    /// The sample that had the last member list.
+    listed: u64,
     /// The sample in which each node last reported that it votes.
     voted: BTreeMap<String, u64>,
     /// When a node's status was written, by its own clock, and the sample in which that was new. A node that
@@ -105,7 +107,7 @@ impl Invariants {
         for (by, voters) in samples.iter().filter_map(|sample| Some((&sample.host, sample.voters.as_ref()?)))
         {
             let out: Vec<&str> = self.voters.difference(voters).map(String::as_str).collect();
-            let living = voters.iter().filter(|name| self.lives(name)).count();
+            let living = voters.iter().filter(|name| self.lived_at_last_list(name)).count();
             if !out.is_empty() && 2 * living <= voters.len() {
                 self.violations.insert(format!(
                     "{} left etcd, and {living} of the {} that {by} lists live",
@@ -114,11 +116,14 @@ impl Invariants {
                 ));
             }
             self.voters.clone_from(voters);
+            self.listed = self.looks;
         }
     }
 
-    fn lives(&self, name: &str) -> bool {
-        self.voted.get(name).is_some_and(|at| self.looks - at <= VOTED)
+    /// A removal follows the last list that had the member, and the next list can be much later: etcd's
+    /// leader may hang on its connection to the removed member for so long that it loses the election.
+    fn lived_at_last_list(&self, name: &str) -> bool {
+        self.voted.get(name).is_some_and(|at| self.listed <= at + VOTED)
     }
 
     /// While a majority votes, some API serves.

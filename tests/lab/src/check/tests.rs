@@ -119,11 +119,20 @@ fn a_member_that_goes_leaves_a_majority_that_lives() {
     invariants.observe(&all);
     let rest = servers(&[("a", true, true), ("b", true, true)]);
     for at in 0..=VOTED {
-        invariants.observe(&written(rest.clone(), at));
+        invariants.observe(&listing(written(rest.clone(), at), &["a", "b", "c"]));
     }
     invariants.observe(&listing(rest, &["a", "c"]));
-    let said: Vec<&String> = invariants.violations.iter().collect();
-    assert_eq!(said, ["b left etcd, and 1 of the 2 that a lists live"]);
+    let violations: Vec<&String> = invariants.violations.iter().collect();
+    assert_eq!(violations, ["b left etcd, and 1 of the 2 that a lists live"]);
+    // etcd elects a leader after the removal, and shows no list meanwhile.
+    let mut invariants = Invariants::default();
+    invariants.observe(&all);
+    let electing = servers(&[("a", false, false), ("b", false, false)]);
+    for at in 0..=2 * VOTED {
+        invariants.observe(&written(electing.clone(), at));
+    }
+    invariants.observe(&listing(electing, &["a", "b"]));
+    assert!(invariants.violations.is_empty(), "{:?}", invariants.violations);
     // A recovery starts a new list, which is not a removal.
     let mut recovering = servers(&[("a", false, false)]);
     let why = Why { rule: "recovering".into(), ..Why::default() };
@@ -135,7 +144,7 @@ fn a_member_that_goes_leaves_a_majority_that_lives() {
     for at in 1..=VOTED + 1 {
         let mut look = written(servers(&[("a", true, true), ("b", true, true)]), at);
         look.extend(servers(&[("c", true, true)]));
-        invariants.observe(&look);
+        invariants.observe(&listing(look, &["a", "b", "c"]));
     }
     invariants.observe(&listing(servers(&[("a", true, true), ("c", true, true)]), &["a", "c"]));
     assert_eq!(invariants.violations.len(), 1, "{:?}", invariants.violations);
