@@ -109,7 +109,7 @@ fn give(ctx: &Invocation, status: &Status, reason: &str, seconds: u64) -> anyhow
         .map(|order| order.number);
     let known = waiting.max(status.pause.as_ref().map(|pause| pause.number)).unwrap_or(0);
     let order = Pause::after(known, clock::wall_seconds(), cluster, own, reason, seconds);
-    requests::leave(&state_dir, &order)?;
+    requests::submit(&state_dir, &order)?;
     let (runtime, deadline) = (runtime()?, clock::since_boot() + DELIVERY_TIMEOUT);
     loop {
         let is_late = clock::since_boot() >= deadline;

@@ -109,7 +109,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
                 return Ok(FAILED);
             }
             server.back_up()?;
-            requests::leave(state_dir, &KeysRequest { from: from.clone() })?;
+            requests::submit(state_dir, &KeysRequest { from: from.clone() })?;
             from
         }
     };

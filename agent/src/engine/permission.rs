@@ -28,7 +28,7 @@ pub(crate) fn request_opening(
     let until_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
     let (restores, replaces) = restores.map_or((None, None), |(backup, replaces)| (Some(backup), replaces));
     let request = OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces };
-    requests::leave_for_this_boot(run_dir, &request)
+    requests::submit_for_this_boot(run_dir, &request)
 }
 
 /// Today's date in UTC, by the wall clock; unknown where that shows a day before this program was made.

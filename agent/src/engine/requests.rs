@@ -60,17 +60,17 @@ pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {
 }
 
 /// Saves an operator's request in the state directory, where it outlasts a reboot. A damaged one is moved aside.
-pub(crate) fn leave<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
+pub(crate) fn submit<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(R::FILE.replace(state_dir, request)?)
 }
 
-/// [`leave`] for the agent itself: it fails on a damaged file.
+/// [`submit`] for the service itself: it fails on a damaged file.
 pub(crate) fn save<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(R::FILE.write(state_dir, request)?)
 }
 
 /// Saves a request in the run directory, where it ends with this boot.
-pub(crate) fn leave_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> anyhow::Result<()> {
+pub(crate) fn submit_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(fs::write_volatile(&path::<R>(run_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
 
@@ -148,7 +148,7 @@ mod tests {
         let (state, request) = (tempfile::tempdir().unwrap(), LeaveRequest::new("old"));
         fs::write_atomic(&path::<LeaveRequest>(state.path()), b"{", 0o600).unwrap();
         assert!(save(state.path(), &request).is_err());
-        leave(state.path(), &request).unwrap();
+        submit(state.path(), &request).unwrap();
         assert_eq!(read(state.path()), Known::Yes(request));
         assert_eq!(fs::read(&state.path().join("leave.json.damaged")).unwrap().unwrap(), b"{");
     }

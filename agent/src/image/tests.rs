@@ -392,7 +392,7 @@ fn laid() -> impl Strategy<Value = (&'static str, Laid)> {
             &["", "../outside", "../../outside", "../../../../../../outside", ".", "OUTSIDE"][..],
         ),
     )
-        .prop_map(|(path, way)| match way {
+        .prop_map(|(path, change)| match change {
             "" => path.to_owned(),
             way => format!("{way}{path}"),
         });

@@ -16,7 +16,7 @@ use super::join::server::stable_server;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
 use super::ready::starting;
-use super::rules::{Case, Says};
+use super::rules::{Case, RuleResult};
 use super::{by_hand, heal, member, parked};
 use crate::config::Settings;
 use crate::founding::Certificate;
@@ -78,7 +78,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     Some(match adoption.step {
         Done => return hears_order(case, adoption),
         Watching => match parked::decide(seen, settings) {
-            Some(Says::Plan(plan)) => plan,
+            Some(RuleResult::Plan(plan)) => plan,
             _ => hears_order(case, adoption).unwrap_or_else(|| watches(case, adoption)),
         },
         Switching(switch) => switches(case, adoption, switch),

@@ -2,19 +2,19 @@
 
 use super::observed::Observed;
 use super::plan::{WAITING_TICK, waits};
-use super::rules::{Case, Says};
+use super::rules::{Case, RuleResult};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why};
 
 /// Plans no step at all: the person may be moving k3s's files, so missing data means nothing.
-pub(super) fn stays_stopped(case: &Case<'_>) -> Option<Says> {
+pub(super) fn stays_stopped(case: &Case<'_>) -> Option<RuleResult> {
     if !case.seen.k3s.stopped_by_hand {
         return None;
     }
     let next = format!("it stays stopped until you start it, or reboot: {}", start_command(case.role));
     let phase = if case.seen.record.served { Phase::Degraded } else { Phase::Joining };
     let why = Why::new(Rule::K3sStopped, "k3s was stopped by hand on this machine", next);
-    Says::plan(waits(phase, why, WAITING_TICK))
+    RuleResult::plan(waits(phase, why, WAITING_TICK))
 }
 
 /// The other machines on which k3s was stopped by hand.

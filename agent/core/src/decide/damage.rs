@@ -13,7 +13,7 @@ use super::heal::{is_spare, quorum_lost};
 use super::observed::Observed;
 use super::pause;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, discards};
-use super::rules::{Case, Says};
+use super::rules::{Case, RuleResult};
 use crate::backup::made_at;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::k3s::damage::DamagedFile;
@@ -46,7 +46,7 @@ fn phase(seen: &Observed) -> Phase {
 }
 
 /// Moves aside the files that k3s or Muster can make or fetch again. The next plan starts k3s.
-pub(super) fn replaces_files(case: &Case<'_>) -> Option<Says> {
+pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
     let (first, others) = seen.k3s.damage.files.split_first()?;
     // k3s takes its certificate authorities from etcd, so they stay while etcd is damaged.
@@ -59,14 +59,14 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<Says> {
         more => format!("{}, and {more} more files are damaged", describe(first)),
     };
     if let Some(next) = holds_back(seen) {
-        return Says::note(Why::new(Rule::FilesDamaged, detail, next));
+        return RuleResult::note(Why::new(Rule::FilesDamaged, detail, next));
     }
     let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
-    Says::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+    RuleResult::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
 }
 
 /// Restarts a k3s that accepts connections and answers none.
-pub(super) fn restarts_hung(case: &Case<'_>) -> Option<Says> {
+pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let hung = seen.age(seen.watch.hung_since);
     let doublings = seen.k3s.damage.recent_repairs.min(MOST_REPAIRS);
@@ -78,10 +78,10 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<Says> {
     }
     let detail = format!("k3s runs, and has not answered for {} s", hung.as_secs());
     if let Some(next) = holds_back(seen) {
-        return Says::note(Why::new(Rule::K3sHangs, detail, next));
+        return RuleResult::note(Why::new(Rule::K3sHangs, detail, next));
     }
     let why = Why::new(Rule::K3sHangs, detail, "Muster restarts it");
-    Says::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+    RuleResult::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
 }
 
 /// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
@@ -103,13 +103,13 @@ pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
 }
 
 /// Gives up a damaged member of etcd, and joins again under the same name.
-pub(super) fn rejoins(case: &Case<'_>) -> Option<Says> {
+pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let detail = of_etcd(seen)?;
     let next = match may_rejoin(case) {
         Ok(()) => {
             let then = "its data is moved aside, not deleted, and it joins again under the same name";
-            return Says::plan(repaired(case, discards(&seen.record, Rule::DataDamaged, detail, then)));
+            return RuleResult::plan(repaired(case, discards(&seen.record, Rule::DataDamaged, detail, then)));
         }
         Err(next) => next,
     };
@@ -119,11 +119,11 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<Says> {
     let why = Why::new(Rule::DataDamaged, detail, next);
     let mut plan = acts(Phase::Degraded, why, start.into_iter().chain(ask), WAITING_TICK);
     plan.why.extend(quorum_lost(seen));
-    Says::plan(plan)
+    RuleResult::plan(plan)
 }
 
 /// Leaves this server's place to a spare, when it has not served for the grace although others do.
-pub(super) fn gives_way(case: &Case<'_>) -> Option<Says> {
+pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let useless = seen.age(seen.watch.useless_since);
     let is_due = useless >= settings.healing.grace.max(SHORTEST_GRACE) && seen.datastore() == Datastore::Etcd;
@@ -134,11 +134,11 @@ pub(super) fn gives_way(case: &Case<'_>) -> Option<Says> {
     let detail = format!("this server has not served for {} s: {cause}", useless.as_secs());
     // A server without a vote asks for the members in any case. One with a vote has its own list.
     if let Err(next) = may_rejoin(case) {
-        return Says::note(Why::new(Rule::ServerUseless, detail, next));
+        return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
     }
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
     let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
-    Says::plan(repaired(case, discards(&record, Rule::ServerUseless, detail, then)))
+    RuleResult::plan(repaired(case, discards(&record, Rule::ServerUseless, detail, then)))
 }
 
 /// Adds the step that stops k3s and records the repair.
@@ -205,7 +205,7 @@ fn without_quorum(seen: &Observed) -> String {
         **name != seen.node.name && !seen.live().any(is_damaged)
     };
     let whole: Vec<&String> = seen.record.voters.keys().filter(is_whole).collect();
-    let way = match whole.first() {
+    let advice = match whole.first() {
         Some(_) if whole.len() >= majority(seen.record.voters.len()) => {
             return "waits until the other servers serve. If they are off, start them".to_owned();
         }
@@ -224,7 +224,7 @@ fn without_quorum(seen: &Observed) -> String {
                 .to_owned(),
         },
     };
-    format!("Muster changes nothing. {way}")
+    format!("Muster changes nothing. {advice}")
 }
 
 /// A backup is verified before any machine claims it, and again before it is restored.

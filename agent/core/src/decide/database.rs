@@ -9,7 +9,7 @@ use ring::digest::{SHA256, digest};
 use super::heal::VACANCY_DELAY;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, configure, discards, waits};
-use super::rules::{Case, Says};
+use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
 use crate::database::{DatabaseSeen, Fault, Keys};
 use crate::founding::Certificate;
@@ -288,7 +288,7 @@ pub(super) fn place_kept(
 /// Turns a server into an agent if its Node was removed while enough others serve, because another machine
 /// has taken its place. Otherwise its k3s would register the Node again at its next start, and there would
 /// again be one server too many.
-pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
+pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let since =
         seen.heal.since.nodeless.filter(|_| case.is_server() && seen.datastore() == Datastore::Database)?;
@@ -301,7 +301,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<Says> {
         return None;
     }
     let reason = format!("its Node was removed, and there are {} servers without it", others.len());
-    Says::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+    RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
 /// A joining server starts even if no other one serves, because the database has all that k3s needs.

@@ -2,11 +2,11 @@
 
 use super::heal::Off;
 use super::plan::{Act, FAST_TICK, acts};
-use super::rules::{Case, Says};
+use super::rules::{Case, RuleResult};
 use crate::types::{Phase, Rule, Why};
 
 /// The plan of a member during a drill that stops k3s.
-pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
+pub(super) fn is_off(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let hold = seen.heal.requests.drill.filter(|_| case.is_server())?;
     let costs_quorum = match hold.off {
@@ -17,7 +17,7 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<Says> {
     let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
     let steps = case.runs().then_some(Act::StopForDrill { costs_quorum });
-    Says::plan(acts(Phase::Degraded, why, steps, FAST_TICK))
+    RuleResult::plan(acts(Phase::Degraded, why, steps, FAST_TICK))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, WAITING_TICK, discards, waits};
-use super::rules::Says;
+use super::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
@@ -15,7 +15,7 @@ const NEW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decides nothing while the data may be on an unmounted disk. A new machine also waits a while, because a
 /// late mount would hide what k3s has written.
-pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
+pub(super) fn waits_for_mount(seen: &Observed) -> Option<RuleResult> {
     let mount = seen.k3s.missing_mount.as_ref()?;
     let is_member = seen.record.is_member();
     let has_data = !seen.k3s.has_no_data();
@@ -24,7 +24,7 @@ pub(super) fn waits_for_mount(seen: &Observed) -> Option<Says> {
         return None;
     }
     let phase = if is_member { Phase::Degraded } else { Phase::Preparing };
-    Says::plan(waits(phase, mount.why(), WAITING_TICK))
+    RuleResult::plan(waits(phase, mount.why(), WAITING_TICK))
 }
 
 /// Moves aside a server's data of this same cluster that appears after the machine has given it up as lost. A

@@ -6,7 +6,7 @@ use super::heal::admission::{Hazard, Operation, Refusal, admit_now, hazard};
 use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
-use super::rules::{Case, Says, Step};
+use super::rules::{Case, RuleResult, Step};
 use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
@@ -32,14 +32,14 @@ const SERVER: &[Step] = &[
     is_removed,
 ];
 
-pub(super) fn decide(case: &Case<'_>) -> Option<Says> {
+pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     let requests = &case.seen.heal.requests;
     if requests.leave.is_none() {
         return requests
             .stays
             .clone()
             .or_else(|| Some(requests.unread_leave.as_ref()?.why()))
-            .map(Says::Note);
+            .map(RuleResult::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
     rules.iter().find_map(|rule| rule(case))
@@ -49,8 +49,8 @@ fn reason<'a>(case: &Case<'a>) -> &'a str {
     case.seen.heal.requests.leave.as_ref().map_or("", |request| &request.reason)
 }
 
-fn discard(case: &Case<'_>, reason: String) -> Option<Says> {
-    Says::plan(discards(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
+fn discard(case: &Case<'_>, reason: String) -> Option<RuleResult> {
+    RuleResult::plan(discards(&case.seen.record, Rule::Leaving, reason, MOVED_ASIDE))
 }
 
 fn is_drained(case: &Case<'_>) -> bool {
@@ -65,7 +65,7 @@ fn after_its_drain(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
 
 /// If Kubernetes does not answer, the agent retries for a while and then leaves anyway. Its pods move once it
 /// counts as dead.
-fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
+fn waits_for_a_server(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
         return None;
@@ -75,10 +75,10 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<Says> {
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
         format!("it retries for {} s more; then it leaves without moving its pods", left.as_secs() + 1);
-    Says::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), FAST_TICK))
+    RuleResult::plan(waits(Phase::Degraded, Why::new(Rule::Leaving, detail, next), FAST_TICK))
 }
 
-fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
+fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     if is_drained(case) || seen.k3s.ready.yes().is_none() {
         return None;
@@ -87,10 +87,10 @@ fn moves_its_pods(case: &Case<'_>) -> Option<Says> {
     let why = Why::new(Rule::Leaving, detail, "its pods move away, then k3s is stopped here");
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
     let steps = after_its_drain(case, remedy, &why);
-    Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
+    RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
-fn is_free(case: &Case<'_>) -> Option<Says> {
+fn is_free(case: &Case<'_>) -> Option<RuleResult> {
     discard(case, format!("this agent leaves: {}", reason(case)))
 }
 
@@ -100,7 +100,7 @@ fn own_list_counts(case: &Case<'_>) -> bool {
     case.seen.datastore() == Datastore::Database
 }
 
-fn has_left(case: &Case<'_>) -> Option<Says> {
+fn has_left(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let members = if own_list_counts(case) {
         seen.k3s.members.yes()?
@@ -124,24 +124,24 @@ fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
 }
 
 /// This member cannot come back, and the healer removes it when its machine reports that.
-fn has_another_address(case: &Case<'_>) -> Option<Says> {
+fn has_another_address(case: &Case<'_>) -> Option<RuleResult> {
     listed_elsewhere(case)?.address.filter(|address| *address != case.seen.node.address)?;
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
 }
 
 /// A server leaves through its own API, so k3s must start first. Until then it keeps no other server from
 /// leaving.
-fn starts_first(case: &Case<'_>) -> Option<Says> {
+fn starts_first(case: &Case<'_>) -> Option<RuleResult> {
     listed_elsewhere(case)?;
     waits_to_leave(case, "k3s is started here first; its member is removed when it serves".to_owned())
 }
 
-fn waits_to_leave(case: &Case<'_>, next: String) -> Option<Says> {
-    Says::note(Why::new(Rule::LeavingWaits, format!("this server leaves: {}", reason(case)), next))
+fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
+    RuleResult::note(Why::new(Rule::LeavingWaits, format!("this server leaves: {}", reason(case)), next))
 }
 
 /// The quorum may need this member, so it keeps running and reports the cluster's fault first.
-fn waits_for_an_answer(case: &Case<'_>) -> Option<Says> {
+fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
     } else if own_list_counts(case) {
@@ -154,25 +154,25 @@ fn waits_for_an_answer(case: &Case<'_>) -> Option<Says> {
     waits_to_leave(case, next.to_owned())
 }
 
-fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<Says> {
+fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
     let server = case.seen.target(case.certificate).filter(|_| case.seen.k3s.members.yes().is_none())?;
     let detail = "asking another server whether this member was removed";
     let why = Why::new(Rule::Leaving, detail, "then k3s is stopped here");
-    Says::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
+    RuleResult::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
 }
 
 /// Its own list does not count, because this server may be the one that was left behind.
-fn is_not_listed(case: &Case<'_>) -> Option<Says> {
+fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
     if quorum::lists(case.seen.k3s.members.yes()?, &case.seen.node.name) {
         return None;
     }
     let ask = case.seen.target(case.certificate).map(|server| ask_members(server, case.certificate));
     let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
-    Says::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
+    RuleResult::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
 }
 
-fn is_not_admitted(case: &Case<'_>) -> Option<Says> {
+fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     // Waiting for other servers gains nothing if this one is broken itself, and nothing stops a half-removed one.
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
@@ -193,10 +193,10 @@ fn is_not_admitted(case: &Case<'_>) -> Option<Says> {
     }
     let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
     let next = format!("it remains a member; {}. To take the request back: muster leave --cancel", why.next);
-    Says::note(Why::new(Rule::LeaveRefused, detail, next))
+    RuleResult::note(Why::new(Rule::LeaveRefused, detail, next))
 }
 
-fn is_removed(case: &Case<'_>) -> Option<Says> {
+fn is_removed(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let detail = format!("this server leaves: {}", reason(case));
     let next = "its pods move away, its member is removed, then k3s is stopped here";
@@ -207,5 +207,5 @@ fn is_removed(case: &Case<'_>) -> Option<Says> {
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
     let steps = after_its_drain(case, remedy, &why).into_iter().chain(ask);
     // Not `serving`: the others must see what its cordon is for.
-    Says::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
+    RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }

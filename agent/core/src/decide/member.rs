@@ -9,7 +9,7 @@ use super::plan::{
     Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, discards, waits,
 };
 use super::ready::{starting, waits_to_run};
-use super::rules::{Case, Says, Step, first};
+use super::rules::{Case, RuleResult, Step, first};
 use super::{by_hand, damage, database, drill, leaves};
 use crate::config::{HealingMode, Settings};
 use crate::gossip::{Role, WantedRole};
@@ -55,11 +55,11 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
 }
 
 /// A running k3s needs neither the binary's source nor a prepared host.
-fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
-    waits_to_run(case.seen).filter(|_| !case.runs()).map(Says::Plan)
+fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
+    waits_to_run(case.seen).filter(|_| !case.runs()).map(RuleResult::Plan)
 }
 
-fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
+fn has_lost_a_servers_data(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || !seen.lacks_server_data() || seen.k3s.votes() {
         return None;
@@ -70,21 +70,25 @@ fn has_lost_a_servers_data(case: &Case<'_>) -> Option<Says> {
     if !elsewhere && seen.target(certificate).is_none() {
         let detail = "this server's k3s data is not on its disk, and no other server serves";
         let next = "waits for the data or for a server; if its disk is mounted by hand, mount it";
-        return Says::plan(waits(Phase::Degraded, Why::new(Rule::DataMissing, detail, next), WAITING_TICK));
+        return RuleResult::plan(waits(
+            Phase::Degraded,
+            Why::new(Rule::DataMissing, detail, next),
+            WAITING_TICK,
+        ));
     }
     let reason = "its k3s data is gone from the disk".to_owned();
-    Says::plan(discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
+    RuleResult::plan(discards(&seen.record, Rule::Discarding, reason, MOVED_ASIDE))
 }
 
 /// Without data, k3s knows only one server and waits for it forever. So the agent rejoins through a live one.
-fn has_lost_an_agents_data(case: &Case<'_>) -> Option<Says> {
+fn has_lost_an_agents_data(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     if role != Role::Agent || !seen.k3s.agent_data.is_absent() || seen.is_ready(role) {
         return None;
     }
     let why =
         Why::new(Rule::JoiningAgain, "its k3s data is gone from the disk", "it joins again as an agent");
-    Says::plan(commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate))))
+    RuleResult::plan(commits(Phase::Joining, why, seen.record.with_data(Data::joining(role, certificate))))
 }
 
 /// Plans for a member that is Ready.

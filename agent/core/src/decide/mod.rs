@@ -63,7 +63,7 @@ pub use since::Since;
 
 use founding::{annul, trust};
 use plan::{WAITING_TICK, waits};
-use rules::{Says, first};
+use rules::{RuleResult, first};
 
 use crate::config::Settings;
 use crate::founding::Annulment;
@@ -72,7 +72,7 @@ use crate::ledger::{Data, Record, Remembered};
 use crate::types::{NodeId, Phase};
 
 /// A rule for every machine, with the annulment that it follows.
-type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<Says>;
+type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<RuleResult>;
 
 /// The rules that run before all others. The first plan counts.
 const FIRST: &[First] = &[
@@ -83,13 +83,13 @@ const FIRST: &[First] = &[
     |seen, settings, _| parked::decide(seen, settings),
     // Data of an ended cluster is moved aside before any other cluster is considered.
     |seen, _, _| settled::moves_data_aside(seen),
-    |seen, _, _| annul::goes_on(seen).map(Says::Plan),
-    |seen, settings, annulment| Says::plan(annul::follow(seen, settings, annulment?)),
-    |seen, _, _| annul::annulled_but_live(seen).map(Says::Plan),
+    |seen, _, _| annul::goes_on(seen).map(RuleResult::Plan),
+    |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
+    |seen, _, _| annul::annulled_but_live(seen).map(RuleResult::Plan),
     // Others have created the cluster.
-    |seen, settings, _| trust::certificate(seen, settings).map(Says::Plan),
+    |seen, settings, _| trust::certificate(seen, settings).map(RuleResult::Plan),
     |seen, settings, _| settled::two_clusters(seen, settings),
-    |seen, settings, _| Says::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
+    |seen, settings, _| RuleResult::plan(join::decide(seen, settings, seen.record.certificate.as_ref()?)),
 ];
 
 /// Computes the plan for an observation.

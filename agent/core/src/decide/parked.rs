@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
-use super::rules::{Check, Says};
+use super::rules::{Check, RuleResult};
 use super::{retired, warnings};
 use crate::config::Settings;
 use crate::ledger::{Data, Record};
@@ -16,7 +16,7 @@ const PARKED: &[Check] = &[
     cluster_was_renamed,
     disk_was_rolled_back,
     has_a_twin,
-    |seen, settings| retired::parks(seen, settings).map(Says::Plan),
+    |seen, settings| retired::parks(seen, settings).map(RuleResult::Plan),
     // These keep a newcomer out, and never stop a member.
     has_left,
     name_is_taken,
@@ -26,15 +26,15 @@ const PARKED: &[Check] = &[
     has_unclaimed_data,
 ];
 
-pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     PARKED.iter().find_map(|rule| rule(seen, settings))
 }
 
-fn parks(why: Why, wake: Duration) -> Option<Says> {
-    Says::plan(waits(Phase::Parked, why, wake))
+fn parks(why: Why, wake: Duration) -> Option<RuleResult> {
+    RuleResult::plan(waits(Phase::Parked, why, wake))
 }
 
-fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<Says> {
+fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let old = Some(&seen.record.cluster).filter(|old| **old != settings.cluster)?;
     let detail =
         format!("this machine belongs to cluster {old:?}, and the configuration says {:?}", settings.cluster);
@@ -43,7 +43,7 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<Says> {
     parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY_TICK)
 }
 
-fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<Says> {
+fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let own = (seen.node.generation, seen.node.counter);
     let echo = seen.peers.echo.filter(|echo| (echo.generation, echo.counter) > own)?;
     let detail = format!(
@@ -55,20 +55,20 @@ fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<Says> {
     parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
 
-fn has_a_twin(seen: &Observed, _: &Settings) -> Option<Says> {
+fn has_a_twin(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let detail = seen.peers.twin.then_some("another machine uses this machine's identity")?;
     let next = "a copy of this disk runs elsewhere; make the copy a new node: run muster reset there";
     parks(Why::new(Rule::IdentityCloned, detail, next), STEADY_TICK)
 }
 
-fn has_left(seen: &Observed, _: &Settings) -> Option<Says> {
+fn has_left(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let leave = seen.heal.requests.leave.as_ref().filter(|_| seen.record.data == Data::None)?;
     let next = "it stays out, also after a reboot. To join again: muster leave --cancel";
     parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY_TICK)
 }
 
 /// A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
-fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
+fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let bare = seen.k3s.has_no_data();
     if seen.record.data != Data::None && !(matches!(seen.record.data, Data::Joining { .. }) && bare) {
         return None;
@@ -80,20 +80,20 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<Says> {
     // A name from an earlier membership would overrule the new host name.
     let released = || Box::new(Record { node_name: None, ..Record::clone(&seen.record) });
     plan.commit = seen.record.node_name.is_some().then(released);
-    Says::plan(plan)
+    RuleResult::plan(plan)
 }
 
 /// If two machines have one address, it cannot be proven which of them serves a founder's CA.
-fn address_is_shared(seen: &Observed, _: &Settings) -> Option<Says> {
+fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     parks(warnings::address_shared(seen).filter(|_| seen.record.data == Data::None)?, WAITING_TICK)
 }
 
-fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<Says> {
+fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.why(), WAITING_TICK);
-    Says::plan(Plan { why: seen.host.blocks_all.iter().map(super::Obstacle::why).collect(), ..plan })
+    RuleResult::plan(Plan { why: seen.host.blocks_all.iter().map(super::Obstacle::why).collect(), ..plan })
 }
 
-fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<Says> {
+fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     seen.k3s.server_data.yes().filter(|_| seen.host.prepared && seen.record.is_new())?;
     let detail = "this machine has data of a k3s server, and Muster has no record of its cluster";
     let next = "a cluster may depend on it, so nothing is changed here. If Muster ran here before, put its state \

@@ -8,14 +8,14 @@ use crate::gossip::Role;
 use crate::types::Why;
 
 /// The answer of a rule that applies.
-pub(super) enum Says {
+pub(super) enum RuleResult {
     /// The plan. No later rule runs.
     Plan(Plan),
     /// A note for the operator. The later rules decide.
     Note(Why),
 }
 
-impl Says {
+impl RuleResult {
     pub(super) fn plan(plan: Plan) -> Option<Self> {
         Some(Self::Plan(plan))
     }
@@ -30,7 +30,7 @@ impl Says {
 }
 
 /// A rule for any machine.
-pub(super) type Check = fn(&Observed, &Settings) -> Option<Says>;
+pub(super) type Check = fn(&Observed, &Settings) -> Option<RuleResult>;
 
 /// A machine that has a role in a cluster, or is joining one.
 pub(super) struct Case<'a> {
@@ -52,15 +52,15 @@ impl Case<'_> {
 }
 
 /// A rule for a machine that has a role or is joining.
-pub(super) type Step = fn(&Case<'_>) -> Option<Says>;
+pub(super) type Step = fn(&Case<'_>) -> Option<RuleResult>;
 
 /// Runs the rules in order until one returns a plan. Also returns the notes of the earlier ones.
-pub(super) fn first(answers: impl Iterator<Item = Option<Says>>) -> (Option<Plan>, Vec<Why>) {
+pub(super) fn first(answers: impl Iterator<Item = Option<RuleResult>>) -> (Option<Plan>, Vec<Why>) {
     let mut notes = Vec::new();
     for answer in answers.flatten() {
         match answer {
-            Says::Plan(plan) => return (Some(plan), notes),
-            Says::Note(why) => notes.push(why),
+            RuleResult::Plan(plan) => return (Some(plan), notes),
+            RuleResult::Note(why) => notes.push(why),
         }
     }
     (None, notes)

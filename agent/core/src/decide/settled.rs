@@ -3,13 +3,13 @@
 use super::database;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, STEADY_TICK, acts, commits, waits};
-use super::rules::Says;
+use super::rules::RuleResult;
 use crate::config::Settings;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
 /// An era has one certificate, so two of them need an operator.
-pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says> {
+pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
     let heard = seen.heard().filter_map(|claim| claim.certificate.as_ref());
     let mut certificates = heard.filter(|c| c.era == record.era);
@@ -23,10 +23,10 @@ pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<Says>
         record.era
     );
     let next = "Muster changes nothing; decide which cluster stays";
-    Says::plan(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY_TICK))
+    RuleResult::plan(waits(Phase::Parked, Why::new(Rule::TwoClusters, detail, next), STEADY_TICK))
 }
 
-pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
+pub(super) fn moves_data_aside(seen: &Observed) -> Option<RuleResult> {
     let Data::Discarding { reason } = &seen.record.data else { return None };
     // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote
     // any data.
@@ -38,10 +38,10 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<Says> {
         // The list of voters belongs to the old cluster: this machine may vote again at another address.
         next.voters.clear();
         next.discarded = next.next_discarded();
-        return Says::plan(commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next));
+        return RuleResult::plan(commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next));
     }
     let step = Act::Discard { number: seen.record.next_discarded() };
-    Says::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK))
+    RuleResult::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK))
 }
 
 #[cfg(test)]

@@ -91,10 +91,10 @@ async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
 
 #[tokio::test(start_paused = true)]
 async fn a_death_makes_no_storm_on_a_slow_and_uneven_way() {
-    for (way, within) in [(0, 1), (20, 5), (150, 20)] {
+    for (delay, within) in [(0, 1), (20, 5), (150, 20)] {
         let network = MemoryNetwork::default();
-        let mut dice = Dice(way);
-        network.set_fate(move |_, _, _| vec![Duration::from_millis(way + dice.roll() % within)]);
+        let mut dice = Dice(delay);
+        network.set_fate(move |_, _, _| vec![Duration::from_millis(delay + dice.roll() % within)]);
         let mut nodes = resting(&network, 17).await;
         let sent = |nodes: &[Gossip]| nodes.iter().map(|node| node.counters().sent_datagrams).sum::<u64>();
         let dead = nodes.pop().unwrap();

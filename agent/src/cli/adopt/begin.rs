@@ -178,7 +178,7 @@ fn prepare(
     }
     write(Path::new("/"), &document, secrets)?;
     let role = if here.role == K3sRole::Server { Role::Server } else { Role::Agent };
-    requests::leave(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
+    requests::submit(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
 }
 
 /// The API lets only one of two servers write the Lease, so two operators cannot begin two groups.

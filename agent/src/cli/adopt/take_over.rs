@@ -77,7 +77,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     }
     here.back_up()?;
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
-    requests::leave(&here.settings.state_dir, &AdoptRequest::TakeOver { order })?;
+    requests::submit(&here.settings.state_dir, &AdoptRequest::TakeOver { order })?;
     follow(ctx, |status| progress(status, order))
 }
 

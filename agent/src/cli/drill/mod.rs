@@ -273,7 +273,7 @@ impl Drill<'_> {
 
     fn hold(&self, off: Off, lasts: Duration) -> anyhow::Result<Hold> {
         let hold = Hold::begin(off, clock::since_boot(), lasts);
-        requests::leave_for_this_boot(&self.settings.run_dir, &hold)?;
+        requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
     }
 

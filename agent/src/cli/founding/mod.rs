@@ -96,7 +96,7 @@ pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes:
     let run_dir = ctx.run_dir();
     crate::engine::permission::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
-    requests::leave(&state_dir, &request)?;
+    requests::submit(&state_dir, &request)?;
     if against.is_none()
         && let Some(why) = status::refusal(ctx, &[Rule::AnnulmentRefused])?
     {

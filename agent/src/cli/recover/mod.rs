@@ -157,7 +157,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
         restores: None,
         asked_unix: clock::wall_seconds(),
     };
-    requests::leave(&ctx.state_dir(), &request)?;
+    requests::submit(&ctx.state_dir(), &request)?;
     // An older agent judges when it is asked.
     if outlook.is_none()
         && let Some(why) = status::refusal(ctx, &[Rule::RecoveryRefused])?
@@ -392,7 +392,7 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8
         return Ok(unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
-    requests::leave(&state_dir, &request)?;
+    requests::submit(&state_dir, &request)?;
     println!("Muster carries it out. To follow it: muster why");
     Ok(DONE)
 }

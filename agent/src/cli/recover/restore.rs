@@ -83,7 +83,7 @@ pub(super) fn living(
         restores: Some(about.id),
         asked_unix: clock::wall_seconds(),
     };
-    requests::leave(&settings.state_dir, &request)?;
+    requests::submit(&settings.state_dir, &request)?;
     println!("\nMuster carries it out.");
     follow_recovery(ctx, args, request.after)
 }

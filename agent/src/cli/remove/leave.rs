@@ -35,7 +35,7 @@ pub(crate) async fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     let run_dir = ctx.run_dir();
     // On a file system of this boot: a machine that is powered on again joins.
-    requests::leave_for_this_boot(&run_dir, &LeaveRequest::unattended(POWERED_OFF))?;
+    requests::submit_for_this_boot(&run_dir, &LeaveRequest::unattended(POWERED_OFF))?;
     let end = clock::since_boot() + LEAVE_TIMEOUT;
     while clock::since_boot() < end {
         let status = ctx.status()?;
@@ -121,7 +121,7 @@ pub(crate) fn leave(
     if !yes {
         return Ok(unconfirmed());
     }
-    requests::leave(
+    requests::submit(
         &state_dir,
         &LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds()),
     )?;

@@ -159,7 +159,7 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
 /// False if the machine remains a member.
 fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
     let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
-    requests::leave(
+    requests::submit(
         state_dir,
         &LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds()),
     )?;

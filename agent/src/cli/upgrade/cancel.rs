@@ -20,7 +20,7 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let (wanted, own) = (request(ctx, status), progress(&settings.state_dir, record));
     let (k3s, muster) = (of_k3s(status, wanted.as_ref(), named), of_muster(status, own.as_ref()));
     if let (Ok(Some(instead)), Some(wanted)) = (&k3s, &wanted) {
-        requests::leave(&settings.state_dir, instead)?;
+        requests::submit(&settings.state_dir, instead)?;
         paragraph!(
             "The upgrade to k3s {} is cancelled. The cluster stays on {}.",
             wanted.release,
@@ -28,7 +28,7 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
         );
     }
     if let (Ok(Some(instead)), Some(own)) = (&muster, &own) {
-        requests::leave(&settings.state_dir, instead)?;
+        requests::submit(&settings.state_dir, instead)?;
         paragraph!(
             "The upgrade to Muster {} is cancelled. Machines that have the new program, or are trying it, keep it.",
             own.release.version

@@ -298,7 +298,7 @@ fn k3s(
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, cluster) };
-    requests::leave(&settings.state_dir, &upgrade)?;
+    requests::submit(&settings.state_dir, &upgrade)?;
     paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
     println!("To withdraw the request: muster upgrade --cancel");
     follow_upgrade(ctx, wait, |status| {

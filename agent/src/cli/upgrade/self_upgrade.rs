@@ -29,7 +29,7 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
-    requests::leave(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
+    requests::submit(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
     paragraph!(
         "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
         release.version

@@ -125,14 +125,14 @@ pub(crate) fn node_name(text: &str) -> anyhow::Result<String> {
         bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
     }
     if !text.bytes().all(holds) || !parts {
-        let mended: String = text
+        let corrected: String = text
             .to_ascii_lowercase()
             .chars()
             .map(|c| if c.is_ascii() && holds(c as u8) { c } else { '-' })
             .collect();
-        let mended = mended.trim_matches(['-', '.']);
+        let corrected = corrected.trim_matches(['-', '.']);
         let advice =
-            if mended.is_empty() { String::new() } else { format!(". Set node-name = \"{mended}\"") };
+            if corrected.is_empty() { String::new() } else { format!(". Set node-name = \"{corrected}\"") };
         bail!("a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{advice}");
     }
     if text == "localhost" || text.starts_with("localhost.") {

@@ -700,7 +700,7 @@ mod tests {
 
     /// Mocks the kernel's routing: directly into a /24 in which the machine has an address, otherwise by the
     /// first card.
-    fn way(all: &[Address]) -> impl Fn(SocketAddr) -> Option<IpAddr> + '_ {
+    fn source_towards(all: &[Address]) -> impl Fn(SocketAddr) -> Option<IpAddr> + '_ {
         |to: SocketAddr| {
             let near = all.iter().find(|address| shares(address.ip, to.ip(), 24));
             near.or(all.first()).map(|address| address.ip)
@@ -738,7 +738,8 @@ mod tests {
         ] {
             let all = addresses(all);
             // Many distributions resolve the machine's own name to its loopback.
-            let source = |to: SocketAddr| if to.ip().is_loopback() { Some(to.ip()) } else { way(&all)(to) };
+            let source =
+                |to: SocketAddr| if to.ip().is_loopback() { Some(to.ip()) } else { source_towards(&all)(to) };
             let toward_peers = toward(&peers, &all, source);
             let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };
             assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip(wanted), "{what}");
@@ -801,7 +802,7 @@ mod tests {
         let (near, far) = (peers(&["10.0.1.6"], &[], &[]), peers(&["203.0.113.10"], &[], &[]));
         let kept = [ip("10.0.1.5")];
         let member = AddressSettings { kept: &kept, ..AddressSettings::default() };
-        let late = |peers, facts, settings| late(peers, facts, settings, way(&early)).is_some();
+        let late = |peers, facts, settings| late(peers, facts, settings, source_towards(&early)).is_some();
         assert!(
             late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())
         );

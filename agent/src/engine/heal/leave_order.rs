@@ -42,7 +42,7 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
     }
     let reason = format!("muster remove on {}", crate::types::brief(by));
     let request = LeaveRequest::by_person(reason, order.ends_with(IGNORE_BUDGETS), clock::wall_seconds());
-    requests::leave(state_dir, &request)?;
+    requests::submit(state_dir, &request)?;
     Ok(LAST_ORDER.write(state_dir, &order.to_owned())?)
 }
 

@@ -6,7 +6,7 @@ use crate::config::{FoundingMode, Settings};
 use crate::decide::observed::{Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
-use crate::decide::rules::{Check, Says, first};
+use crate::decide::rules::{Check, RuleResult, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
 use crate::types::{Known, Phase, Rule, Why};
 
@@ -36,11 +36,11 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<
     first(FENCES.iter().map(|rule| rule(seen, settings))).0
 }
 
-fn stays_out(phase: Phase, why: Why) -> Option<Says> {
-    Says::plan(waits(phase, why, WAITING_TICK))
+fn stays_out(phase: Phase, why: Why) -> Option<RuleResult> {
+    RuleResult::plan(waits(phase, why, WAITING_TICK))
 }
 
-fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Says> {
+fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     // A machine with a list of founders, or one that never votes, cannot create a second cluster.
     let bound = !settings.listed_founders.is_empty() || settings.founding == FoundingMode::Never;
     if settings.founders != 1 || bound || settings.role != WantedRole::Auto || !settings.looks_for_peers() {
@@ -55,7 +55,7 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Says
     stays_out(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
 }
 
-fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<Says> {
+fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address);
     if !seen.peers.peers.is_empty() || !needs_others && settings.role != WantedRole::Agent {
         return None;
@@ -89,7 +89,7 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<Says> {
     stays_out(Phase::Seeking, Why::new(Rule::NoPeerAnswers, detail, next))
 }
 
-fn parameters_differ(seen: &Observed, _: &Settings) -> Option<Says> {
+fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let mine = &seen.shared.values;
     let live = seen.peers.peers.values().filter(|peer| peer.live);
     let differing: Vec<String> = live
@@ -108,48 +108,48 @@ fn parameters_differ(seen: &Observed, _: &Settings) -> Option<Says> {
     stays_out(Phase::Seeking, Why::new(Rule::ParametersDiffer, differing.join("; "), next))
 }
 
-fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<Says> {
+fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
     let detail = "role = \"agent\": this machine creates no cluster";
     let why =
         Why::new(Rule::WaitingForCertificate, detail, "joins when the servers have created the cluster");
     stays_out(Phase::Seeking, why).filter(|_| settings.role == WantedRole::Agent)
 }
 
-fn is_never_to_found(_: &Observed, settings: &Settings) -> Option<Says> {
+fn is_never_to_found(_: &Observed, settings: &Settings) -> Option<RuleResult> {
     let next = "joins as soon as a machine of a cluster answers. Only if there is no cluster, set founding = \
                 \"auto\"";
     let why = Why::new(Rule::FoundingNever, "founding = \"never\" in the configuration", next);
     stays_out(Phase::Seeking, why).filter(|_| settings.founding == FoundingMode::Never)
 }
 
-fn is_not_listed(seen: &Observed, settings: &Settings) -> Option<Says> {
+fn is_not_listed(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Seeking, founders::not_listed(seen, settings)?)
 }
 
-fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<Says> {
+fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let detail = "this machine was in a cluster, and its ledger has no record of it any more";
     let next = "put the state directory back as it was last, or make this machine a new node: muster reset";
     let lost = seen.record.ever_certified && seen.record.annulment.is_none();
     stays_out(Phase::Parked, Why::new(Rule::CertificateLost, detail, next)).filter(|_| lost)
 }
 
-fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<Says> {
+fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Seeking, api::hinders(seen, settings)?)
 }
 
-fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<Says> {
+fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Preparing, lacks_host(seen)?)
 }
 
-fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<Says> {
+fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Parked, seen.host.blocks_server.first()?.why())
 }
 
-fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<Says> {
+fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Preparing, lacks_binary(seen)?)
 }
 
-fn its_disk_cannot_be_read(seen: &Observed, _: &Settings) -> Option<Says> {
+fn its_disk_cannot_be_read(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let Known::Unknown(unread) = &seen.k3s.server_data else { return None };
     let next = "no cluster is created on a disk that cannot be read";
     stays_out(Phase::Parked, Why::new(Rule::DataUnknown, unread.to_string(), next))

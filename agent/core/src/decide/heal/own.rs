@@ -11,14 +11,14 @@ use crate::config::{HealingMode, Settings};
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// Handles an agent that was ordered to become a server.
-pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, role } = *case;
     if role != Role::Agent || seen.heal.own.order != Some(Order::Server) || settings.role == WantedRole::Agent
     {
@@ -31,18 +31,18 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<Says> {
     if let Some(why) = give_up::unfit(seen) {
         let detail = format!("this machine was told to become a server, and cannot be one: {}", why.detail);
         let why = Why::new(Rule::HostUnfitForServer, detail, "another machine is tried soon");
-        return Says::plan(waits(Phase::Serving, why, STEADY_TICK));
+        return RuleResult::plan(waits(Phase::Serving, why, STEADY_TICK));
     }
     let server = seen.target(certificate)?;
     let next = seen.record.with_data(Data::joining(Role::Server, certificate));
     let detail = format!("this machine was told to become a server; it joins through {}", server.name);
     let why = Why::new(Rule::Promoted, detail, "k3s changes its role on this machine");
-    Says::plan(commits(Phase::Joining, why, next))
+    RuleResult::plan(commits(Phase::Joining, why, next))
 }
 
 /// Handles a machine that finds all places taken before it has become a server. It was promoted, or raced
 /// with others for a place.
-pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     if !case.is_server()
         || !seen.k3s.server_data.is_absent()
@@ -56,7 +56,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<Says>
         return None;
     }
     let reason = format!("there are {voters} of {} servers without this one", settings.servers);
-    Says::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+    RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
 /// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.

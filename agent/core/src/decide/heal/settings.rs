@@ -9,7 +9,7 @@ use super::upgrade::{READY_WITHIN, can_pass};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::release::halted;
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::{Role, Unwell};
 use crate::k3s::Trouble;
 use crate::ledger::Data;
@@ -104,20 +104,20 @@ pub(super) fn limit_and_cause(seen: &Observed, unwell: &str) -> (Duration, Strin
 }
 
 /// Reports a trial that has not gone well so far, or that has failed.
-pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
     let RestartSeen { settings, wellness, .. } = &case.seen.heal.restart;
     if let Some(cause) = &settings.failed {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
         let next = "correct or undo the change. After an edit of a file, restart Muster. Planned restarts of other \
                     machines wait until then. See docs/maintenance.md#after-a-restart";
-        return Says::note(Why::new(Rule::K3sSettingsFailed, detail, next));
+        return RuleResult::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
     let lasts = case.seen.age(settings.tried.filter(|_| wellness.unwell.is_some())?).as_secs();
     let limit = READY_WITHIN.as_secs();
     let detail =
         format!("k3s has at most {limit} s to work with its changed settings, of which {lasts} have passed");
-    Says::note(Why::new(
+    RuleResult::note(Why::new(
         Rule::K3sSettingsChanged,
         detail,
         "only if it does not work by then, this machine goes back to the earlier ones",

@@ -166,8 +166,8 @@ impl Trial {
 /// The health that this machine publishes. An agent that fails outside a turn blocks no other machine.
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
-    let tells = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
-    super::settings::failure_claim(seen).or_else(|| wellness.unwell.clone().filter(|_| tells))
+    let shows_health = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
+    super::settings::failure_claim(seen).or_else(|| wellness.unwell.clone().filter(|_| shows_health))
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only

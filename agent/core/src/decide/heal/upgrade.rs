@@ -16,7 +16,7 @@ use super::quorum::{majority, restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::k3s::step::Release;
@@ -145,7 +145,7 @@ pub(super) fn has_given_up(seen: &Observed) -> bool {
 }
 
 /// Rolls a machine back if a new release does not pass its trial.
-pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
     let lasts = seen.age(seen.heal.since.tried?);
@@ -160,7 +160,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
         let detail =
             format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
         let next = format!("only if it does not work by then, this machine goes back to {from}");
-        return Says::note(Why::new(Rule::K3sUpgrade, detail, next));
+        return RuleResult::note(Why::new(Rule::K3sUpgrade, detail, next));
     }
     let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
     let cluster = certificate.cluster_id.clone();
@@ -168,7 +168,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<Says> {
     let next = Record { halted, ..Record::clone(&seen.record) };
     let detail = format!("{release} did not work within {limit} s: {cause}");
     let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
-    Says::plan(commits(Phase::Degraded, why, next))
+    RuleResult::plan(commits(Phase::Degraded, why, next))
 }
 
 /// Restarts a k3s that does not pass its trial, once another binary is in place.

@@ -9,7 +9,7 @@ use crate::decide::damage::failing_disk;
 use crate::decide::heal::quorum::voters;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::ledger::Record;
 use crate::types::{Rule, Why};
@@ -43,7 +43,7 @@ pub(in crate::decide) fn asks(
 /// Gives up once a server that serves has shown that this machine is no voter. If its etcd has run, it may be
 /// promoted at any moment: it then continues until the cluster removes it, and gives up before it is added
 /// again.
-pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
     if !is_overdue(seen, settings) || !seen.heal.own.wal.is_absent() {
         return None;
@@ -57,7 +57,7 @@ pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<Says>
     let reason = format!("{GAVE_UP} in {} s: {cause}", seen.watch.trying_for.as_secs());
     let then = "it joins as an agent, and another machine is tried";
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
-    Says::plan(discards(&record, Rule::ServerStartFailed, reason, then))
+    RuleResult::plan(discards(&record, Rule::ServerStartFailed, reason, then))
 }
 
 /// Why this machine gave up, for as long as it is not chosen again.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
 use crate::decide::ready::{starting, waits_to_run};
-use crate::decide::rules::{Case, Says, Step, first};
+use crate::decide::rules::{Case, RuleResult, Step, first};
 use crate::decide::{by_hand, damage, database, heal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
@@ -66,24 +66,24 @@ fn promotion(case: &Case<'_>, plan: &Plan) -> Option<Act> {
     (case.is_server() && continues && is_ours).then_some(Act::PromoteLearner { member: learner.member })
 }
 
-fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<Says> {
-    waits_to_run(case.seen).map(Says::Plan)
+fn waits_for_host_and_k3s(case: &Case<'_>) -> Option<RuleResult> {
+    waits_to_run(case.seen).map(RuleResult::Plan)
 }
 
 /// The old role's pods keep running under containerd.
-fn stops_its_old_role(case: &Case<'_>) -> Option<Says> {
+fn stops_its_old_role(case: &Case<'_>) -> Option<RuleResult> {
     let other = if case.is_server() { Role::Agent } else { Role::Server };
     if !case.seen.runs(other) {
         return None;
     }
     let detail = "k3s stops in its old role before it starts in the new one";
     let why = Why::new(Rule::ChangingRole, detail, "continues by itself");
-    Says::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], FAST_TICK))
+    RuleResult::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], FAST_TICK))
 }
 
 /// The cluster may be lost before this agent sees its member vote. If etcd's log shows a vote, this disk has
 /// the cluster's data: keep it for `muster recover`.
-fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
+fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let own_data = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
     if !case.is_server() || !seen.heal.own.votes_by_log || !own_data || seen.target(certificate).is_some() {
@@ -95,30 +95,30 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<Says> {
         voters.insert(certificate.founder_name.clone(), certificate.founder_address);
     }
     voters.insert(seen.node.name.clone(), seen.node.address);
-    Says::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
+    RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
 /// The quorum may need a server that already votes. It becomes a member first, and leaves as one.
-fn was_asked_to_leave(case: &Case<'_>) -> Option<Says> {
+fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     case.seen.heal.requests.leave.as_ref().filter(|_| !case.seen.k3s.votes())?;
-    Says::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
+    RuleResult::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
 }
 
-fn has_joined(case: &Case<'_>) -> Option<Says> {
+fn has_joined(case: &Case<'_>) -> Option<RuleResult> {
     if !case.seen.is_ready(case.role) {
         return None;
     }
     let next = Record { served: true, ..as_member(case) };
     let why = Why::new(Rule::Joined, "this machine is in the cluster and Ready", "it serves");
-    Says::plan(commits(Phase::Joining, why, next))
+    RuleResult::plan(commits(Phase::Joining, why, next))
 }
 
 /// After its first vote, the others may be unable to continue without it. The ledger must record that, in
 /// case they are lost before it serves.
-fn votes_before_it_serves(case: &Case<'_>) -> Option<Says> {
+fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
     let voters = heal::voters_changed(seen).filter(|_| case.is_server())?;
-    Says::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
+    RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
 /// The ledger of this machine once it is a member.
@@ -131,7 +131,7 @@ fn is_left(case: &Case<'_>) -> bool {
     case.runs() && server::is_left(case.seen, case.role, case.certificate)
 }
 
-fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
+fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.runs() || !seen.k3s.trouble.is_empty() || is_left(case) {
         return None;
@@ -144,38 +144,38 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<Says> {
     if seen.target(certificate).is_none() {
         plan.why.insert(0, server::no_server(seen, certificate));
     }
-    Says::plan(plan)
+    RuleResult::plan(plan)
 }
 
-fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<Says> {
+fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
     let stop = || vec![Act::Stop { role: case.role }];
-    is_left(case).then(|| Says::Plan(acts(Phase::Joining, server::gone(case.seen), stop(), FAST_TICK)))
+    is_left(case).then(|| RuleResult::Plan(acts(Phase::Joining, server::gone(case.seen), stop(), FAST_TICK)))
 }
 
-fn takes_its_name(case: &Case<'_>) -> Option<Says> {
+fn takes_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let step = database::takes_its_name(case.seen).filter(|_| case.is_server() && case.runs())?;
-    Says::plan(after_trouble(case, starts(case, [step])))
+    RuleResult::plan(after_trouble(case, starts(case, [step])))
 }
 
-fn has_data_of_another_cluster(case: &Case<'_>) -> Option<Says> {
+fn has_data_of_another_cluster(case: &Case<'_>) -> Option<RuleResult> {
     let ca = case.seen.k3s.disk_ca.yes().filter(|ca| **ca != case.certificate.ca_hash)?;
     let reason = format!("the disk holds CA {}, which is not the certificate's", ca.short());
-    Says::plan(discard(case.seen, reason))
+    RuleResult::plan(discard(case.seen, reason))
 }
 
 /// A machine that lost power while joining may already be a voter that the others need. With data of this
 /// cluster, it restarts without asking.
-fn starts_on_its_own_data(case: &Case<'_>) -> Option<Says> {
+fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     let k3s = &case.seen.k3s;
     let begun = k3s.server_data.yes().is_some() && k3s.configured_server.yes().is_some();
     if !case.is_server() || case.runs() || !begun || k3s.disk_ca.yes().is_none() {
         return None;
     }
     // A member that the cluster has removed waits for an operator here.
-    Says::plan(after_trouble(case, starts(case, [Act::Start { role: case.role }])))
+    RuleResult::plan(after_trouble(case, starts(case, [Act::Start { role: case.role }])))
 }
 
-fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
+fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.target(certificate)?;
     if !case.is_server() || case.runs() || seen.datastore() != Datastore::Etcd {
@@ -185,12 +185,12 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<Says> {
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
     let wake = if roles::is_starting(first) { FAST_TICK } else { WAITING_TICK };
-    Says::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
+    RuleResult::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }
 
 /// A machine that tried to join before and has no data may still be a member under its name. k3s refuses a
 /// second one.
-fn waits_for_its_name(case: &Case<'_>) -> Option<Says> {
+fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.target(certificate)?;
     if !case.is_server() || case.runs() || seen.k3s.configuration.yes().is_none() {
@@ -205,10 +205,10 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<Says> {
     };
     let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
     plan.why.extend(seen.k3s.reasons());
-    Says::plan(plan)
+    RuleResult::plan(plan)
 }
 
-fn joins_a_proven_server(case: &Case<'_>) -> Option<Says> {
+fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let server = seen.target(certificate)?;
     let check = Act::Check { address: server.address };
@@ -234,7 +234,7 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<Says> {
             acts(Phase::Joining, Why::new(Rule::ServerUnproven, detail, next), vec![check], FAST_TICK)
         }
     };
-    Says::plan(after_trouble(case, plan))
+    RuleResult::plan(after_trouble(case, plan))
 }
 
 fn finds_no_server(case: &Case<'_>) -> Plan {

@@ -7,7 +7,7 @@ use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, WAITING_TICK, acts, ask_members, discards, waits};
 use crate::decide::recover;
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
@@ -31,7 +31,7 @@ pub(in crate::decide) fn asks(seen: &Observed, certificate: &Certificate) -> Opt
 /// A removed member resets itself to a new node once a working server with the certificate's CA has returned
 /// a member list without it. A machine whose address changed does the same: the cluster still lists its
 /// member at the old address.
-pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || seen.datastore() == Datastore::Database {
         // There is no member to remove: any machine with the token can be a server again.
@@ -40,7 +40,7 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
     if let Some(why) = recover::renumbered(seen, certificate) {
         // The others may still reach a machine that kept its address.
         let start = seen.is_stopped(Role::Server).then_some(Act::Start { role: Role::Server });
-        return Says::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
+        return RuleResult::plan(acts(Phase::Degraded, why, start, WAITING_TICK));
     }
     let notice = seen.k3s.removal_notice();
     let logged = notice.as_ref();
@@ -72,19 +72,19 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<Says> {
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
         // Without a quorum no server will answer. A removed server's list of voters is out of date.
         plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
-        return Says::plan(plan);
+        return RuleResult::plan(plan);
     };
     by_member_list(case, server, symptom, tombstone || moved || voteless)
 }
 
 /// Decides by the members that `server` lists. Without `shown_here`, k3s's message is the only sign.
-fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bool) -> Option<Says> {
+fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bool) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
     let asking_within = |wake: Duration, detail: String| {
         let next = "its member list decides whether this machine joins as a new node";
         let why = Why::new(Rule::RemovalUnverified, detail, next);
-        Says::plan(acts(Phase::Degraded, why, vec![ask.clone()], wake))
+        RuleResult::plan(acts(Phase::Degraded, why, vec![ask.clone()], wake))
     };
     let asking = |detail: String| asking_within(WAITING_TICK, detail);
     let Known::Yes(members) = &seen.members else {
@@ -116,7 +116,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
             );
             let copied = recover::may_be_a_copy(seen, certificate, was, Rule::RemovalUnverified, &detail);
             if let Some(plan) = copied {
-                return Says::plan(plan);
+                return RuleResult::plan(plan);
             }
             // It is still a voter, and gossip reports a server as live for some seconds after it has stopped.
             if !seen.members_are_fresh {
@@ -128,7 +128,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
         Some(_) => return None,
     };
     let then = "its data is moved aside, not deleted, and it joins as a new node";
-    Says::plan(discards(&seen.record, Rule::Rejoining, reason, then))
+    RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))
 }
 
 fn names(members: &[crate::types::MemberSeen]) -> String {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::decide::founding::annul;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, acts, configure};
-use crate::decide::rules::{Case, Says};
+use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Peer, Role};
 use crate::types::{Known, Phase, Rule, Why};
@@ -40,7 +40,7 @@ pub(in crate::decide) fn gone(seen: &Observed) -> Why {
 /// Sends an agent to another server when the one in its configuration is gone and its Node is not Ready.
 /// k3s's balancer remembers the servers that it has learned of, but an agent that joined while there was one
 /// server may know no other.
-pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
+pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(through) = &seen.k3s.configured_server else { return None };
     let well = seen.k3s.ready == Known::Yes(true);
@@ -61,7 +61,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<Says> {
         gone_for(seen, *through).as_secs()
     );
     let next = format!("k3s restarts with {} at {}; pods keep running", server.name, server.address);
-    Says::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
+    RuleResult::plan(acts(Phase::Degraded, Why::new(Rule::ServerGone, detail, next), steps, FAST_TICK))
 }
 
 /// The server that a running agent was started with. Its file names that server, even if it is gone, until

@@ -6,7 +6,7 @@ use super::EXPIRES;
 use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, WAITING_TICK, acts, ask_members, commits};
-use crate::decide::rules::Says;
+use crate::decide::rules::RuleResult;
 use crate::decide::view::is_server;
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::Claim;
@@ -15,7 +15,7 @@ use crate::types::recovery::number;
 use crate::types::{Known, Phase, Rule, Why};
 
 /// Handles a `muster fold` request: returns a plan, or the reason for a refusal.
-pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = seen.heal.requests.fold.as_ref()?;
     let named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
     let Some(server) = seen.live().filter(named).max_by_key(|claim| claim.voter == Some(true)) else {
@@ -50,8 +50,8 @@ pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> O
     unproven(seen, server, certificate, "the", next).or_else(|| into_same(seen, server, certificate, next))
 }
 
-fn refused(cause: String) -> Option<Says> {
-    Says::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
+fn refused(cause: String) -> Option<RuleResult> {
+    RuleResult::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
 }
 
 /// Returns a refusal or a probe until the server works and shows the certificate's CA.
@@ -61,7 +61,7 @@ fn unproven(
     certificate: &Certificate,
     whose: &str,
     next: &'static str,
-) -> Option<Says> {
+) -> Option<RuleResult> {
     if !server.serves() {
         return refused(format!("{} is not a working server now", server.name));
     }
@@ -72,17 +72,27 @@ fn unproven(
         }
         _ => {
             let why = Why::new(Rule::FoldAsks, format!("asking {} for its CA", server.name), next);
-            Says::plan(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], FAST_TICK))
+            RuleResult::plan(acts(
+                Phase::Degraded,
+                why,
+                vec![Act::Check { address: server.address }],
+                FAST_TICK,
+            ))
         }
     }
 }
 
 /// Moves this machine to the other half of its own cluster.
-fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &'static str) -> Option<Says> {
+fn into_same(
+    seen: &Observed,
+    server: &Claim,
+    certificate: &Certificate,
+    next: &'static str,
+) -> Option<RuleResult> {
     let Known::Yes(theirs) = &seen.members else {
         let ask = ask_members(server, certificate);
         let why = Why::new(Rule::FoldAsks, format!("asking {} for its members", server.name), next);
-        return Says::plan(acts(Phase::Degraded, why, vec![ask], WAITING_TICK));
+        return RuleResult::plan(acts(Phase::Degraded, why, vec![ask], WAITING_TICK));
     };
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
@@ -105,11 +115,11 @@ fn into_same(seen: &Observed, server: &Claim, certificate: &Certificate, next: &
     next.recovery.clone_from(&server.recovery);
     next.voters.clear();
     let then = "k3s is stopped, its data moved aside, not deleted, and it joins through that server alone";
-    Says::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
+    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }
 
 /// Moves a machine of an earlier era to the cluster that replaced its own, such as a restored one.
-fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<Says> {
+fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<RuleResult> {
     if let Some(refusal) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
         return Some(refusal);
     }
@@ -129,5 +139,5 @@ fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Opt
         next.data = Data::Discarding { reason: reason.clone() };
     }
     let then = "k3s is stopped, its data moved aside, not deleted, and it joins as a new node";
-    Says::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
+    RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }

@@ -10,7 +10,7 @@ use super::ResetSeen;
 use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
-use crate::decide::rules::Says;
+use crate::decide::rules::RuleResult;
 use crate::decide::view::is_server;
 use crate::founding::Certificate;
 use crate::gossip::recovery_signature::is_signed;
@@ -101,9 +101,9 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
 }
 
 /// Returns a plan, or the reason why a decision is not accepted here.
-pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     if let Some(plan) = drops_decision(seen, certificate).or_else(|| completes(seen, certificate)) {
-        return Says::plan(plan);
+        return RuleResult::plan(plan);
     }
     let own = seen.record.recovery.as_ref();
     let (mut counts, mut doubt) = (Vec::new(), None);
@@ -115,7 +115,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
             Err(_) => {}
         }
     }
-    let Some(first) = counts.first() else { return doubt.map(Says::Note) };
+    let Some(first) = counts.first() else { return doubt.map(RuleResult::Note) };
     let highest = first.recovery.number;
     let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
     let rivals = counts.iter().filter(|one| one.recovery.number == highest).filter(is_live);
@@ -137,16 +137,16 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
                 let next = "nothing is changed here; keep one of them: on every machine of the other, muster fold --into the one that \
                             stays";
                 let why = Why::new(Rule::TwoRecoveries, detail, next);
-                return Says::plan(waits(Phase::Parked, why, STEADY_TICK));
+                return RuleResult::plan(waits(Phase::Parked, why, STEADY_TICK));
             }
         }
     } else if highest <= number(own) {
-        return doubt.map(Says::Note);
+        return doubt.map(RuleResult::Note);
     }
     if own.is_some_and(|own| own.is(chosen)) {
-        return doubt.map(Says::Note);
+        return doubt.map(RuleResult::Note);
     }
-    Says::plan(adopt_recovery(seen, chosen))
+    RuleResult::plan(adopt_recovery(seen, chosen))
 }
 
 /// The progress of a decision.
@@ -377,7 +377,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
 }
 
 /// Servers that vote outside the survivor's cluster and do not know of its recovery.
-pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let recovery = seen.record.recovery.as_ref()?;
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
     let others: Vec<&str> = voting(seen, certificate)
@@ -396,5 +396,5 @@ pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) ->
         "nothing is changed; keep one. To keep this one, on each of them: muster fold --into {own} --yes. To keep theirs, on {first}: \
          muster recover --survivor {first} --yes, then here: muster fold --into {first} --yes"
     );
-    Says::note(Why::new(Rule::RecoveryDisputed, detail, next))
+    RuleResult::note(Why::new(Rule::RecoveryDisputed, detail, next))
 }

@@ -20,7 +20,7 @@ use super::heal::quorum::majority;
 use super::observed::Observed;
 use super::parked;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
-use super::rules::Says;
+use super::rules::RuleResult;
 use super::view::{claims_data, claims_it_began};
 pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
@@ -38,15 +38,15 @@ const LISTEN_PERIOD: Duration = Duration::from_secs(15);
 
 const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes";
 
-type RecoveryRule = fn(&Observed, &Certificate) -> Option<Says>;
+type RecoveryRule = fn(&Observed, &Certificate) -> Option<RuleResult>;
 
 /// These rules also apply on a parked machine, which must not keep serving an abandoned cluster. The first
 /// match decides.
 const URGENT: &[RecoveryRule] = &[
     // An operator's choice between two clusters takes precedence over other machines' announcements.
-    |seen, certificate| fold::decide(seen, certificate).filter(Says::is_plan),
+    |seen, certificate| fold::decide(seen, certificate).filter(RuleResult::is_plan),
     was_asked_to_keep,
-    |seen, certificate| heard::judge(seen, certificate).filter(Says::is_plan),
+    |seen, certificate| heard::judge(seen, certificate).filter(RuleResult::is_plan),
     // Only its refusal is left.
     fold::decide,
 ];
@@ -59,10 +59,10 @@ const RECOVERING: &[RecoveryRule] = &[
     // Only notes are left.
     heard::judge,
     heard::disputed,
-    |seen, _| seen.heal.requests.unread.as_ref().map(|fault| Says::Note(fault.why())),
+    |seen, _| seen.heal.requests.unread.as_ref().map(|fault| RuleResult::Note(fault.why())),
 ];
 
-pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Says> {
+pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let certificate = seen.record.certificate.as_ref()?;
     if seen.record.cluster != settings.cluster || matches!(seen.record.data, Data::Discarding { .. }) {
         return None;
@@ -89,11 +89,11 @@ fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
     matches!(&seen.record.data, Data::Member { role: Role::Server, cluster } if *cluster == certificate.cluster_id)
 }
 
-fn refused(cause: String) -> Option<Says> {
-    Says::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
+fn refused(cause: String) -> Option<RuleResult> {
+    RuleResult::note(Why::new(Rule::RecoveryRefused, cause, EXPIRES))
 }
 
-fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<Says> {
+fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<RuleResult> {
     let named = Some(&request.survivor).filter(|named| **named != seen.node.name)?;
     refused(format!("--survivor names {named}, and this machine is {}", seen.node.name))
 }
@@ -114,7 +114,7 @@ fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recover
 
 /// Keeps the cluster that serves here and voids the decision made elsewhere, so that no machine gives up data
 /// for it.
-fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
     let against = heard::against(seen, certificate)?;
     if let Some(refusal) = names_another(seen, request) {
@@ -127,7 +127,7 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<Says>
     );
     let next = format!("on every machine of the other cluster: muster fold --into {} --yes", seen.node.name);
     let record = Record { recovery: Some(recovery), ..Record::clone(&seen.record) };
-    Says::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
+    RuleResult::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
 }
 
 /// Whether another server holds data of this cluster, or has begun to join it. A disk that was copied before
@@ -170,7 +170,7 @@ pub(super) fn may_be_a_copy(
 
 /// Handles a new address of a cluster's only voter. Its etcd must be updated, and no other machine's data can
 /// be lost.
-fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let voters = &seen.record.voters;
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
     let listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
@@ -183,12 +183,12 @@ fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<Says> {
     let reason = format!("its address was {was} and is {now}");
     let detail = format!("the address of the only server was {was} and is {now}");
     let copied = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail);
-    Says::plan(
+    RuleResult::plan(
         copied.unwrap_or_else(|| begins(seen, certificate, decision(seen, certificate, &reason), detail)),
     )
 }
 
-fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen)?;
     if let Some(refusal) = names_another(seen, request) {
         return Some(refusal);
@@ -204,7 +204,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
             Recovery { restores: Some(backup.clone()), ..decision(seen, certificate, &request.reason) };
         let detail =
             format!("recovery {}: the cluster goes back to backup {backup}, on this server", recovery.number);
-        return Says::plan(begins(seen, certificate, recovery, detail));
+        return RuleResult::plan(begins(seen, certificate, recovery, detail));
     }
     let (own, others) = (this(seen), witnesses(seen, certificate));
     let Lost { silent, living } =
@@ -215,7 +215,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
     if seen.age(seen.watch.started) < LISTEN_PERIOD {
         let next = format!("continues when Muster has listened for {} s", LISTEN_PERIOD.as_secs());
         let detail = "it is not known yet which servers are silent";
-        return Says::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
+        return RuleResult::note(Why::new(Rule::RecoveryWaitsForGossip, detail, next));
     }
     let recovery = decision(seen, certificate, &request.reason);
     let given_up: Vec<String> = silent.into_iter().chain(living).collect();
@@ -224,7 +224,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Sa
         recovery.number,
         if given_up.is_empty() { "the others are".to_owned() } else { given_up.join(", ") }
     );
-    Says::plan(begins(seen, certificate, recovery, detail))
+    RuleResult::plan(begins(seen, certificate, recovery, detail))
 }
 
 fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {

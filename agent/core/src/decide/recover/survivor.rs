@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{LISTEN_PERIOD, ResetSeen};
 use crate::decide::observed::{Observed, UnitSeen};
 use crate::decide::plan::{Act, FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, waits};
-use crate::decide::rules::Says;
+use crate::decide::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, RecoveryStep};
@@ -18,9 +18,9 @@ const RESET_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How many resets may fail to give a cluster of one before an operator is needed.
 const MAX_RESET_ATTEMPTS: u32 = 3;
 
-pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<Says> {
+pub(super) fn survives(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let Data::Recovering { number, attempt, step, .. } = seen.record.data else { return None };
-    Says::plan(survive(seen, certificate, number, attempt, step))
+    RuleResult::plan(survive(seen, certificate, number, attempt, step))
 }
 
 fn survive(
