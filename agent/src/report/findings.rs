@@ -199,7 +199,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(fixed_by, *seconds, why));
     }
     for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
-        found.push(away(*silent));
+        found.push(if status.has_just_begun() { unheard(silent.0) } else { away(*silent) });
     }
     for name in &cluster.not_ready {
         let detail = format!("Kubernetes says that {name} is not Ready");
@@ -270,6 +270,12 @@ fn away((name, seconds): Silent<'_>) -> Finding {
     )
 }
 
+/// Gossip from the servers names an agent before that agent is heard itself.
+fn unheard(name: &str) -> Finding {
+    let detail = format!("Muster has just started here, and has not heard from {name} yet");
+    finding(FixedBy::Muster, None, Why::new(Rule::AgentSilent, detail, "look again in half a minute"))
+}
+
 /// The number of servers, and their zones.
 fn shape(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
@@ -288,7 +294,7 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
     if wanted > 0 && wanted.is_multiple_of(2) && status.vitals.datastore.is_none() {
         let detail =
             format!("{wanted} servers are wanted: they survive no more failures than {}", wanted - 1);
-        let next = format!("set servers = {} everywhere", wanted + 1);
+        let next = format!("on a server: muster up --servers {}", wanted + 1);
         found.push(finding(FixedBy::You, None, Why::new(Rule::ServersEven, detail, next)));
     }
     // A silent server has its own finding.
@@ -723,7 +729,19 @@ mod tests {
         );
     }
 
-    /// Right after a restart of the agent, in the middle of an upgrade.
+    #[test]
+    fn an_agent_is_not_called_destroyed_before_it_can_have_been_heard() {
+        let mut status = well();
+        (status.peers[2].live, status.peers[2].silent_seconds) = (false, Some(0));
+        for (seconds, fixed_by) in [(2.0, FixedBy::Muster), (60.0, FixedBy::You)] {
+            status.timeline = vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.5, seconds }];
+            let [found] = &findings(&status, &context())[..] else { panic!("one finding") };
+            assert_eq!(found.fixed_by, fixed_by);
+            assert_eq!(found.why.next.contains("--destroyed"), fixed_by == FixedBy::You);
+        }
+    }
+
+    /// Right after a restart of Muster, in the middle of an upgrade.
     #[test]
     fn nobody_is_told_to_start_a_machine_before_the_others_can_have_been_heard() {
         let mut status = well();

@@ -125,7 +125,7 @@ fn versions(status: &Status, found: &mut Vec<Finding>) {
         let detail =
             format!("{newer} runs k3s {its}, and {older} runs {theirs}: Kubernetes does not support that");
         let next = format!(
-            "set k3s.version everywhere; servers first, one minor release at a time. {older} is behind"
+            "{older} is behind. On a server, one minor release at a time: muster upgrade k3s RELEASE"
         );
         found.push(finding(FixedBy::You, None, Why::new(Rule::K3sVersionsApart, detail, next)));
     }
