@@ -389,3 +389,26 @@ pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
         failed: failed.is_some(),
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::heal::tests::healer;
+    use crate::decide::tests::{heal_of, record, settings};
+
+    #[test]
+    fn a_large_sqlite_file_gets_more_time_to_move() {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        let step = Trying(Switch::Datastore);
+        record(&mut seen).adoption = Some(Adoption { step, sqlite: true, order: 0, failed: None });
+        let since = seen.now;
+        for (sqlite_mib, seconds, goes_on) in [(10, 400, false), (5_000, 400, true), (5_000, 5_400, false)] {
+            heal_of(&mut seen).adoption =
+                AdoptionSeen { sqlite: Known::Yes(()), sqlite_mib, since, ..AdoptionSeen::default() };
+            seen.now = since + Duration::from_secs(seconds);
+            let plan = format!("{:?}", decide(&seen, &ours).unwrap());
+            assert_eq!(!plan.contains("k3s did not work within"), goes_on, "{plan}");
+        }
+    }
+}

@@ -80,7 +80,14 @@ fn invite(ctx: &mut Context) -> Result<()> {
         refused.stdout,
         refused.stderr
     );
+    let warning = run(first, "muster kubeconfig 2>&1 >/dev/null")?;
+    ensure!(warning.contains("a private address"), "the kubeconfig comes with: {warning}");
     join(ctx, first, "", second)?;
+    // A machine that seeks nobody finds the only server when that one calls, once a minute.
+    let phases = second.status().unwrap_or_default().phases();
+    let sought: f64 =
+        phases.iter().filter(|(phase, _)| phase != "joining" && phase != "serving").map(|one| one.1).sum();
+    ensure!(!phases.is_empty() && sought < 45.0, "the first invited machine did not seek: {phases:?}");
     join(ctx, first, "", third)?;
     typed(ctx, first, "muster up --servers 3")?;
     ctx.formed(&lab, &lab.hosts[..3], 3, 120)?;
