@@ -137,10 +137,10 @@ mod tests {
         let mut kept = last_good::LastGood::load(&paths);
         kept.note_written(&spec(250));
         assert!(kept.untried().is_some(), "the new settings have their trial");
-        assert_eq!(Started::lost(&paths), None);
+        assert!(Started::lost(&paths).is_none() && !kept.read().unrecorded);
 
         fs::remove(&record).unwrap();
-        assert!(kept.untried().is_none(), "k3s may run with other settings");
+        assert!(kept.untried().is_none() && kept.read().unrecorded, "k3s may run with other settings");
         assert!(Started::lost(&paths).is_some_and(|why| why.detail.contains(started::FILE.name)));
     }
 

@@ -151,7 +151,7 @@ impl LastGood {
         // A restart that changes no setting needs none of the damaged files.
         let unjudged = || self.damaged().filter(|_| !self.runs_written());
         let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(unjudged);
-        SettingsSeen { unreadable, ..seen }
+        SettingsSeen { unreadable, unrecorded: Started::read(&self.paths).is_none(), ..seen }
     }
 
     /// Saves a verdict. After a failed write, the next observation gives it again.

@@ -26,7 +26,7 @@ use super::quorum::{restart_stops_api, voters};
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
-use super::settings::{restores_settings, settings_are_back};
+use super::settings::{may_have_changed, restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
 use crate::decide::observed::{Binary, Observed};
@@ -203,12 +203,19 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
     // An upgrade waits for the settings, so the person's order for it counts for them, too.
     let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
-    (!restart.changed.is_empty()).then(|| Due {
+    let is_unknown = may_have_changed(seen);
+    (is_unknown || !restart.changed.is_empty()).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
-        detail: format!("k3s was started before these settings were changed: {}", restart.changed.join(", ")),
+        detail: if is_unknown {
+            "a release waits, and the settings that k3s runs with are unknown".to_owned()
+        } else {
+            format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
+        },
         cure: "k3s is restarted, which applies them; pods keep running",
-        hold: if restart.revision.ordered {
+        hold: if is_unknown && restarted_within(seen, Duration::from_secs(3_600)) {
+            Some("Muster has restarted k3s, and does so again within an hour. Check that the disk can be written".into())
+        } else if restart.revision.ordered {
             let servers = super::revision::waits_for_servers(seen, role);
             servers.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
         } else if stops_api && !order.is_some_and(|order| order.outage) {

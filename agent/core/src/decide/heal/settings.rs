@@ -47,6 +47,8 @@ pub struct SettingsSeen {
     pub runs_failed: bool,
     /// A file that must be readable before k3s restarts.
     pub unreadable: Option<Unread>,
+    /// Whether the record of the settings that k3s was started with is lost or damaged.
+    pub unrecorded: bool,
 }
 
 /// The memory of one set of settings.
@@ -134,6 +136,19 @@ pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
 pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
     (settings_are_back(seen) && !restarted_within(seen, RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
+}
+
+/// Whether a release waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
+pub(super) fn may_have_changed(seen: &Observed) -> bool {
+    let RestartSeen { settings, release, .. } = &seen.heal.restart;
+    settings.unrecorded && release.next.is_some() && !release.replaced && seen.k3s.ready.yes() == Some(&true)
+}
+
+/// The next server may get the same settings, so it waits for the verdict on them.
+pub(super) fn trial_claim(seen: &Observed) -> Option<Unwell> {
+    let lasts = seen.age(seen.heal.restart.settings.tried?);
+    let cause = "k3s must work for a minute with its changed settings";
+    (lasts < READY_WITHIN + PROVEN_AFTER).then(|| Unwell { cause: cause.to_owned(), lasts: false })
 }
 
 /// A machine that went back is well again, but the next one would fail in the same way.
@@ -229,6 +244,16 @@ mod tests {
         assert_eq!(observe(old, true, true), Some(SettingsVerdict::Retry));
         assert_eq!(observe(old, false, true), None);
         assert_eq!(observe(old, true, true), None, "a failure with the old release counts");
+    }
+
+    #[test]
+    fn the_other_servers_wait_for_the_whole_trial() {
+        let mut seen = member();
+        assert_eq!(unwell_claim(&seen, Role::Server), None);
+        heal_of(&mut seen).restart.settings.tried = Some(seen.now);
+        assert!(unwell_claim(&seen, Role::Server).is_some_and(|unwell| !unwell.lasts));
+        seen.now += READY_WITHIN + PROVEN_AFTER;
+        assert_eq!(unwell_claim(&seen, Role::Server), None, "a verdict that cannot be saved holds nobody");
     }
 
     #[test]

@@ -16,6 +16,8 @@ use crate::types::{Known, Rule, Unread, Why, brief};
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
+/// The same if nothing has changed and no workload is awaited. A k3s that keeps ending is ready for moments.
+const SHORTEST_SETTLING: Duration = Duration::from_secs(4);
 /// How long reads may fail after the trial before that counts. They fail briefly whenever etcd's leader
 /// changes.
 const READ_GRACE: Duration = Duration::from_secs(10);
@@ -55,7 +57,8 @@ pub struct Trial {
     start: (Option<String>, Option<Duration>),
     /// When that start became ready.
     ready: Option<Duration>,
-    new_release: bool,
+    /// Whether that start has another release or other settings than the last one that passed.
+    is_changed: bool,
     in_turn: bool,
     passed: bool,
     checked: Option<Duration>,
@@ -75,8 +78,9 @@ impl Trial {
         // A Node stays Ready for a while after its kubelet has stopped.
         let is_stale = new_release && kubelet.and_then(Release::parse) != runs.and_then(Release::parse);
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
+        let was_changed = self.is_changed;
         self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
-        self.new_release = new_release;
+        self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
     }
 
@@ -130,8 +134,8 @@ impl Trial {
         }
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
-        let nothing_to_wait_for = working.is_empty() && !self.new_release;
-        self.passed |= nothing_to_wait_for || now.saturating_sub(good_since) >= SETTLING_TIME;
+        let needed = if working.is_empty() && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
+        self.passed |= now.saturating_sub(good_since) >= needed;
         if self.passed {
             self.in_turn = false;
             self.down.retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
@@ -167,7 +171,9 @@ impl Trial {
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
     let shows_health = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
-    super::settings::failure_claim(seen).or_else(|| wellness.unwell.clone().filter(|_| shows_health))
+    let tries = || super::settings::trial_claim(seen).filter(|_| role == Role::Server);
+    super::settings::failure_claim(seen)
+        .or_else(|| wellness.unwell.clone().or_else(tries).filter(|_| shows_health))
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only
@@ -242,6 +248,11 @@ mod tests {
         fn is_well(&mut self, second: u64, found: &[(&str, bool)]) -> bool {
             self.finds(second, Ok(found)).unwell.is_none()
         }
+
+        fn passes(&mut self, found: &[(&str, bool)]) {
+            self.is_well(1, found);
+            assert!(self.is_well(5, found));
+        }
     }
 
     #[test]
@@ -261,7 +272,8 @@ mod tests {
     #[test]
     fn a_workload_that_never_ran_is_reported_and_holds_nothing_back() {
         let mut machine = Machine::started(&[]);
-        assert_eq!(machine.finds(1, Ok(&[(DNS, false)])), Wellness::default());
+        machine.is_well(1, &[(DNS, false)]);
+        assert_eq!(machine.finds(5, Ok(&[(DNS, false)])), Wellness::default());
         assert_eq!(
             machine.finds(601, Ok(&[(DNS, false)])),
             Wellness { broken: vec![DNS.into()], ..Wellness::default() }
@@ -291,7 +303,7 @@ mod tests {
     #[test]
     fn a_workload_that_stops_after_the_trial_is_named_and_later_forgotten() {
         let mut machine = Machine::started(&[]);
-        assert!(machine.is_well(1, &[(DNS, true)]));
+        machine.passes(&[(DNS, true)]);
         let stopped = Wellness { stopped: Some(DNS.into()), ..Wellness::default() };
         assert_eq!(machine.finds(31, Ok(&[(DNS, false)])), stopped);
         assert!(machine.1.contains(DNS));
@@ -305,7 +317,7 @@ mod tests {
     #[test]
     fn reads_that_keep_failing_make_a_machine_unwell_at_any_time() {
         let mut machine = Machine::started(&[]);
-        assert!(machine.is_well(1, &[]));
+        machine.passes(&[]);
         assert_eq!(machine.finds(100, Err("no key")).unwell, None);
         assert_eq!(
             machine.finds(110, Err("no key")).unwell,
@@ -318,11 +330,35 @@ mod tests {
     #[test]
     fn a_check_from_before_a_restart_proves_nothing() {
         let mut machine = Machine::started(&[]);
-        assert!(machine.is_well(1, &[]));
+        machine.passes(&[]);
         let at = Duration::from_secs(50);
         machine.0.follow(at, (None, Some(at)), true);
         let wellness = machine.finds(49, Ok(&[]));
         assert!(wellness.unwell.is_some() && wellness.in_turn);
-        assert_eq!(machine.finds(51, Ok(&[])), Wellness::default());
+        machine.is_well(51, &[]);
+        assert_eq!(machine.finds(55, Ok(&[])), Wellness::default());
+    }
+
+    #[test]
+    fn a_k3s_that_is_ready_only_for_moments_is_never_well() {
+        let mut machine = Machine::started(&[]);
+        for start in [10, 20, 30] {
+            machine.0.follow(Duration::from_secs(start), (None, None), true);
+            assert!(!machine.is_well(start, &[]) && !machine.is_well(start + 2, &[]));
+            machine.0.follow(Duration::from_secs(start + 3), (None, None), false);
+        }
+    }
+
+    #[test]
+    fn a_start_with_changed_files_has_the_whole_trial() {
+        let (mut seen, _) = crate::decide::heal::tests::healer(&crate::decide::tests::settings(&[]));
+        let (mut machine, mut heal) = (Machine::started(&[]), HealSeen::default());
+        machine.passes(&[]);
+        heal.restart.changed = vec!["10-kubelet.yaml".into()];
+        seen.now = Duration::from_secs(100);
+        machine.0.observe(&seen, &heal, None);
+        (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
+        machine.0.observe(&seen, &heal, None);
+        assert_eq!([100, 114, 115].map(|second| machine.is_well(second, &[])), [false, false, true]);
     }
 }

@@ -8,6 +8,7 @@ use crate::decide::heal::due::{is_barred, just_restarted};
 use crate::decide::heal::own::split;
 use crate::decide::heal::quorum::{self, MemberChange};
 use crate::decide::heal::secrets::{has_own_key, is_driven};
+use crate::decide::heal::settings::may_have_changed;
 use crate::decide::heal::upgrade::has_given_up;
 use crate::decide::observed::Observed;
 use crate::decide::pause;
@@ -141,7 +142,8 @@ fn quorum_needs_it(seen: &Observed) -> Known<Why> {
 /// separate the two once the binary is replaced.
 fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
-    let is_untried = !restart.changed.is_empty() || restart.settings.tried.is_some();
+    let is_untried =
+        !restart.changed.is_empty() || restart.settings.tried.is_some() || may_have_changed(seen);
     (is_untried && !restart.release.replaced)
         .then(|| "waits until k3s has worked with its changed settings".into())
 }

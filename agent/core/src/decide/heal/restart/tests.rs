@@ -550,6 +550,24 @@ fn changed_settings_pass_their_trial_before_a_release_is_started() {
 }
 
 #[test]
+fn unknown_settings_are_recorded_by_a_restart_before_a_release_is_started() {
+    let lost: Obstacle = ("the record is lost", |seen| heal_of(seen).restart.settings.unrecorded = true);
+    let mut seen = upgrading();
+    happens_unless(&seen, upgrades, &[lost]);
+    lost.1(&mut seen);
+    happens_unless(
+        &seen,
+        |act| *act == Act::Restart { role: Role::Server, next: false },
+        &[
+            ("no release waits", |seen| heal_of(seen).restart.release.next = None),
+            ("a restart has not helped", |seen| {
+                heal_of(seen).restart.restarted = Some(seen.now - Duration::from_secs(90));
+            }),
+        ],
+    );
+}
+
+#[test]
 fn k3s_and_muster_are_never_on_trial_together() {
     happens_unless(
         &upgrading(),
