@@ -8,10 +8,11 @@ use super::status::{self, log::milliseconds};
 use super::terminal::follow::reason;
 use super::terminal::screen;
 use super::{DONE, Invocation, PARKED, WAITING, print_json, require_root, runtime};
+use crate::decide::heal::admission::machines::takes_orders;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::gossip::Role;
-use crate::report::pause::{StatusPause, names, takes_orders};
+use crate::report::pause::{StatusPause, names};
 use crate::report::{Status, span};
 use crate::types::{Pause, Phase};
 

@@ -11,13 +11,11 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::too_few_servers;
+use crate::decide::heal::admission::machines::never_reboots;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::restart::reboot_order::{ANNOTATION, is_open};
-use crate::gossip::Role;
 use crate::k3s::kube::NodeInfo;
-use crate::report::pause::takes_orders;
 use crate::report::{Status, StatusPeer, listed};
 use crate::types::labels::{CORDONED, ORDER};
 use crate::types::{Rule, brief};
@@ -103,9 +101,10 @@ fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> 
 fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
     ensure!(status.wanted.heals, "With healing.mode = \"off\", no server gives the machines their turns");
     let machines = status.machines();
+    let machines = Vec::from_iter(machines.iter().map(StatusPeer::facts));
     let (mut ordered, mut left_out) = (Vec::new(), Vec::new());
     for node in nodes {
-        match obstacle(&machines, &node) {
+        match never_reboots(&machines, &node.name, &node.boot_id) {
             Some(cause) => left_out.push(format!("Muster cannot reboot {}: {cause}.", node.name)),
             None => ordered.push(node),
         }
@@ -113,19 +112,6 @@ fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(V
     ensure!(!ordered.is_empty() && (all || left_out.is_empty()), "{}", left_out.join(" "));
     ordered.sort_by_key(|node| !node.is_server());
     Ok((ordered, left_out))
-}
-
-/// Why an order to this machine would never be carried out.
-fn obstacle(machines: &[StatusPeer], node: &NodeInfo) -> Option<&'static str> {
-    let servers = machines.iter().filter(|one| one.role == Role::Server).count();
-    match machines.iter().filter(|one| one.live && one.name == node.name).collect::<Vec<_>>()[..] {
-        [] => Some("Muster does not answer there"),
-        [_, _, ..] => Some("several machines have this name"),
-        [one] if !one.runs_k3s() => Some("it is not a member"),
-        [one] if !takes_orders(one.version.as_deref()) => Some("its Muster is older than 0.3.0"),
-        [_] if node.boot_id.is_empty() => Some("its kubelet has not reported yet"),
-        [one] => too_few_servers(one.role, servers),
-    }
 }
 
 fn announcement(status: &Status, ordered: &[NodeInfo]) -> Vec<String> {

@@ -7,13 +7,13 @@ use anyhow::bail;
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
-use crate::decide::heal::admission::requirements::FIRST_VERSION;
+use crate::decide::heal::admission::machines::refuse_old;
 use crate::decide::heal::admission::{Operation, admit_by_status};
 use crate::decide::heal::quorum;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
-use crate::report::{Status, StatusPeer, listed};
+use crate::report::{Status, StatusPeer};
 use crate::types::{ClusterId, Phase, Rule};
 
 pub(super) struct ServingServer<'a> {
@@ -112,28 +112,15 @@ pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result
     }
 }
 
-/// Refuses a change that cannot be finished while one of the machines that `matter` has the first version of
-/// Muster.
+/// Refuses a change for which one of the machines that `matter` is too old.
 pub(super) fn refuse_old_machines(
     status: &Status,
     cannot: &str,
     matter: impl Fn(&StatusPeer) -> bool,
 ) -> anyhow::Result<()> {
     let machines = status.machines();
-    let is_old = |one: &&StatusPeer| one.live && one.version.as_deref() == Some(FIRST_VERSION) && matter(one);
-    let old: Vec<&str> = machines.iter().filter(is_old).map(|one| &*one.name).collect();
-    if old.is_empty() {
-        return Ok(());
-    }
-    let unknown = machines.iter().filter(|one| one.live && one.version.is_none());
-    let unknown: Vec<&str> = unknown.map(|one| &*one.name).collect();
-    let perhaps = if unknown.is_empty() { String::new() } else { format!(" So may {}.", listed(&unknown)) };
-    bail!(
-        "{} {} Muster {FIRST_VERSION}, which cannot {cannot}.{perhaps} Nothing was changed. Copy the new program to each such machine, \
-         one at a time, and run there: ./muster up",
-        listed(&old),
-        if old.len() == 1 { "runs" } else { "run" }
-    )
+    let machines = machines.iter().filter(|one| matter(one)).map(StatusPeer::facts);
+    refuse_old(&Vec::from_iter(machines), cannot).map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]

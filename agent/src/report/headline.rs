@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
-use crate::types::{Phase, Rule};
+use crate::types::{MAX_NAMED_NODES, Phase, Rule, listed};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
@@ -61,9 +61,6 @@ pub fn awaited_founders(status: &Status) -> Option<String> {
     let and = if others.is_empty() { "" } else { " and " };
     Some(format!("waiting for {}{and}{last}. Run the same command there", others.join(", ")))
 }
-
-/// The most nodes that a sentence names. It counts the others.
-const MAX_NAMED_NODES: usize = 5;
 
 /// A node and for how many seconds it has been silent, where that is known.
 pub(super) type Silent<'a> = (&'a str, Option<u64>);
@@ -267,15 +264,6 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
         text.push_str(&format!(", {name} {}", since(seconds)));
     }
     Some(text)
-}
-
-/// `node1, node2`. Of many nodes, it names the first ones and counts the rest.
-pub fn listed(all: &[&str]) -> String {
-    let named = &all[..all.len().min(MAX_NAMED_NODES)];
-    match all.len() - named.len() {
-        0 => named.join(", "),
-        more => format!("{} and {more} more", named.join(", ")),
-    }
 }
 
 /// `1 server`, `3 servers`.

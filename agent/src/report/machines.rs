@@ -2,6 +2,7 @@
 
 use super::headline::{Cluster, is_superseded};
 use super::{Status, StatusPeer};
+use crate::decide::heal::admission::machines::Machine;
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
 
@@ -73,6 +74,19 @@ impl StatusPeer {
 
     pub fn runs_k3s(&self) -> bool {
         matches!(self.role, Role::Server | Role::Agent)
+    }
+
+    /// The facts by which the core admits a command.
+    pub fn facts(&self) -> Machine<'_> {
+        let (k3s, version) = (self.k3s_version.as_deref(), self.version.as_deref());
+        Machine {
+            name: &self.name,
+            role: self.role,
+            live: self.live,
+            k3s,
+            version,
+            muster: self.muster.as_deref(),
+        }
     }
 
     /// Its role in one word.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Status, listed, span};
 use crate::decide::Observed;
+use crate::decide::heal::admission::machines::takes_orders;
 use crate::gossip::{Claim, Role};
 use crate::types::{Pause, Rule, Why, brief};
 
@@ -25,11 +26,6 @@ pub struct StatusPause {
     pub unaware: Vec<String>,
     /// The live machines whose Muster knows no pause.
     pub ignored_by: Vec<String>,
-}
-
-/// Whether this version of Muster knows `muster pause` and `muster reboot`.
-pub fn takes_orders(version: Option<&str>) -> bool {
-    version.is_some_and(|version| !version.starts_with("0.1.") && !version.starts_with("0.2."))
 }
 
 impl StatusPause {

@@ -20,7 +20,7 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::removal::SilentNode;
+use crate::decide::heal::admission::removal::{self, Removal, Removed, SilentNode};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
@@ -42,17 +42,6 @@ pub(super) struct RemoveArgs {
     /// Do it without asking.
     #[arg(long)]
     yes: bool,
-}
-
-/// The work that remains for a removal.
-#[derive(Debug, PartialEq, Eq)]
-enum Removal {
-    /// The machine of this identity must leave first.
-    Leave(String),
-    /// The machine has left, and only its Node remains.
-    DeleteNode,
-    /// The machine does not answer, and nothing depends on its Node.
-    DeleteSilentNode,
 }
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
@@ -186,32 +175,22 @@ fn plan(
     node: &NodeInfo,
 ) -> anyhow::Result<Removal> {
     let name = &node.name;
+    let has_node = |address: IpAddr| node.addresses.contains(&address.to_string());
+    let is_taken = status.node.address.is_some_and(has_node)
+        || status.peers.iter().any(|peer| peer.name == *name && has_node(peer.address));
+    let machine = machine.map(|one| Removed {
+        id: &one.id,
+        address: one.address,
+        live: one.live,
+        phase: one.phase,
+        has_left: one.has_left(),
+        is_leaving: one.why == Rule::Leaving,
+        takes_order: !one.ignores_remove && one.version.is_some(),
+    });
+    let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
     let is_voter = status.k3s.voters.contains_key(name);
-    let has_node = |address: Option<IpAddr>| {
-        address.is_some_and(|address| node.addresses.contains(&address.to_string()))
-    };
-    let is_taken = has_node(status.node.address)
-        || status.peers.iter().any(|peer| peer.name == *name && has_node(Some(peer.address)));
-    match machine {
-        Some(one) if is_taken && !has_node(Some(one.address)) => bail!(
-            "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
-            node.addresses.join(", "),
-            one.address
-        ),
-        Some(one) if one.has_left() && !is_voter && has_node(Some(one.address)) => Ok(Removal::DeleteNode),
-        Some(one) if one.live && (one.ignores_remove || one.version.is_none()) => bail!(
-            "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
-        ),
-        Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => {
-            bail!("{name} is {}, and may not see the order. First, on {name}: muster leave --yes", one.phase)
-        }
-        Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
-        _ => {
-            let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
-            SilentNode { name, ready: &node.ready, is_voter, holds_volumes }.admit_deletion(record)?;
-            Ok(Removal::DeleteSilentNode)
-        }
-    }
+    let silent = SilentNode { name, ready: &node.ready, is_voter, holds_volumes };
+    removal::plan(machine, silent, &node.addresses, is_taken, record).map_err(anyhow::Error::msg)
 }
 
 fn progress(status: &Status, name: &str, identity: &str) -> Progress {

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 
 use super::config::print_token;
 use super::rollout::{ServingServer, ask_agent, refuse_old_machines};
@@ -14,6 +14,7 @@ use super::{DONE, FAILED, Invocation, backup, output};
 use crate::config::token::next_token_file;
 use crate::config::{NextToken, Stage};
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::requirements::token_rotation;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::identity::successor;
@@ -66,11 +67,8 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
         eprintln!("A change of the token has begun already. It continues.");
         return Ok(next.token);
     }
-    if settings.previous_token.is_some() {
-        bail!(
-            "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key. Nothing was changed"
-        );
-    }
+    token_rotation(settings.previous_token.is_some())
+        .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
     // After a leak the change waits only for the real servers, and a thief's machine must not be able to
     // prevent it.
     let voters = &server.status.k3s.voters;

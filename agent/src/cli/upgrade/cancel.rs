@@ -1,17 +1,16 @@
 //! `muster upgrade --cancel`. The newest request counts everywhere, so a request is withdrawn by a newer one
 //! that asks for no change. Older programs understand that, too.
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::anyhow;
 
 use super::{awaited_machines, request};
 use crate::cli::rollout::ServingServer;
 use crate::cli::{DONE, Invocation};
+use crate::decide::heal::admission::machines::{cancel_k3s, cancel_muster};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::progress;
-use crate::gossip::Role;
-use crate::k3s::step::Release;
 use crate::report::{Status, StatusPeer};
-use crate::types::{MusterProgress, MusterStage, Upgrade};
+use crate::types::{MusterProgress, Upgrade};
 
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
@@ -41,45 +40,12 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The request for the release that the servers run. `named` is `k3s.version`.
-fn of_k3s(status: &Status, wanted: Option<&Upgrade>, named: Option<&str>) -> anyhow::Result<Option<Upgrade>> {
-    let machines = awaited_machines(status);
-    let servers = machines.iter().filter(|one| one.role == Role::Server);
-    let runs = servers.filter_map(|one| Some((one.k3s_version.as_deref()?, &one.name)));
-    let Some((newest, server)) = runs.max_by_key(|(release, _)| Release::parse(release)) else {
-        return Ok(None);
-    };
-    if let Some(named) = named.filter(|named| Release::parse(named) > Release::parse(newest)) {
-        bail!("k3s.version asks for {named}. Set it to {newest} on all servers, and restart Muster there");
-    }
-    let Some(wanted) = wanted else { return Ok(None) };
-    let has_it = |one: &StatusPeer| one.k3s_version.as_deref() == Some(&*wanted.release);
-    // A request for an older release goes back by a patch, unless the settings have overtaken it.
-    let is_overtaken = named.is_some_and(|named| Release::parse(named) > Release::parse(&wanted.release));
-    if is_overtaken || machines.iter().all(has_it) {
-        return Ok(None);
-    }
-    ensure!(
-        newest != wanted.release,
-        "{server} already runs k3s {newest}, and the other machines must follow. To hold them for some time: muster pause"
-    );
-    let instead = Upgrade::new(wanted.number.saturating_add(1), newest, wanted.cluster.clone());
-    Ok(Some(Upgrade { outage: wanted.outage, ..instead }))
+fn of_k3s(status: &Status, wanted: Option<&Upgrade>, named: Option<&str>) -> Result<Option<Upgrade>, String> {
+    cancel_k3s(&Vec::from_iter(awaited_machines(status).iter().map(StatusPeer::facts)), wanted, named)
 }
 
-fn of_muster(status: &Status, own: Option<&MusterProgress>) -> anyhow::Result<Option<MusterProgress>> {
-    let Some(own) = own.filter(|own| !own.release.is_cancellation()) else { return Ok(None) };
-    ensure!(
-        own.stage != MusterStage::Trial,
-        "this server is trying a new Muster. Run the command on another server"
-    );
-    let is_over = |progress: &MusterProgress| {
-        progress.release.number >= own.release.number
-            && matches!(progress.stage, MusterStage::Done | MusterStage::Skipped)
-    };
-    let all_over =
-        is_over(own) && awaited_machines(status).iter().all(|one| one.muster.as_deref().is_some_and(is_over));
-    Ok((!all_over).then(|| own.release.cancellation().at(MusterStage::Done, "")))
+fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<MusterProgress>, String> {
+    cancel_muster(&Vec::from_iter(awaited_machines(status).iter().map(StatusPeer::facts)), own)
 }
 
 #[cfg(test)]
@@ -87,7 +53,7 @@ mod tests {
     use super::*;
     use crate::decide::heal::{Installed, after_fetching};
     use crate::report::testing::{K3S, cluster};
-    use crate::types::{ClusterId, MusterRelease};
+    use crate::types::{ClusterId, MusterRelease, MusterStage};
 
     const NEW: &str = "v1.37.9+k3s1";
 
@@ -106,11 +72,9 @@ mod tests {
     #[test]
     fn a_release_that_a_server_runs_or_the_settings_name_is_not_withdrawn() {
         let mut status = cluster();
-        assert!(of_k3s(&status, None, Some(NEW)).unwrap_err().to_string().contains("k3s.version"));
+        assert!(of_k3s(&status, None, Some(NEW)).unwrap_err().contains("k3s.version"));
         status.peers[1].k3s_version = Some(NEW.to_owned());
-        assert!(
-            of_k3s(&status, Some(&wanted(NEW)), None).unwrap_err().to_string().starts_with("node3 already")
-        );
+        assert!(of_k3s(&status, Some(&wanted(NEW)), None).unwrap_err().starts_with("node3 already"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 
 use super::{awaited_machines, follow_upgrade};
 use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
@@ -12,7 +12,7 @@ use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
 use crate::decide::heal::admission::Operation;
-use crate::decide::heal::admission::requirements::TokenChanges;
+use crate::decide::heal::admission::requirements::{TokenChanges, muster_upgrade};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
@@ -83,9 +83,6 @@ fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
     let state_dir = &server.settings.state_dir;
     let before = progress(state_dir, &server.record);
-    if before.as_ref().is_some_and(|before| before.stage == MusterStage::Trial) {
-        bail!("this server is trying a new Muster. Run the command again in three minutes");
-    }
     let (mut programs, mut version) = (BTreeMap::new(), None);
     for file in files {
         let (arch, bytes) = read(file).with_context(|| file.display().to_string())?;
@@ -100,17 +97,12 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
         }
     }
     let mut release = MusterRelease {
-        number: before.map_or(0, |before| before.release.number).saturating_add(1),
+        number: before.as_ref().map_or(0, |before| before.release.number).saturating_add(1),
         version: version.context("one of the files must be for the processor of this machine")?,
         cluster: server.cluster.clone(),
         sums: BTreeMap::new(),
     };
-    if release.compared_to_own().is_lt() {
-        bail!(
-            "Muster {} is older than this one. To go back, run its muster up on each machine",
-            release.version
-        );
-    }
+    muster_upgrade(&release, before.map(|before| before.stage)).map_err(anyhow::Error::msg)?;
     for (arch, bytes) in programs {
         release.sums.insert(arch, store(state_dir, &bytes)?);
     }

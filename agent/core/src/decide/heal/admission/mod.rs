@@ -1,9 +1,10 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! What only one command needs is in `requirements.rs`. A turn or a download stays with its operation.
+//! What only one command needs is in `requirements.rs`, and in `machines.rs` if it needs that of other machines.
 
 pub mod adoption;
+pub mod machines;
 pub mod removal;
 pub mod requirements;
 mod running;

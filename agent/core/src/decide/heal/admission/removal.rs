@@ -1,9 +1,66 @@
-//! The hazard of `muster remove` for a machine whose Muster does not answer. A machine that answers leaves by
-//! itself, and its own agent asks the table.
+//! `muster remove`. A machine that answers leaves by itself, and its own agent asks the table.
+
+use std::net::IpAddr;
 
 use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery};
 use crate::ledger::Record;
-use crate::types::{Known, NodeReady, Rule, Why};
+use crate::types::{Known, NodeReady, Phase, Rule, Why};
+
+/// The work that remains for a removal.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// The machine of this identity must leave first.
+    Leave(String),
+    /// The machine has left, and only its Node remains.
+    DeleteNode,
+    /// The machine does not answer, and nothing depends on its Node.
+    DeleteSilentNode,
+}
+
+/// The machine to remove, as gossip knows it.
+#[derive(Debug, Clone, Copy)]
+pub struct Removed<'a> {
+    pub id: &'a str,
+    pub address: IpAddr,
+    pub live: bool,
+    pub phase: Phase,
+    pub has_left: bool,
+    pub is_leaving: bool,
+    /// Whether its Muster and this server's both know the order to leave.
+    pub takes_order: bool,
+}
+
+/// `addresses` are those of the Node, and `is_taken` is whether a known machine has one of them.
+pub fn plan(
+    machine: Option<Removed<'_>>,
+    node: SilentNode<'_>,
+    addresses: &[String],
+    is_taken: bool,
+    record: &Record,
+) -> Result<Removal, String> {
+    let name = node.name;
+    let has_node = |one: Removed<'_>| addresses.contains(&one.address.to_string());
+    match machine {
+        Some(one) if is_taken && !has_node(one) => Err(format!(
+            "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
+            addresses.join(", "),
+            one.address
+        )),
+        Some(one) if one.has_left && !node.is_voter && has_node(one) => Ok(Removal::DeleteNode),
+        Some(one) if one.live && !one.takes_order => Err(format!(
+            "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
+        )),
+        Some(one) if one.live && one.phase != Phase::Serving && !one.is_leaving => Err(format!(
+            "{name} is {}, and may not see the order. First, on {name}: muster leave --yes",
+            one.phase
+        )),
+        Some(one) if one.live => Ok(Removal::Leave(one.id.to_owned())),
+        _ => node
+            .admit_deletion(record)
+            .map(|()| Removal::DeleteSilentNode)
+            .map_err(|refusal| refusal.to_string()),
+    }
+}
 
 /// The Node of a machine whose Muster does not answer.
 #[derive(Debug, Clone, Copy)]

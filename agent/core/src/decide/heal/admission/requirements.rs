@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
-use crate::types::{ClusterId, Rule, Why};
+use crate::types::{ClusterId, MusterRelease, MusterStage, Rule, Why};
 
 /// The version of Muster that can neither change the token nor upgrade itself.
 pub const FIRST_VERSION: &str = "0.1.0";
@@ -108,6 +108,26 @@ impl KeyRotation<'_> {
             (_, None) => return Ok(()),
         })
     }
+}
+
+/// `muster token rotate`. Two changes at once would lose one of the tokens.
+pub fn token_rotation(has_previous_token_file: bool) -> Result<(), &'static str> {
+    let by_hand = "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key";
+    if has_previous_token_file { Err(by_hand) } else { Ok(()) }
+}
+
+/// `muster upgrade muster`, after this server's last such upgrade.
+pub fn muster_upgrade(release: &MusterRelease, last: Option<MusterStage>) -> Result<(), String> {
+    if last == Some(MusterStage::Trial) {
+        return Err("this server is trying a new Muster. Run the command again in three minutes".into());
+    }
+    if release.compared_to_own().is_lt() {
+        let version = &release.version;
+        return Err(format!(
+            "Muster {version} is older than this one. To go back, run its muster up on each machine"
+        ));
+    }
+    Ok(())
 }
 
 /// `muster token rotate --passwords`.
@@ -261,6 +281,15 @@ mod tests {
         refuses(check(None, false, Some(NOW)), "no key");
         refuses(check(key, false, Some(OLD)), "node2 runs");
         refuses(check(key, false, None), "unknown release");
+    }
+
+    #[test]
+    fn muster_is_upgraded_neither_backwards_nor_during_its_trial() {
+        let cluster = ClusterId::from_digest(&[1; 32]);
+        let newer = MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums: Default::default() };
+        assert_eq!(muster_upgrade(&newer, Some(MusterStage::Done)), Ok(()));
+        refuses(muster_upgrade(&newer, Some(MusterStage::Trial)), "is trying");
+        refuses(muster_upgrade(&MusterRelease { version: "0.2.0".into(), ..newer }, None), "older");
     }
 
     #[test]

@@ -1,0 +1,103 @@
+//! What a command needs of the other machines. Each function returns the sentence that refuses it.
+
+use super::requirements::FIRST_VERSION;
+use crate::decide::heal::too_few_servers;
+use crate::gossip::Role;
+use crate::k3s::step::Release;
+use crate::types::{MusterProgress, MusterStage, Upgrade, listed};
+
+/// A machine as the status lists it.
+#[derive(Debug, Clone, Copy)]
+pub struct Machine<'a> {
+    pub name: &'a str,
+    pub role: Role,
+    pub live: bool,
+    pub k3s: Option<&'a str>,
+    /// The version of its Muster.
+    pub version: Option<&'a str>,
+    pub muster: Option<&'a MusterProgress>,
+}
+
+/// Whether this version of Muster knows `muster pause` and `muster reboot`.
+pub fn takes_orders(version: Option<&str>) -> bool {
+    version.is_some_and(|version| !version.starts_with("0.1.") && !version.starts_with("0.2."))
+}
+
+/// Refuses a change that cannot be finished while one of these machines has the first version of Muster.
+pub fn refuse_old(machines: &[Machine<'_>], cannot: &str) -> Result<(), String> {
+    let with = |version| {
+        Vec::from_iter(machines.iter().filter(|one| one.live && one.version == version).map(|one| one.name))
+    };
+    let (old, unknown) = (with(Some(FIRST_VERSION)), with(None));
+    if old.is_empty() {
+        return Ok(());
+    }
+    let perhaps = if unknown.is_empty() { String::new() } else { format!(" So may {}.", listed(&unknown)) };
+    Err(format!(
+        "{} {} Muster {FIRST_VERSION}, which cannot {cannot}.{perhaps} Nothing was changed. Copy the new program to each such machine, \
+         one at a time, and run there: ./muster up",
+        listed(&old),
+        if old.len() == 1 { "runs" } else { "run" }
+    ))
+}
+
+/// Why an order to reboot the machine of this Node would never be carried out.
+pub fn never_reboots(machines: &[Machine<'_>], node: &str, boot_id: &str) -> Option<&'static str> {
+    let servers = machines.iter().filter(|one| one.role == Role::Server).count();
+    match machines.iter().filter(|one| one.live && one.name == node).collect::<Vec<_>>()[..] {
+        [] => Some("Muster does not answer there"),
+        [_, _, ..] => Some("several machines have this name"),
+        [one] if !matches!(one.role, Role::Server | Role::Agent) => Some("it is not a member"),
+        [one] if !takes_orders(one.version) => Some("its Muster is older than 0.3.0"),
+        [_] if boot_id.is_empty() => Some("its kubelet has not reported yet"),
+        [one] => too_few_servers(one.role, servers),
+    }
+}
+
+/// The request that withdraws an upgrade of k3s: one for the release that the servers run. `named` is `k3s.version`.
+pub fn cancel_k3s(
+    machines: &[Machine<'_>],
+    wanted: Option<&Upgrade>,
+    named: Option<&str>,
+) -> Result<Option<Upgrade>, String> {
+    let servers = machines.iter().filter(|one| one.role == Role::Server);
+    let runs = servers.filter_map(|one| Some((one.k3s?, one.name)));
+    let Some((newest, server)) = runs.max_by_key(|(release, _)| Release::parse(release)) else {
+        return Ok(None);
+    };
+    if let Some(named) = named.filter(|named| Release::parse(named) > Release::parse(newest)) {
+        return Err(format!(
+            "k3s.version asks for {named}. Set it to {newest} on all servers, and restart Muster there"
+        ));
+    }
+    let Some(wanted) = wanted else { return Ok(None) };
+    // A request for an older release goes back by a patch, unless the settings have overtaken it.
+    let is_overtaken = named.is_some_and(|named| Release::parse(named) > Release::parse(&wanted.release));
+    if is_overtaken || machines.iter().all(|one| one.k3s == Some(&*wanted.release)) {
+        return Ok(None);
+    }
+    if newest == wanted.release {
+        return Err(format!(
+            "{server} already runs k3s {newest}, and the other machines must follow. To hold them for some time: muster pause"
+        ));
+    }
+    let instead = Upgrade::new(wanted.number.saturating_add(1), newest, wanted.cluster.clone());
+    Ok(Some(Upgrade { outage: wanted.outage, ..instead }))
+}
+
+/// The request that withdraws an upgrade of Muster.
+pub fn cancel_muster(
+    machines: &[Machine<'_>],
+    own: Option<&MusterProgress>,
+) -> Result<Option<MusterProgress>, String> {
+    let Some(own) = own.filter(|own| !own.release.is_cancellation()) else { return Ok(None) };
+    if own.stage == MusterStage::Trial {
+        return Err("this server is trying a new Muster. Run the command on another server".into());
+    }
+    let is_over = |progress: &MusterProgress| {
+        progress.release.number >= own.release.number
+            && matches!(progress.stage, MusterStage::Done | MusterStage::Skipped)
+    };
+    let all_over = is_over(own) && machines.iter().all(|one| one.muster.is_some_and(is_over));
+    Ok((!all_over).then(|| own.release.cancellation().at(MusterStage::Done, "")))
+}
