@@ -59,7 +59,9 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
                 if settings.token.cluster().is_some() { "token" } else { settings.token.kind() },
                 loaded.token_source
             );
-            remarks.extend(loaded.kept.map(|why| format!("{}; {}", why.detail, why.next)));
+            remarks.extend(
+                loaded.kept.map(|kept| kept.why()).map(|why| format!("{}; {}", why.detail, why.next)),
+            );
             remarks.extend(loaded.notes);
             remarks.extend(loaded.dropped);
             let open = loaded.unprotected.iter();

@@ -73,7 +73,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
     refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
-    if let Some(why) = ctx.load()?.kept {
+    if let Some(why) = ctx.load()?.kept.map(|kept| kept.why()) {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
     let keys = own.cluster_keys().context("this machine has no cluster token")?;

@@ -9,7 +9,8 @@ use super::show::ShownSetting;
 use super::sources::Env;
 use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
-use crate::types::{Rule, Why};
+use crate::decide::Fault;
+use crate::types::Why;
 
 /// How often the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,14 +31,12 @@ pub struct ConfigWatcher {
     env: Env,
     flags: Flags,
     started_with: Vec<ShownSetting>,
-    standing: Vec<Why>,
+    standing: Vec<Fault>,
     fingerprint: SourceStamps,
     looked: Option<Duration>,
-    changed: Option<Why>,
+    changed: Option<Fault>,
     /// Whether the cluster's own values are in force instead of some in the files.
     kept: bool,
-    /// Whether the files are valid and differ from those at the start.
-    differs: bool,
 }
 
 impl ConfigWatcher {
@@ -48,12 +47,11 @@ impl ConfigWatcher {
             env,
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
-            standing: loaded.why(),
+            standing: loaded.faults(),
             fingerprint: loaded.fingerprint.clone(),
             looked: None,
             changed: None,
             kept: loaded.kept.is_some(),
-            differs: false,
         }
     }
 
@@ -63,34 +61,28 @@ impl ConfigWatcher {
             self.looked = Some(now);
             self.check();
         }
-        self.changed.iter().chain(&self.standing).cloned().collect()
+        self.changed.iter().chain(&self.standing).map(Fault::why).collect()
     }
 
     /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
     /// they were changed, or its former cluster's values are still in force.
     pub fn is_outdated(&self, parked: bool) -> bool {
-        self.kept || parked && self.differs
+        self.kept || parked && matches!(self.changed, Some(Fault::SettingsChanged { .. }))
     }
 
     fn check(&mut self) {
-        if self.fingerprint.holds() {
+        // An error may end without a change of any file, as a failed read does.
+        if self.fingerprint.holds() && !matches!(self.changed, Some(Fault::SettingsInvalid(_))) {
             return;
         }
         match load(&self.root, &self.env, &self.flags) {
             Ok(now) => {
-                self.standing = now.why();
+                self.standing = now.faults();
                 self.changed = changed(&self.started_with, &now.shown);
-                self.differs = self.changed.is_some();
                 self.fingerprint = now.fingerprint;
             }
             Err(errors) => {
-                self.differs = false;
-                let next = "fix it before the next start of Muster. It still uses the settings with which it started";
-                self.changed = Some(Why::new(
-                    Rule::ConfigurationChanged,
-                    format!("the settings have an error now: {errors}"),
-                    next,
-                ));
+                self.changed = Some(Fault::SettingsInvalid(errors.to_string()));
                 self.fingerprint = errors.fingerprint;
             }
         }
@@ -98,27 +90,15 @@ impl ConfigWatcher {
 }
 
 /// The warning for an agent that runs with `before` while the configuration is `now`.
-fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
-    let names: Vec<&str> = before
+fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Fault> {
+    let names = before
         .iter()
         .zip(now)
         .filter(|(before, now)| before.value != now.value)
-        .map(|(before, _)| before.key.as_str())
-        .collect();
-    let fixed = |name: &&str| FIXED.iter().any(|key| key.name() == *name);
-    let (fixed, free): (Vec<&str>, Vec<&str>) = names.into_iter().partition(fixed);
-    let detail =
-        format!("changed since Muster started: {}", [fixed.as_slice(), free.as_slice()].concat().join(", "));
-    if !fixed.is_empty() {
-        let next = format!(
-            "put {} back: a cluster keeps that for life. Only a new cluster can have another value",
-            fixed.join(", ")
-        );
-        return Some(Why::new(Rule::ConfigurationChanged, detail, next));
-    }
-    (!free.is_empty()).then(|| {
-        Why::new(Rule::ConfigurationChanged, detail, "run systemctl restart muster. k3s keeps running")
-    })
+        .map(|(before, _)| before.key.as_str().to_owned());
+    let fixed = |name: &String| FIXED.iter().any(|key| key.name() == *name);
+    let (fixed, free): (Vec<_>, Vec<_>) = names.partition(fixed);
+    (!fixed.is_empty() || !free.is_empty()).then_some(Fault::SettingsChanged { fixed, free })
 }
 
 #[cfg(test)]
@@ -159,6 +139,13 @@ mod tests {
         let loaded = load(&directory, &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
         let watch = ConfigWatcher::of(&directory, env, &Flags::default(), &loaded);
         (watch, write)
+    }
+
+    #[test]
+    fn an_error_that_ends_without_a_change_of_a_file_is_forgotten() {
+        let (mut watch, _files) = watched();
+        watch.changed = Some(Fault::SettingsInvalid("Input/output error".into()));
+        assert_eq!(watch.why(CHECK_INTERVAL), []);
     }
 
     /// A machine that is parked by wrong settings, and is in no cluster, restarts when they are corrected.

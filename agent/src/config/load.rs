@@ -18,12 +18,13 @@ use super::sources::trust::Loose;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
 use super::token::token_file::{self, TokenUnread, around};
+use crate::decide::Fault;
 use crate::edge::fs;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
 use crate::k3s::Paths;
 use crate::k3s::config::permanent::{self, Permanent};
-use crate::types::{Known, Rule, Secret, Why};
+use crate::types::{Known, Secret, Why};
 
 /// The source of the cluster token, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +63,7 @@ pub struct Loaded {
     pub notes: Vec<String>,
     /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
     /// values.
-    pub kept: Option<Why>,
+    pub kept: Option<Fault>,
     /// Files that other users can change, with the command that corrects them. Only a machine that has run
     /// before accepts them.
     pub unprotected: Vec<(String, String)>,
@@ -79,20 +80,13 @@ pub struct Loaded {
 impl Loaded {
     /// The warnings that an agent shows for as long as it runs with this configuration.
     pub fn why(&self) -> Vec<Why> {
-        let doubtful = (!self.notes.is_empty()).then(|| {
-            let next =
-                "this machine keeps using it. Before you change it, compare it with the other machines";
-            Why::new(Rule::ConfigurationDoubtful, self.notes.join("; "), next)
-        });
-        let unprotected = (!self.unprotected.is_empty()).then(|| {
-            let (what, commands): (Vec<&str>, Vec<&str>) =
-                self.unprotected.iter().map(|(what, command)| (what.as_str(), command.as_str())).unzip();
-            let next = format!(
-                "run: {}. This machine keeps running; a new one would not start with such files",
-                commands.join(" && ")
-            );
-            Why::new(Rule::ConfigurationUnprotected, what.join("; "), next)
-        });
+        self.faults().iter().map(Fault::why).collect()
+    }
+
+    pub(super) fn faults(&self) -> Vec<Fault> {
+        let doubtful = (!self.notes.is_empty()).then(|| Fault::SettingsDoubtful(self.notes.clone()));
+        let unprotected =
+            (!self.unprotected.is_empty()).then(|| Fault::SettingsUnprotected(self.unprotected.clone()));
         self.kept.iter().cloned().chain(unprotected).chain(doubtful).collect()
     }
 }

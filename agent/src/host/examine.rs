@@ -167,7 +167,7 @@ async fn check_port(host: &str, port: u16) -> PortAnswer {
 }
 
 /// Free space for root's processes, in the nearest directory above that exists.
-pub(super) fn disk_free(dir: &Path) -> Known<u64> {
+pub(crate) fn disk_free(dir: &Path) -> Known<u64> {
     let Some(place) = dir.ancestors().find(|place| !fs::known_there(place).is_absent()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
     };

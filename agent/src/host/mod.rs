@@ -53,10 +53,10 @@ pub use clock::clock;
 pub use content::{Content, FileState};
 pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
 pub use error::HostError;
-pub(crate) use examine::certificates;
 pub use examine::{Obstacles, ProbeTarget, before_start, check_ports, examine, paths};
-pub(crate) use facts::examined::latency;
+pub(crate) use examine::{certificates, disk_free};
 pub use facts::examined::{fitness, shortcomings};
+pub(crate) use facts::examined::{latency, offset};
 pub use facts::{
     ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
     Listener, LiveFacts, OsRelease, PathSeen, PeerAnswer, PortAnswer, Scope, SysctlFile, ZramConfig,

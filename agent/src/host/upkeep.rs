@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::decide::Fault;
 use crate::edge::net::netif::routes::RouteTable;
 use crate::host::facts::swap::parse_swaps;
 use crate::host::facts::sysctl::plain;
 use crate::host::probe::{default_route, routes, switches, sysctl_value};
 use crate::host::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 use crate::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
-use crate::types::{Known, Why};
+use crate::types::Known;
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -23,6 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 pub struct Checked {
     /// Rows that were not in the state that k3s needs.
     off: BTreeSet<&'static str>,
+    /// The same for rows that were skipped.
+    still_off: BTreeSet<&'static str>,
     reports: Vec<StepReport>,
 }
 
@@ -54,6 +57,9 @@ impl Upkeep {
     pub fn record(&mut self, now: Duration, found: &Checked) -> bool {
         let before = self.repaired.len();
         self.repaired.retain(|_, repaired| now.saturating_sub(repaired.last) < REPORT_DURATION);
+        self.repaired.retain(|row, repaired| {
+            repaired.failed.is_none() || found.still_off.contains(row) || found.off.contains(row)
+        });
         for row in &found.off {
             let of_row = || found.reports.iter().filter(|report| report.row == *row);
             let failed = of_row().find_map(|report| match &report.outcome {
@@ -71,36 +77,21 @@ impl Upkeep {
     }
 
     /// Findings for a person: something on this machine works against k3s.
-    pub fn why(&self) -> Vec<Why> {
-        self.repaired.iter().filter_map(|(name, repaired)| reason(row(name)?, repaired)).collect()
+    pub fn faults(&self) -> Vec<Fault> {
+        self.repaired.iter().filter_map(|(name, repaired)| fault(row(name)?, repaired)).collect()
     }
 }
 
-fn reason(row: &Row, repaired: &Repaired) -> Option<Why> {
-    let next = format!(
-        "find what changes it: a hardening run, a file in /etc/sysctl.d, a restart of the network. To leave it to others: \
-         host.skip = [\"{}\"]",
-        row.name
-    );
-    let detail = match &repaired.failed {
+fn fault(of: &Row, repaired: &Repaired) -> Option<Fault> {
+    let (row, subject) = (of.name, subject(of));
+    match repaired.failed.clone() {
         // Swap on a container's host is not this machine's fault.
-        Some(_) if row.level == Level::Wished => return None,
-        Some(cause) => {
-            format!("{} is not as k3s needs it, and Muster could not set it: {cause}", subject(row))
-        }
+        Some(_) if of.level == Level::Wished => None,
+        Some(cause) => Some(Fault::HostSettingNotSet { row, subject, cause }),
         None => {
-            let times = match repaired.times {
-                1 => String::new(),
-                times => format!(", {times} times now"),
-            };
-            format!(
-                "something changed {} while k3s runs here; Muster set it back{times}: {}",
-                subject(row),
-                repaired.what
-            )
+            Some(Fault::HostSettingReset { row, subject, times: repaired.times, what: repaired.what.clone() })
         }
-    };
-    Some(Why::named(format!("host.{}", row.name), detail, next))
+    }
 }
 
 /// The subject of a row, for use in a sentence.
@@ -118,10 +109,10 @@ pub async fn repair<M: Machine>(
     wanted: &HostWanted,
     resting: &BTreeSet<&'static str>,
 ) -> Result<Checked, HostError> {
-    let mut off = switched_off(machine.tree(), wanted);
-    off.retain(|row| !resting.contains(row));
+    let (still_off, mut off): (BTreeSet<_>, BTreeSet<_>) =
+        switched_off(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
     if off.is_empty() {
-        return Ok(Checked::default());
+        return Ok(Checked { still_off, ..Checked::default() });
     }
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
     let mut judged = plan(&facts, wanted);
@@ -134,7 +125,7 @@ pub async fn repair<M: Machine>(
     for report in &reports {
         tracing::warn!(row = %report.row, outcome = ?report.outcome, "changed while k3s runs: {}", report.what);
     }
-    Ok(Checked { off, reports })
+    Ok(Checked { off, still_off, reports })
 }
 
 /// Rows that are watched: sysctls without which pods lose their network, and swap.
@@ -183,6 +174,12 @@ mod tests {
 
     fn run<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    }
+
+    impl Upkeep {
+        fn why(&self) -> Vec<crate::types::Why> {
+            self.faults().iter().map(Fault::why).collect()
+        }
     }
 
     fn serving() -> HostWanted {
@@ -259,6 +256,9 @@ mod tests {
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
         assert!(!upkeep.record(soon, &found) && upkeep.why() == why);
         assert!(upkeep.resting(now + RETRY_DELAY).is_empty());
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
+        let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
+        assert!(upkeep.record(soon, &found) && upkeep.why().is_empty(), "a person has set it");
     }
 
     #[test]

@@ -95,7 +95,7 @@ pub(crate) fn check(
 
 fn warnings(loaded: &Loaded, record: &Record) -> Vec<String> {
     let paths = Paths::of(&loaded.settings);
-    let mut whys: Vec<Why> = loaded.kept.iter().cloned().collect();
+    let mut whys: Vec<Why> = loaded.kept.iter().map(|kept| kept.why()).collect();
     if let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
         && let Some(role) = K3sRole::of(*role)
     {

@@ -15,6 +15,17 @@ pub enum Fault {
     StateFileUnreadable { unread: Unread, advice: &'static str },
     UnitOfAnotherVersion { path: &'static str, is_packaged: bool },
     MuchDiscarded { amount: String },
+    HostSettingReset { row: &'static str, subject: &'static str, times: u32, what: String },
+    HostSettingNotSet { row: &'static str, subject: &'static str, cause: String },
+    /// The names of the settings that have changed since Muster started. A cluster keeps the `fixed` ones for life.
+    SettingsChanged { fixed: Vec<String>, free: Vec<String> },
+    SettingsInvalid(String),
+    SettingsDoubtful(Vec<String>),
+    /// Each is a file that other users can change, with the command that corrects that.
+    SettingsUnprotected(Vec<(String, String)>),
+    /// How the settings differ from what the cluster keeps for life, and the lines that put them back.
+    SettingsOverruled { found: Vec<String>, back: Vec<String> },
+    RevisionNotApplied(String),
     TaskFailed { place: String },
     MetricsNotServed(String),
     DecisionsLost { count: u64, path: PathBuf, cause: String },
@@ -63,6 +74,62 @@ impl Fault {
                 Rule::DiscardedData,
                 format!("{amount} of data that was moved aside, more than is in use"),
                 "look with muster discarded; muster discarded --remove --yes deletes all but the newest",
+            ),
+            Self::HostSettingReset { row, subject, times, what } => {
+                let times = if *times == 1 { String::new() } else { format!(", {times} times now") };
+                host_setting(
+                    row,
+                    format!(
+                        "something changed {subject} while k3s runs here; Muster set it back{times}: {what}"
+                    ),
+                )
+            }
+            Self::HostSettingNotSet { row, subject, cause } => host_setting(
+                row,
+                format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
+            ),
+            Self::SettingsChanged { fixed, free } => {
+                let detail =
+                    format!("changed since Muster started: {}", [&fixed[..], &free[..]].concat().join(", "));
+                let next = match fixed.join(", ") {
+                    keys if keys.is_empty() => "run systemctl restart muster. k3s keeps running".to_owned(),
+                    keys => format!(
+                        "put {keys} back: a cluster keeps that for life. Only a new cluster can have another value"
+                    ),
+                };
+                Why::new(Rule::ConfigurationChanged, detail, next)
+            }
+            Self::SettingsInvalid(cause) => Why::new(
+                Rule::ConfigurationChanged,
+                format!("the settings have an error now: {cause}"),
+                "fix it before the next start of Muster. It still uses the settings with which it started",
+            ),
+            Self::SettingsDoubtful(notes) => {
+                let next =
+                    "this machine keeps using it. Before you change it, compare it with the other machines";
+                Why::new(Rule::ConfigurationDoubtful, notes.join("; "), next)
+            }
+            Self::SettingsUnprotected(files) => {
+                let (what, commands): (Vec<String>, Vec<String>) = files.iter().cloned().unzip();
+                let next = format!(
+                    "run: {}. This machine keeps running; a new one would not start with such files",
+                    commands.join(" && ")
+                );
+                Why::new(Rule::ConfigurationUnprotected, what.join("; "), next)
+            }
+            Self::SettingsOverruled { found, back } => Why::new(
+                Rule::ClusterKeeps,
+                format!("the settings differ from this cluster: {}", found.join("; ")),
+                format!(
+                    "a cluster keeps this for life, so this machine keeps using what the cluster has. Put it \
+                     back in Muster's settings: {}",
+                    back.join(", ")
+                ),
+            ),
+            Self::RevisionNotApplied(cause) => Why::new(
+                Rule::SettingsRefused,
+                format!("the cluster's settings cannot be applied here: {cause}"),
+                "correct that. Muster tries again by itself",
             ),
             Self::TaskFailed { place } => Why::new(
                 Rule::TaskFailed,
@@ -158,6 +225,14 @@ impl Fault {
             ),
         }
     }
+}
+
+fn host_setting(row: &str, detail: String) -> Why {
+    let next = format!(
+        "find what changes it: a hardening run, a file in /etc/sysctl.d, a restart of the network. To leave it to others: \
+         host.skip = [\"{row}\"]"
+    );
+    Why::named(format!("host.{row}"), detail, next)
 }
 
 fn shared(fact: UniqueFact, with: &str) -> Why {

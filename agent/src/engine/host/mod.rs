@@ -14,8 +14,7 @@ use tokio::sync::{Notify, watch};
 
 use super::tasks::{Job, Probe};
 use crate::config::{Limits, Settings};
-use crate::decide::HostSeen;
-use crate::decide::Obstacle;
+use crate::decide::{Fault, HostSeen, Obstacle};
 use crate::edge::clock;
 use crate::gossip::PeerView;
 use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
@@ -109,7 +108,7 @@ impl Host {
         self.ports.run_if(prepared, || PortSensor::new(settings, wanted, self.view.clone()));
         self.repairs.run_if(prepared, || Repairs::new(settings, wanted));
         let Some(examined) = &self.examined else { return };
-        self.clock.run_if(true, ClockSensor::default);
+        self.clock.run_if(true, || ClockSensor::new(settings.host.limits));
         self.disk.run_if(true, || DiskSensor::new(settings, examined));
         self.paths.run_if(true, || PathSensor::new(self.view.clone()));
     }
@@ -148,7 +147,7 @@ impl Host {
         let mut warnings =
             Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
-        self.repairs.output.peek(|repairs| warnings.extend_from_slice(repairs));
+        self.repairs.output.peek(|repairs| warnings.extend(repairs.iter().map(Fault::why)));
         warnings
     }
 

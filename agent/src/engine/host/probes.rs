@@ -9,16 +9,18 @@ use tokio::sync::watch;
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
 use super::{HOST_SLOW_INTERVAL, warn};
 use crate::config::{Limits, Settings};
-use crate::decide::ClosedPort;
+use crate::decide::{ClosedPort, Fault};
 use crate::edge::clock::{self, Discipline};
 use crate::engine::tasks::{Output, Sensor};
 use crate::gossip::{PeerView, Role};
 use crate::host::{self, Examined, HostWanted, LocalMachine, OpenPorts, ProbeTarget};
 use crate::k3s::upgrade::unpacked;
 use crate::ledger::{self, Data, Record};
-use crate::types::{Known, Why, chain};
+use crate::types::{Known, chain};
 
 const DISK_INTERVAL: Duration = Duration::from_secs(600);
+/// How often the free space alone is read while it is short, so that its warning ends with its cause.
+const SPACE_INTERVAL: Duration = Duration::from_secs(20);
 /// The first and the longest interval between clock checks. A clock settles within minutes of a boot, and
 /// drifts over days.
 const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
@@ -39,17 +41,17 @@ impl Repairs {
 }
 
 impl Sensor for Repairs {
-    type Reading = Vec<Why>;
+    type Reading = Vec<Fault>;
     const DELAY: Duration = host::UPKEEP_INTERVAL;
 
-    async fn read(&mut self, output: &Output<Vec<Why>>) -> Duration {
+    async fn read(&mut self, output: &Output<Vec<Fault>>) -> Duration {
         let has_data = |record: Option<Record>| record.is_some_and(|record| record.data != Data::None);
         if ledger::peek(&self.state_dir).map_or(true, has_data) {
             let resting = self.upkeep.resting(clock::since_boot());
             match host::repair(&mut LocalMachine::live(&self.state_dir), &self.wanted, &resting).await {
                 Ok(found) => {
                     self.upkeep.record(clock::since_boot(), &found);
-                    output.publish(self.upkeep.why());
+                    output.publish(self.upkeep.faults());
                 }
                 Err(error) => {
                     tracing::warn!("the settings of this host could not be checked: {}", chain(&error))
@@ -113,9 +115,15 @@ impl Sensor for PortSensor {
 }
 
 /// Checks the clock. A machine with a wrong clock ranks lower until the clock is set.
-#[derive(Default)]
 pub(super) struct ClockSensor {
     interval: Duration,
+    limits: Limits,
+}
+
+impl ClockSensor {
+    pub(super) fn new(limits: Limits) -> Self {
+        Self { interval: Duration::ZERO, limits }
+    }
 }
 
 impl Sensor for ClockSensor {
@@ -126,8 +134,10 @@ impl Sensor for ClockSensor {
         if self.interval.is_zero() {
             tracing::info!(clock = ?seen, "clock asked");
         }
+        let is_wrong = seen.yes().is_some_and(|clock| host::offset(*clock, &self.limits).is_err());
         output.publish(Some(seen));
-        self.interval = (2 * self.interval).clamp(CLOCK_INTERVAL.0, CLOCK_INTERVAL.1);
+        let longest = if is_wrong { CLOCK_INTERVAL.0 } else { CLOCK_INTERVAL.1 };
+        self.interval = (2 * self.interval).clamp(CLOCK_INTERVAL.0, longest);
         self.interval
     }
 }
@@ -138,6 +148,7 @@ pub(super) struct DiskSensor {
     data_dir: PathBuf,
     limits: Limits,
     examined: Examined,
+    checked: Duration,
 }
 
 impl DiskSensor {
@@ -146,7 +157,18 @@ impl DiskSensor {
             data_dir: settings.k3s.data_dir.clone(),
             limits: settings.host.limits,
             examined: examined.clone(),
+            checked: clock::since_boot(),
         }
+    }
+
+    fn is_short(&self, free_mib: &Known<u64>) -> bool {
+        free_mib.yes().is_some_and(|free| *free < self.limits.min_disk_free_mib)
+    }
+
+    fn is_due(&self, now: Duration) -> bool {
+        let is_cured =
+            self.is_short(&self.examined.disk_free_mib) && !self.is_short(&host::disk_free(&self.data_dir));
+        is_cured || now.saturating_sub(self.checked) >= DISK_INTERVAL
     }
 
     fn check(mut self) -> Examined {
@@ -169,14 +191,39 @@ impl DiskSensor {
 
 impl Sensor for DiskSensor {
     type Reading = Option<Examined>;
-    const DELAY: Duration = DISK_INTERVAL;
+    const DELAY: Duration = SPACE_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let sensor = self.clone();
-        if let Ok(examined) = tokio::task::spawn_blocking(|| sensor.check()).await {
-            self.examined.clone_from(&examined);
+        let (sensor, now) = (self.clone(), clock::since_boot());
+        let check = move || sensor.is_due(now).then(|| sensor.check());
+        if let Ok(Some(examined)) = tokio::task::spawn_blocking(check).await {
+            (self.examined, self.checked) = (examined.clone(), now);
             output.publish(Some(examined));
         }
-        DISK_INTERVAL
+        if self.is_short(&self.examined.disk_free_mib) { SPACE_INTERVAL } else { DISK_INTERVAL }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_checked_early_only_when_its_space_is_back() {
+        let data = tempfile::tempdir().unwrap();
+        let mut examined = host::examine(data.path());
+        examined.disk_free_mib = Known::Yes(0);
+        let is_due = |min_disk_free_mib, now| {
+            let limits = Limits { min_disk_free_mib, ..Limits::default() };
+            DiskSensor {
+                data_dir: data.path().into(),
+                limits,
+                examined: examined.clone(),
+                checked: Duration::ZERO,
+            }
+            .is_due(now)
+        };
+        assert!(is_due(1, SPACE_INTERVAL) && is_due(0, DISK_INTERVAL));
+        assert!(!is_due(u64::MAX, SPACE_INTERVAL) && !is_due(0, SPACE_INTERVAL));
     }
 }

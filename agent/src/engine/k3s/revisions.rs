@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::config::revisions::{Revision, Revisions, Stage};
 use crate::config::sources::revision::FILE;
 use crate::config::{Env, Flags, Loaded, Settings, ShownSetting};
-use crate::decide::Observed;
 use crate::decide::heal::revision;
+use crate::decide::{Fault, Observed};
 use crate::edge::fs;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::engine::tasks::Job;
@@ -21,7 +21,7 @@ use crate::k3s::config::cluster_files::{self, REGISTRIES};
 use crate::ledger::Record;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, check, digests, other_parts};
-use crate::types::{Known, Rule, Why, brief};
+use crate::types::{Known, Why, brief};
 
 pub(crate) const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ pub(crate) struct ClusterSettings {
     /// When a copy was last requested, and how many were.
     asked: (Duration, usize),
     overview: Option<Overview>,
-    fault: Option<String>,
+    fault: Option<Fault>,
 }
 
 impl ClusterSettings {
@@ -92,11 +92,7 @@ impl ClusterSettings {
     }
 
     pub(crate) fn why(&self, seen: &Observed) -> Option<Why> {
-        let fault = self.fault.as_ref().map(|cause| {
-            let detail = format!("the cluster's settings cannot be applied here: {cause}");
-            Why::new(Rule::SettingsRefused, detail, "correct that. Muster tries again by itself")
-        });
-        fault.or_else(|| revision::warning(seen))
+        self.fault.as_ref().map(Fault::why).or_else(|| revision::warning(seen))
     }
 
     fn show(&mut self, seen: &Observed, run_dir: &Path) {
@@ -138,13 +134,15 @@ impl Real {
 
     pub(crate) fn steer_revisions(&mut self, seen: &Observed) {
         // Another tool's k3s keeps its files.
-        if seen.record.adopting().is_none() && seen.record.certificate.is_some() {
-            self.k3s.revisions.fault = self.follow_revisions(seen).err().map(|cause| format!("{cause:#}"));
+        let failure = if seen.record.adopting().is_none() && seen.record.certificate.is_some() {
+            self.follow_revisions(seen).err().map(|cause| format!("{cause:#}"))
         } else if seen.record.is_new() && self.k3s.revisions.keeper.claim.stamp.is_none() {
             // After `muster reset`, the files of the old cluster must not reach a new one.
-            let removed = cluster_files::put(&self.k3s.paths, &Default::default());
-            self.k3s.revisions.fault = removed.err().map(|cause| format!("{cause:#}"));
-        }
+            cluster_files::put(&self.k3s.paths, &Default::default()).err().map(|cause| format!("{cause:#}"))
+        } else {
+            None
+        };
+        self.k3s.revisions.fault = failure.map(Fault::RevisionNotApplied);
         self.reporter.reloads = self.k3s.revisions.keeper.is_outdated(seen.now);
         if seen.record.is_member_server() {
             self.k3s.revisions.show(seen, &self.settings.run_dir);

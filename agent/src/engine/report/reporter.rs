@@ -10,8 +10,7 @@ use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
 use crate::config::ConfigWatcher;
-use crate::decide::Fault;
-use crate::decide::Observed;
+use crate::decide::{Fault, Observed};
 use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::{Outcome, Report};
@@ -31,7 +30,8 @@ pub(crate) struct Reporter {
     path: PathBuf,
     last: Option<(Duration, Phase, Vec<Why>, u64)>,
     ready: bool,
-    unit: Option<Why>,
+    /// It lasts as long as this process, which runs in the sandbox of that unit.
+    unit: Option<Fault>,
     settings: Option<ConfigWatcher>,
     aside: DiscardedSize,
     metrics: Metrics,
@@ -50,7 +50,7 @@ impl Reporter {
         let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
         let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
         let unit = unit_warning(found.as_deref(), packaged.is_some());
-        if let Some(why) = &unit {
+        if let Some(why) = unit.as_ref().map(Fault::why) {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
         Self { path: status_path(run_dir), unit, timeline: Timeline::new(started), ..Self::default() }
@@ -118,10 +118,10 @@ const UNIT: (&str, &str) =
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
 /// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
-fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
+fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Fault> {
     let (path, own) = UNIT;
     found.filter(|found| *found != own)?;
-    Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged }.why())
+    Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged })
 }
 
 /// How often the size of discarded data is measured.
@@ -191,7 +191,7 @@ impl Real {
         let notes = [
             self.decisions.why(),
             reporter.metrics.why(),
-            reporter.unit.clone(),
+            reporter.unit.as_ref().map(Fault::why),
             discarded_warning(&discarded),
             self.floating.why(),
             self.k3s.revisions.why(seen),
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(unit_warning(None, true), None, "an image or a package has its own elsewhere");
         assert_eq!(unit_warning(Some(UNIT.1), false), None);
         let next = |packaged| {
-            let why = unit_warning(Some("[Unit]\n"), packaged).unwrap();
+            let why = unit_warning(Some("[Unit]\n"), packaged).unwrap().why();
             assert_eq!(why.rule, "unit-of-another-version");
             why.next.into_owned()
         };

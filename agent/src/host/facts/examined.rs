@@ -146,7 +146,7 @@ pub(in crate::host) fn free_space(free_mib: u64, largest: &[String], limits: &Li
     ))
 }
 
-pub(in crate::host) fn offset(clock: Discipline, limits: &Limits) -> WithinLimit {
+pub(crate) fn offset(clock: Discipline, limits: &Limits) -> WithinLimit {
     if !clock.synchronised {
         // The offset is unknown: see time.sync.
         return Ok("not synchronised, so no offset is known".to_owned());

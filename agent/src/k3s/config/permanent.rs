@@ -15,10 +15,11 @@ use super::held::{self, FlagValues};
 use super::own::drop_ins;
 use super::started::Started;
 use crate::config::{Cidr, K3sSettings, is_kept_for_life};
+use crate::decide::Fault;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::k3s::trouble::StartHazard;
 use crate::k3s::{CaBundle, K3sRole, Paths};
-use crate::types::{CaHash, Rule, Why};
+use crate::types::CaHash;
 
 pub(crate) const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARNED_AGAIN);
 
@@ -133,7 +134,7 @@ impl Permanent {
     }
 
     /// Puts the values of this cluster into the settings, and reports the values that they had instead.
-    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Why> {
+    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Fault> {
         let keys = self.keys.as_ref()?;
         let mut found = Vec::new();
         let mut back = Vec::new();
@@ -161,15 +162,7 @@ impl Permanent {
             found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
             back.push("no section k3s.datastore".to_owned());
         }
-        (!found.is_empty()).then(|| {
-            let detail = format!("the settings differ from this cluster: {}", found.join("; "));
-            let next = format!(
-                "a cluster keeps this for life, so this machine keeps using what the cluster has. Put it \
-                 back in Muster's settings: {}",
-                back.join(", ")
-            );
-            Why::new(Rule::ClusterKeeps, detail, next)
-        })
+        (!found.is_empty()).then_some(Fault::SettingsOverruled { found, back })
     }
 
     /// Whether an external database keeps the cluster, and the settings do not name it any more.
@@ -269,7 +262,7 @@ mod tests {
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!again.keep(&paths, &[]) && again == kept);
-        let why = again.hold(&mut told).unwrap();
+        let why = again.hold(&mut told).unwrap().why();
         let all = |k3s: &K3sSettings| {
             (
                 k3s.cluster_cidr.clone(),
