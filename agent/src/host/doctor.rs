@@ -267,13 +267,7 @@ mod tests {
 
     fn seen(root: &std::path::Path) -> HostFacts {
         let mut facts = probe_as(&Tree::new(root), Scope::Live);
-        let measured = Measured {
-            fdatasync_p99_micros: 900,
-            fdatasync_median_micros: 500,
-            writes: 30,
-            memory_mib: 3_900,
-            cores: 2,
-        };
+        let measured = Measured::GOOD;
         facts.examined = Some(Examined {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),

@@ -116,15 +116,19 @@ pub fn class(measured: &Measured) -> u8 {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_worst_part_makes_the_class() {
-        let good = Measured {
+    impl Measured {
+        pub(crate) const GOOD: Self = Self {
             fdatasync_p99_micros: 900,
             fdatasync_median_micros: 500,
             writes: 30,
             memory_mib: 3_900,
             cores: 2,
         };
+    }
+
+    #[test]
+    fn the_worst_part_makes_the_class() {
+        let good = Measured::GOOD;
         for (measured, wanted) in [
             (good, 3),
             (Measured { fdatasync_p99_micros: 10_000, ..good }, 2),

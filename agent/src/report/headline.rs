@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
-use crate::types::{MAX_NAMED_NODES, Phase, Rule, listed};
+use crate::types::{MAX_NAMED_NODES, Phase, Rule, counted, listed};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
@@ -264,11 +264,6 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
         text.push_str(&format!(", {name} {}", since(seconds)));
     }
     Some(text)
-}
-
-/// `1 server`, `3 servers`.
-pub fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 /// `yes`, `no`, or the word for an unknown fact.

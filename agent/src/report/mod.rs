@@ -22,8 +22,8 @@ pub(crate) mod testing;
 mod vitals;
 mod wrap;
 
-pub use crate::types::listed;
-pub use headline::{awaited_founders, counted, headline, span, yes_or_no};
+pub use crate::types::{counted, listed};
+pub use headline::{awaited_founders, headline, span, yes_or_no};
 pub use refusal::refusal;
 pub use status::{
     PhaseTime, Status, StatusBackup, StatusDecisions, StatusFloating, StatusK3s, StatusNode, StatusPeer,

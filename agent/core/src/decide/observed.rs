@@ -224,9 +224,10 @@ pub struct Watch {
 }
 
 /// The state of the k3s binary.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Binary {
     /// Missing, or not the wanted one. Fetching has not begun.
+    #[default]
     Wanted,
     Fetching {
         /// The current step and its progress.
@@ -257,7 +258,7 @@ pub enum UnitSeen {
 }
 
 /// k3s on this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct K3sSeen {
     pub binary: Binary,
     /// `k3s.service`.

@@ -39,13 +39,7 @@ pub(crate) fn quiet() -> K3sSeen {
         ready: Known::Absent,
         configuration: Known::Absent,
         configured_server: Known::Absent,
-        trouble: Vec::new(),
-        not_ready: None,
-        missing_mount: None,
-        stopped_by_hand: false,
-        data_replaced: false,
-        damage: Default::default(),
-        learner: None,
+        ..K3sSeen::default()
     }
 }
 

@@ -308,11 +308,6 @@ impl KeyRing {
         &self.keys[0]
     }
 
-    /// The keys that may open a datagram with this id: none for a datagram of another token.
-    pub fn opening(&self, id: KeyId) -> impl Iterator<Item = &SealingKey> {
-        self.keys.iter().filter(move |key| key.id == id)
-    }
-
     /// All keys, the sealing one first.
     pub fn iter(&self) -> impl Iterator<Item = &SealingKey> {
         self.keys.iter()
@@ -412,11 +407,9 @@ mod tests {
         let during = KeyRing::gossip("lab", &given(&new), Some(&old));
         let after = KeyRing::gossip("lab", &given(&new), None);
         assert_eq!(during.sealing(), after.sealing());
-        assert_eq!(during.opening(before.sealing().id()).collect::<Vec<_>>(), [before.sealing()]);
-        assert_eq!(during.opening(after.sealing().id()).collect::<Vec<_>>(), [after.sealing()]);
-        assert_eq!(before.opening(after.sealing().id()).count(), 0);
-        assert_eq!(after.opening(before.sealing().id()).count(), 0);
-        assert_eq!(during.iter().count(), 2);
+        assert_eq!(Vec::from_iter(during.iter()), [after.sealing(), before.sealing()]);
+        assert_ne!(before.sealing().id(), after.sealing().id());
+        assert_eq!((before.iter().count(), after.iter().count()), (1, 1));
         assert_eq!(KeyRing::gossip("lab", &given(&new), Some(&new)).iter().count(), 1);
     }
 

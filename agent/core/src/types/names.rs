@@ -1,4 +1,4 @@
-//! Lists of nodes in a sentence.
+//! Lists and counts in a sentence.
 
 /// The most nodes that a sentence names. It counts the others.
 pub const MAX_NAMED_NODES: usize = 5;
@@ -10,4 +10,9 @@ pub fn listed(all: &[&str]) -> String {
         0 => named.join(", "),
         more => format!("{} and {more} more", named.join(", ")),
     }
+}
+
+/// `1 server`, `3 servers`.
+pub fn counted(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }

@@ -234,19 +234,8 @@ mod tests {
             name: format!("node{number}"),
             uid: "u".to_owned(),
             ready: Known::Yes(ready),
-            roles: Vec::new(),
             addresses: vec![format!("10.0.0.{number}")],
-            etcd_name: None,
-            deleting: false,
-            version: String::new(),
-            boot_id: String::new(),
-            reported: None,
-            not_ready: Default::default(),
-            pods: Vec::new(),
-            labels: Default::default(),
-            annotations: Default::default(),
-            taints: Vec::new(),
-            volumes: false,
+            ..NodeInfo::default()
         }
     }
 

@@ -273,13 +273,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_off_takes_the_class_away_until_it_is_set() {
-        let measured = Measured {
-            fdatasync_p99_micros: 900,
-            fdatasync_median_micros: 500,
-            writes: 30,
-            memory_mib: 3_900,
-            cores: 2,
-        };
+        let measured = Measured::GOOD;
         let examined = Examined {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),

@@ -22,7 +22,7 @@ use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 impl K3s {
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
         let binary = self.fetch.binary(now);
-        let Some(facts) = self.facts() else { return unseen(binary) };
+        let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
         let mut seen = seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
         seen.damage = self.damage(now);
@@ -125,38 +125,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             address.map_or(Known::Absent, Known::Yes)
         }),
         trouble: trouble(facts),
-        not_ready: None,
-        missing_mount: None,
-        stopped_by_hand: false,
-        data_replaced: false,
-        damage: Default::default(),
         learner: facts.live.yes().and_then(|live| live.learner),
-    }
-}
-
-fn unseen(binary: Binary) -> K3sSeen {
-    let not_yet = || Known::unknown("k3s", "not looked at yet");
-    K3sSeen {
-        binary,
-        server_unit: Known::unknown("k3s", "not looked at yet"),
-        agent_unit: Known::unknown("k3s", "not looked at yet"),
-        server_data: Known::unknown("k3s", "not looked at yet"),
-        agent_data: Known::unknown("k3s", "not looked at yet"),
-        disk_ca: Known::unknown("k3s", "not looked at yet"),
-        served_ca: Known::unknown("k3s", "not looked at yet"),
-        voter: not_yet(),
-        members: Known::unknown("k3s", "not looked at yet"),
-        api: not_yet(),
-        ready: not_yet(),
-        configuration: Known::unknown("k3s", "not looked at yet"),
-        configured_server: Known::unknown("k3s", "not looked at yet"),
-        trouble: Vec::new(),
-        not_ready: None,
-        missing_mount: None,
-        stopped_by_hand: false,
-        data_replaced: false,
-        damage: Default::default(),
-        learner: None,
+        ..K3sSeen::default()
     }
 }
 
@@ -203,21 +173,10 @@ mod tests {
     fn node(address: &str) -> NodeInfo {
         NodeInfo {
             name: "node3".into(),
-            uid: String::new(),
             ready: Known::Yes(NodeReady::Ready),
             roles: vec!["control-plane".into()],
             addresses: vec![address.into()],
-            etcd_name: None,
-            deleting: false,
-            version: String::new(),
-            boot_id: String::new(),
-            reported: None,
-            not_ready: None,
-            pods: Vec::new(),
-            labels: std::collections::BTreeMap::new(),
-            annotations: std::collections::BTreeMap::new(),
-            taints: Vec::new(),
-            volumes: false,
+            ..NodeInfo::default()
         }
     }
 

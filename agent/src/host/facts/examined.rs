@@ -165,13 +165,7 @@ pub(crate) fn offset(clock: Discipline, limits: &Limits) -> WithinLimit {
 mod tests {
     use super::*;
 
-    const GOOD: Measured = Measured {
-        fdatasync_p99_micros: 900,
-        fdatasync_median_micros: 500,
-        writes: 30,
-        memory_mib: 3_900,
-        cores: 2,
-    };
+    const GOOD: Measured = Measured::GOOD;
 
     fn examined() -> Examined {
         Examined {

@@ -76,24 +76,7 @@ fn unit(active: &str) -> Known<UnitState> {
 }
 
 fn node(ready: Known<NodeReady>) -> Known<NodeInfo> {
-    Known::Yes(NodeInfo {
-        name: "node1".into(),
-        uid: "u".into(),
-        ready,
-        roles: Vec::new(),
-        addresses: Vec::new(),
-        etcd_name: None,
-        deleting: false,
-        version: String::new(),
-        boot_id: String::new(),
-        reported: None,
-        not_ready: None,
-        pods: Vec::new(),
-        labels: std::collections::BTreeMap::new(),
-        annotations: std::collections::BTreeMap::new(),
-        taints: Vec::new(),
-        volumes: false,
-    })
+    Known::Yes(NodeInfo { name: "node1".into(), uid: "u".into(), ready, ..NodeInfo::default() })
 }
 
 fn serving() -> K3sFacts {

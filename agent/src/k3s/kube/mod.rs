@@ -58,7 +58,7 @@ pub enum KubeError {
 }
 
 /// A node, as far as Muster looks at it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "NodeObject")]
 pub struct NodeInfo {
     pub name: String,

@@ -13,7 +13,7 @@ use super::{Judgement, LiveCheck, Move, Other, Own, Terms};
 use crate::founding::quorum::{self, Free, Registers};
 use crate::founding::{Accepted, Ballot, Certificate, Proposal, Register};
 use crate::types::zones::Zones;
-use crate::types::{Known, NodeId, Phase, Rule, Why};
+use crate::types::{Known, NodeId, Phase, Rule, Why, counted};
 
 /// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have
 /// passed.
@@ -120,11 +120,6 @@ fn begun(
         Some(judgement) => judgement,
         None => propose(own, &voters, registers, terms, check),
     }
-}
-
-/// Formats a count: `1 node`, `2 nodes`.
-fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Whether a certificate has this node's era and parameters.
