@@ -119,9 +119,14 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::K3sSettingsFailed,
         Rule::AdoptionBlocked,
         Rule::AdoptionFailed,
+        Rule::K3sUnavailable,
     ];
+    let is_preparing = |why: &Why| status.phase != Phase::Serving && why.rule == Rule::K3sUnavailable;
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
-    let lasting = others.filter(|why| why.is_any(&lasting));
+    let lasting = others.filter(|why| {
+        why.is_any(&lasting) && !is_preparing(why)
+            || status.phase == Phase::Serving && needs_person(&why.rule)
+    });
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
@@ -192,8 +197,11 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 let next = "no machine can take its place: start it, or add one with muster invite";
                 (FixedBy::You, format!("{next}. {}", destroyed(name)))
             }
-            Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {}", span(left))),
-            _ => (FixedBy::Muster, "it is being replaced, unless its k3s still runs".to_owned()),
+            Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {} or later", span(left))),
+            _ => (
+                FixedBy::Muster,
+                "it is replaced once Kubernetes, too, has missed it for healing.grace-s".to_owned(),
+            ),
         };
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next);
         found.push(finding(fixed_by, *seconds, why));
@@ -727,6 +735,25 @@ mod tests {
             told(&status, &context()),
             [("node-not-ready".to_owned(), FixedBy::You), ("server-silent".to_owned(), FixedBy::Muster)]
         );
+    }
+
+    #[test]
+    fn a_machine_that_serves_is_not_well_while_it_waits_for_a_person() {
+        for rule in [Rule::K3sUnavailable, Rule::MembersSplit, Rule::SettingsRefused] {
+            let mut status = well();
+            status.why = vec![Why::new(rule, "", "")];
+            assert_eq!(told(&status, &context()), [(rule.name().to_owned(), FixedBy::You)]);
+        }
+    }
+
+    #[test]
+    fn the_node_of_a_server_that_was_just_replaced_is_neither_named_nor_called_ready() {
+        let mut status = well();
+        status.peers.push(StatusPeer { live: false, silent_seconds: Some(400), ..peer("node5", "server") });
+        status.vitals.not_ready = ["node5".to_owned()].into();
+        assert_eq!(crate::report::headline(&status), "3 of 3 servers vote, 1 agent");
+        status.peers.pop();
+        assert!(crate::report::headline(&status).ends_with("node5 is not Ready"));
     }
 
     #[test]

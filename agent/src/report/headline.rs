@@ -172,8 +172,8 @@ impl<'a> Cluster<'a> {
             }
             _ if self.status.paused().is_some() => who,
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
-            Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {}", span(left)),
-            _ => format!("{who}; {it} {is} being replaced, unless k3s still runs there"),
+            Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {} or later", span(left)),
+            _ => format!("{who}; {it} {is} replaced once Kubernetes agrees"),
         })
     }
 
@@ -198,9 +198,13 @@ impl<'a> Cluster<'a> {
         // A machine's own report is newer than the list of Nodes.
         let listed_nodes = self.status.vitals.not_ready.iter().map(String::as_str);
         let without_muster = listed_nodes.filter(|name| members.iter().all(|one| one.name != *name));
+        // The list may still have the Node of a machine that was just removed.
+        let (removed, without_muster): (Vec<&str>, Vec<&str>) =
+            without_muster.partition(|name| self.status.peers.iter().any(|peer| peer.name == *name));
         let not_ready: Vec<&str> = self.not_ready.iter().copied().chain(without_muster).collect();
         members.retain(StatusPeer::runs_k3s);
-        let all_ready = self.joining.is_empty() && members.iter().all(|one| one.state() == "Ready");
+        let all_ready =
+            self.joining.is_empty() && removed.is_empty() && members.iter().all(|one| one.state() == "Ready");
         text.push_str(&match (&*not_ready, alone) {
             ([], true) if all_ready => " and is Ready".to_owned(),
             ([], false) if all_ready => ", all Ready".to_owned(),

@@ -312,7 +312,7 @@ fn last_events(status: &Status) -> Markup {
         @if !events.is_empty() {
             section.changes {
                 h2 { "Last events" }
-                (listed("log", &events, events.len(), "", |event| html! {
+                (listed("log days", &events, events.len(), "", |event| html! {
                     time { (crate::edge::clock::utc_minute(event.unix)) }
                     div { (sentence(&event.text)) }
                 }))

@@ -144,7 +144,7 @@ mod tests {
             let mut status = paused(&[]);
             (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(silent));
             let text = summary(&status, 200);
-            assert!(!text.contains("replaced in") && !text.contains("being replaced"), "{text}");
+            assert!(!text.contains("replaced in") && !text.contains("replaced once"), "{text}");
             assert!(text.contains("not replaced during the pause"), "{text}");
         }
     }

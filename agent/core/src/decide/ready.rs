@@ -21,8 +21,12 @@ pub(super) fn lacks_binary(seen: &Observed) -> Option<Why> {
         Binary::Wanted => Why::new(Rule::K3sWanted, "k3s is not installed yet", "it is being downloaded"),
         Binary::Fetching { progress } => Why::new(Rule::FetchingK3s, progress.clone(), "continues by itself"),
         Binary::Failed { cause, .. } => {
-            let next = "set k3s.version in muster.toml to the release that is there, or that the servers run; or correct k3s.sources. \
-                        Every source is tried again by itself";
+            let advice = if seen.record.role().is_some() {
+                "if muster upgrade asked for the wrong release: muster upgrade --cancel. Otherwise correct k3s.version or"
+            } else {
+                "set k3s.version in muster.toml to the release that is there, or that the servers run; or correct"
+            };
+            let next = format!("{advice} k3s.sources. Every source is tried again by itself");
             Why::new(Rule::K3sUnavailable, cause.clone(), next)
         }
     })

@@ -312,7 +312,9 @@ async fn version_of(
     let found = match ask.version_line(path).await {
         Ok(line) => match parse_version(&line) {
             Some(found) if any || found == version => return Ok(found.to_owned()),
-            _ => line,
+            // The line begins with the name of the temporary file.
+            Some(found) => found.to_owned(),
+            None => line,
         },
         Err(error) => error.to_string(),
     };

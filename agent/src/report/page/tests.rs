@@ -107,7 +107,7 @@ fn what_is_wrong_comes_with_what_to_do() {
         &words(&shown(&status, &[])),
         &[
             "Muster is at work",
-            "node2 has not answered for 75 s; it is replaced in 3 min 45 s",
+            "node2 has not answered for 75 s; it is replaced in 3 min 45 s or later",
             "What is wrong, and what to do",
             "Muster does it node2 does not answer for 75 s it is replaced in",
             "node2 server silent for 75 s",

@@ -112,7 +112,7 @@ fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
         let next = "there may be two clusters: nothing is changed until a person has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
     }
-    Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "checked again")))
+    Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "normal for some seconds after a join")))
 }
 
 fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
@@ -205,7 +205,8 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
     for one in bad {
         let (age, name) = (healer.age(one), &one.name);
         let evidence = one.evidence.lines();
-        let what = if one.verdict == Verdict::Gone { "has been gone" } else { "has not answered" };
+        let what =
+            if one.verdict == Verdict::Gone { "has been gone" } else { "has been silent and not Ready" };
         let diagnosis = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
         if !is_lost(healer, one) {
             let next = format!(

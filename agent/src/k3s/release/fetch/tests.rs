@@ -236,7 +236,7 @@ async fn another_release_is_refused_although_its_sum_is_right() {
     let binary = elf(62, 10);
     host.source("opt", &binary, &format!("{}  k3s\n", sum(&binary)));
     let error = host.install(&says("k3s version v1.32.0+k3s1 (x)")).await.unwrap_err().to_string();
-    assert!(error.contains("says it is k3s version v1.32.0+k3s1 (x), wanted v1.33.1+k3s1"), "{error}");
+    assert!(error.contains("says it is v1.32.0+k3s1, wanted v1.33.1+k3s1"), "{error}");
     assert_eq!(host.names(), Vec::<String>::new());
 }
 
