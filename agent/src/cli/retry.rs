@@ -8,6 +8,7 @@ use super::{DONE, Invocation, require_root};
 use crate::decide::heal::daily_limit;
 use crate::edge::{clock, fs};
 use crate::engine::restart::{recent_reboots, trial};
+use crate::engine::state_files::REPAIRS;
 use crate::k3s::config::last_good;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -15,6 +16,9 @@ pub(super) struct RetryArgs {
     /// Stop waiting for the workloads that have not run since k3s restarted here. Other machines may then restart.
     #[arg(long)]
     skip_workloads: bool,
+    /// Forget how often this machine was damaged and repaired, as after a change of its disk. It may then become a server again.
+    #[arg(long)]
+    forget_repairs: bool,
 }
 
 pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
@@ -47,6 +51,7 @@ fn forget(state: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'
             trial::WORKING.path(state),
             "This machine no longer waits for the workloads that ran before.",
         ),
+        (args.forget_repairs, REPAIRS.path(state), "This machine's earlier repairs no longer count."),
     ];
     let mut done = Vec::new();
     for (holds, path, effect) in records {
@@ -66,9 +71,11 @@ mod tests {
     fn only_the_records_that_hold_something_back_are_forgotten() {
         let state = tempfile::tempdir().unwrap();
         let state = state.path();
-        let forgotten = |skip_workloads| forget(state, RetryArgs { skip_workloads }, 600).unwrap().len();
+        let forgotten =
+            |all| forget(state, RetryArgs { skip_workloads: all, forget_repairs: all }, 600).unwrap().len();
         assert_eq!(forgotten(true), 0);
         trial::WORKING.write(state, &["coredns".to_owned()].into()).unwrap();
+        REPAIRS.write(state, &Vec::new()).unwrap();
         recent_reboots::FILE.write(state, &vec![0; 4]).unwrap();
         assert_eq!(forgotten(false), 0);
 
@@ -77,6 +84,6 @@ mod tests {
         assert_eq!(forgotten(false), 2);
         assert!(last_good::FAILED.read(state).is_absent() && recent_reboots::FILE.read(state).is_absent());
         assert!(trial::WORKING.read(state).yes().is_some());
-        assert_eq!((forgotten(true), forgotten(true)), (1, 0));
+        assert_eq!((forgotten(true), forgotten(true)), (2, 0));
     }
 }

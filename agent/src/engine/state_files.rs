@@ -1,5 +1,6 @@
 //! The state files whose damage the agent reports. The ledger and the requests have rules of their own.
 
+pub(crate) use super::k3s::repair::REPAIRS;
 use std::path::Path;
 
 use crate::config::token::next_token_file;
@@ -19,7 +20,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &started::FILE,
     &started::RELEASES,
     &data_mounts::RECORD,
-    &super::k3s::repair::REPAIRS,
+    &REPAIRS,
     &super::database::REVISION,
     &super::restart::trial::WORKING,
     &super::restart::recent_reboots::FILE,

@@ -803,7 +803,7 @@ rules! {
         DiskFailing "disk-failing" Person:
             "this machine was damaged twice in a week, or its disk is read-only"
             | "does not choose it as a server"
-            | "replace the disk. To dismiss it, delete `/var/lib/muster/repairs.json`";
+            | "replace the disk. Then: `muster retry --forget-repairs`";
         Rejoining "rejoining" Muster:
             "the cluster removed this machine while it was offline, or its address changed"
             | "moves its data aside, and joins as a new node"
