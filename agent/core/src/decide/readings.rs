@@ -10,7 +10,7 @@ use super::adoption::AdoptionSeen;
 use super::heal::passwords::PasswordsSeen;
 use super::heal::{
     Check, HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, RebootHeld, Requests, RestartSeen, RestoreSeen,
-    SettingsTrial, SettingsVerdict, TokenSeen, Trial, Untried,
+    SettingsTrial, SettingsVerdict, TokenSeen, Trial, Untried, is_on_trial,
 };
 use super::pause::PauseTimer;
 use super::since::{Since, Watcher};
@@ -209,6 +209,9 @@ impl Memory {
             heal.drained.take_if(|name| *name == seen.node.name);
         }
         *Arc::make_mut(&mut seen.heal) = heal;
+        if is_on_trial(&seen) {
+            self.watcher.excuse(&mut seen.watch);
+        }
         seen
     }
 }

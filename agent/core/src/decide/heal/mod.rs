@@ -65,6 +65,6 @@ pub use shape::VACANCY_DELAY;
 pub(super) use shape::is_spare_needed;
 pub use trial::{Check, Trial, Wellness, agents_wait_claim, unwell_claim};
 pub use upgrade::etcd_claim;
-pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_tried, learns};
+pub(super) use upgrade::{gives_up_release, goes_back, is_back, is_on_trial, is_tried, learns};
 pub use verdict::{Evidence, Judged, OwnServer, SPLIT_DELAY, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

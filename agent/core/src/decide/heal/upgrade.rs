@@ -13,6 +13,7 @@ use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
 use super::quorum::{majority, restart_stops_api, voters};
+use crate::config::revisions::Progress;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -142,6 +143,16 @@ pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
 pub(super) fn has_given_up(seen: &Observed) -> bool {
     let runs = seen.heal.restart.release.runs.as_ref();
     halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
+}
+
+/// Whether a release or changed settings are on trial here. They then go back if the server does not serve, and
+/// its data stays. Otherwise the next server would try them.
+pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
+    let restart = &seen.heal.restart;
+    let revision = restart.revision.claim.as_ref().map(|claim| claim.progress);
+    seen.heal.since.tried.is_some() && !has_given_up(seen)
+        || restart.settings.tried.is_some()
+        || revision == Some(Progress::Trying)
 }
 
 /// Rolls a machine back if a new release does not pass its trial.

@@ -27,6 +27,11 @@ impl Watcher {
         Self { watch, last: now, ..Self::default() }
     }
 
+    /// The time for which this server has not served counts from now.
+    pub fn excuse(&mut self, watch: &mut Watch) {
+        (self.watch.useless_since, watch.useless_since) = (None, None);
+    }
+
     /// Updates the timers. `dice` spreads the pause after an overtaken ballot.
     pub fn update(
         &mut self,

@@ -168,6 +168,7 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     };
     let began = seen.now;
     heal_of(&mut seen).since.tried = Some(began);
+    assert!(is_on_trial(&seen), "its data would be moved aside before it goes back");
     let mut refused = seen.clone();
     refused
         .k3s
