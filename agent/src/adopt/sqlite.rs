@@ -2,12 +2,17 @@
 //! `pkg/etcd`). k3s renames `state.db` only after etcd has every key.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::ensure;
+use tokio::task::JoinSet;
 
 use crate::backup::snapshot;
+use crate::edge::http::Http;
 use crate::edge::{clock, fs};
 use crate::k3s::Paths;
+use crate::k3s::etcd::EtcdApi;
 use crate::k3s::release::fetch::sum_of_file;
 use crate::report::counted;
 
@@ -18,6 +23,8 @@ pub const COPY: &str = "sqlite-copy";
 /// Above any revision that sqlite has reached. A client that resumes a watch must list again: from a revision
 /// that etcd has yet to reach, it would see no changes and no error.
 const FIRST_REVISION: u64 = 100_000_000_000;
+/// etcd syncs the entries of these requests together.
+const WRITERS: usize = 16;
 /// The releases of May 2025 fail to move (k3s#12478).
 const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
 /// etcd allocates two logs of 64 MB, and k3s needs room to work.
@@ -116,6 +123,32 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     Ok(snapshot::empty_at(FIRST_REVISION, fs::create_new(&database)?)?)
 }
 
+/// Whether a new member would replay etcd's log from its beginning. The first revision is not in that log, so
+/// the member would count other revisions, and silently keep other data. After a snapshot it gets the database.
+pub fn lacks_snapshot(paths: &Paths) -> bool {
+    let db = directory(paths);
+    let names = || fs::known_names(&db.join("etcd/member/snap")).assume_absent("the take-over then waits");
+    !fs::known_there(&db.join("state.db.migrated")).is_absent()
+        && !names().into_iter().flatten().any(|name| name.ends_with(".snap"))
+}
+
+/// Adds empty entries to etcd's log until etcd writes a snapshot. With k3s's settings that takes 10,000.
+pub async fn force_snapshot(http: Arc<Http>, paths: Paths) -> anyhow::Result<()> {
+    // k3s may still be starting, and a failure is not repeated at once.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let write = |_| {
+        let (http, paths) = (Arc::clone(&http), paths.clone());
+        async move {
+            let etcd = EtcdApi::local(&http, &paths).required("etcd has no certificates")?;
+            while lacks_snapshot(&paths) {
+                etcd.add_empty_entry().await?;
+            }
+            anyhow::Ok(())
+        }
+    };
+    (0..WRITERS).map(write).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+}
+
 /// Moves an unfinished etcd aside, so that k3s uses sqlite again, or deletes an unfinished copy. A finished etcd
 /// stays.
 pub fn take_back(paths: &Paths) -> anyhow::Result<()> {
@@ -155,7 +188,9 @@ mod tests {
         assert!(!is_there("sqlite-copy/part"));
         fs::rename(&db.join("state.db"), &db.join("state.db.migrated")).unwrap();
         take_back(&paths).unwrap();
-        assert!(is_there("etcd/member/snap/db") && is_there(COPY));
+        assert!(is_there("etcd/member/snap/db") && is_there(COPY) && lacks_snapshot(&paths));
+        fs::write_atomic(&db.join("etcd/member/snap/2-2711.snap"), b"", 0o600).unwrap();
+        assert!(!lacks_snapshot(&paths));
 
         fs::remove_tree(&db.join("etcd")).unwrap();
         fs::rename(&db.join("state.db.migrated"), &db.join("state.db")).unwrap();

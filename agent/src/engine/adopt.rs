@@ -1,5 +1,6 @@
 //! Reads the facts of an adoption, and changes k3s's files for its steps. `decide/adoption.rs` decides them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -39,7 +40,7 @@ impl Real {
             let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
             moving.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
-        (self.sqlite_copy, self.adoption_work) = (Default::default(), interrupted_copy());
+        (self.sqlite_job, self.adoption_work) = (Default::default(), interrupted_copy());
         let settings = self.settings.clone();
         let resume = async {
             while let Some(step) = step(self) {
@@ -65,10 +66,13 @@ impl Real {
             (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
             _ => None,
         };
-        let obstacle = obstacle.map_or_else(Known::default, |found| {
+        let mut obstacle = obstacle.map_or_else(Known::default, |found| {
             Known::of_result("k3s's flags", found.map_err(|cause| format!("{cause:#}")))
                 .and_then(|found| found.map_or(Known::Absent, Known::Yes))
         });
+        if step == Some(Watching) && obstacle.is_absent() && sqlite::lacks_snapshot(&self.k3s.paths) {
+            obstacle = Known::unknown("etcd's first snapshot", "Muster is making etcd write it");
+        }
         let disk = self.k3s.facts().map(|facts| &facts.disk).filter(|_| step.is_some());
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
         let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
@@ -119,15 +123,21 @@ impl Real {
 
     pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let step = lock(&self.ledger).record().adopting().context("no adoption is under way")?;
+        if step == Watching && sqlite::lacks_snapshot(&self.k3s.paths) {
+            if let Some(Err(cause)) = self.sqlite_job.poll() {
+                tracing::warn!("etcd has not written its first snapshot yet: {cause:#}");
+            }
+            let work = sqlite::force_snapshot(Arc::clone(&self.http), self.k3s.paths.clone());
+            self.sqlite_job.begin(&self.wake, work);
+        }
         // A copy of gigabytes takes longer than the watchdog allows for a tick.
-        let copied =
-            if step == Switching(Switch::Datastore) { self.sqlite_copy.poll() } else { Some(Ok(())) };
+        let copied = if step == Switching(Switch::Datastore) { self.sqlite_job.poll() } else { Some(Ok(())) };
         let done = match copied {
             Some(Ok(())) => self.change_files(step, wanted).await,
             Some(Err(cause)) => Err(cause),
             None => {
                 let paths = self.k3s.paths.clone();
-                self.sqlite_copy.begin(&self.wake, async move { sqlite::prepare(&paths).await });
+                self.sqlite_job.begin(&self.wake, async move { sqlite::prepare(&paths).await });
                 return Ok(Outcome::Begun);
             }
         };

@@ -68,7 +68,7 @@ pub struct Real {
     /// Whether `muster reboot` names this machine, by the last reading of its Node.
     reboot_ordered: bool,
     adoption_work: adopt::Work,
-    sqlite_copy: tasks::Job<anyhow::Result<()>>,
+    sqlite_job: tasks::Job<anyhow::Result<()>>,
     view: watch::Receiver<Arc<PeerView>>,
     /// The last published claim.
     claim: Option<Claim>,

@@ -121,7 +121,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         reboot_began: None,
         reboot_ordered: false,
         adoption_work: super::adopt::interrupted_copy(),
-        sqlite_copy: Job::default(),
+        sqlite_job: Job::default(),
         claim: None,
         supervisors: Supervisors::new(&http),
         http,

@@ -184,6 +184,11 @@ impl<'a> EtcdApi<'a> {
         self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
     }
 
+    /// Adds an entry to the log that changes neither a key nor the revision.
+    pub async fn add_empty_entry(&self) -> anyhow::Result<()> {
+        self.post("kv/deleterange", &json!({ "key": STANDARD.encode("muster/none") })).await.map(drop)
+    }
+
     async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
         let (at, answer) = self.send(&format!("v3/{path}"), body, None).await?;
         serde_json::from_slice(&answer.body).map_err(|_| anyhow!("etcd at {at} does not answer in JSON"))
