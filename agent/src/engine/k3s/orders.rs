@@ -122,6 +122,8 @@ impl K3s {
     pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
         self.restarted = Some(clock::since_boot());
         self.certificates = None;
+        // A crash may have come between the write of the unit and its reload.
+        self.init.reload().await?;
         if let Some(next) = self.fetch.prepared().filter(|_| next) {
             // If the binary was replaced earlier, the running release is already kept.
             let runs = self.running.runs.as_deref().filter(|_| !self.running.replaced);
