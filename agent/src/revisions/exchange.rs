@@ -8,34 +8,39 @@
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use hyper::body::Bytes;
 use hyper::{Request, Response};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::signature::Ed25519KeyPair;
+use tokio::task::JoinSet;
 
-use crate::config::Settings;
 use crate::config::revisions::Revisions;
 use crate::config::sources::revision::{FILE, is_for_workers};
+use crate::config::{Env, Flags, Settings, load};
 use crate::edge::http::serve::Body;
 use crate::edge::http::{Http, HttpRequest};
 use crate::edge::{clock, fs};
 use crate::gossip::{Signer, signed};
 use crate::identity::keys::SealingKey;
 use crate::k3s::config::cluster_files::agents_need;
+use crate::ledger;
 use crate::types::{NodeId, lock};
 
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// How many machines are asked for the replacement of a damaged copy.
+const MOST_ASKED: usize = 7;
 /// The most that one revision may hold, as JSON. A copy has three of them and the history, in hexadecimal.
 pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 fn for_workers(revisions: &Revisions) -> Revisions {
-    let mut copy = Revisions { earlier: None, ..revisions.clone() };
+    let mut copy = Revisions { earlier: None, is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
         let all: Vec<String> = revision.values.keys().cloned().collect();
         revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
@@ -55,7 +60,7 @@ pub(crate) struct Exchange {
     members: NodeId,
     signer: Option<Signer>,
     state_dir: PathBuf,
-    offers: Mutex<(FileVersion, [Option<String>; 2])>,
+    offers: Mutex<(FileVersion, [Option<Bytes>; 2])>,
 }
 
 fn cipher(key: &SealingKey) -> Option<LessSafeKey> {
@@ -79,26 +84,28 @@ impl Exchange {
         }
     }
 
-    /// The sealed copy on this disk. Anybody may ask, so it is sealed once for each version of the file.
-    fn offer(&self, at: usize) -> Option<String> {
+    /// The sealed copy on this disk. Anybody may ask, so all answers share one that is sealed once.
+    fn offer(&self, at: usize) -> Option<Bytes> {
         let file = fs::known_metadata(&FILE.path(&self.state_dir)).assume_absent("nothing is offered")?;
         let (version, mut offers) = ((file.ino(), file.mtime(), file.mtime_nsec()), lock(&self.offers));
         if offers.0 != version {
             let all = FILE.read(&self.state_dir).assume_absent("nothing is offered")?;
-            *offers = (version, [self.seal(0, &all), self.seal(1, &for_workers(&all))]);
+            *offers =
+                (version, [self.seal(0, &all).filter(|_| !all.is_partial), self.seal(1, &for_workers(&all))]);
         }
         offers.1[at].clone()
     }
 
-    fn seal(&self, at: usize, revisions: &Revisions) -> Option<String> {
+    fn seal(&self, at: usize, revisions: &Revisions) -> Option<Bytes> {
         let (signer, key) = (self.signer.as_ref()?, cipher(self.keys[at].as_ref()?)?);
         let (nonce, mut bytes): ([u8; NONCE_LEN], _) =
             (clock::random().ok()?, serde_json::to_vec(revisions).ok()?);
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes).ok()?;
-        Some(signer.sign(&self.cluster, PATHS[at], &(hex::encode(nonce) + &hex::encode(bytes))))
+        Some(signer.sign(&self.cluster, PATHS[at], &(hex::encode(nonce) + &hex::encode(bytes))).into())
     }
 
-    fn open(&self, at: usize, text: &str) -> Option<Revisions> {
+    fn open(&self, at: usize, answer: &[u8]) -> Option<Revisions> {
+        let text = std::str::from_utf8(answer).ok()?;
         let (_, text) =
             signed::open(&self.cluster, PATHS[at], text).ok().filter(|(by, _)| *by == self.members)?;
         let mut bytes = hex::decode(text).ok()?;
@@ -119,8 +126,29 @@ impl Exchange {
         let url = format!("http://{from}{}", PATHS[at]);
         let answer = http.get(&HttpRequest::anonymous(&url, TIMEOUT, 8 * MAX_BYTES)).await?;
         ensure!(answer.status == 200, "{url} answers {}", answer.status);
-        self.open(at, &String::from_utf8_lossy(&answer.body)).context("the answer is not from a member")
+        self.open(at, &answer.body).context("the answer is not from a member")
     }
+}
+
+/// Replaces a damaged copy with the newest one that the machines in the ledger have. The agent does not start
+/// without it: this machine's own settings would restart k3s, and might want fewer servers.
+pub(crate) async fn replace_damaged(env: &Env, flags: &Flags) -> anyhow::Result<()> {
+    let settings = load(Path::new("/"), &env.clone().without_cluster(), flags)?.settings;
+    if !FILE.read(&settings.state_dir).is_unknown() {
+        return Ok(());
+    }
+    let record = ledger::peek(&settings.state_dir)?.unwrap_or_default();
+    let mut peers: Vec<_> = record.peers.values().collect();
+    peers.sort_by_key(|peer| !peer.voter);
+    let (client, mut asked) = (Arc::new((Exchange::new(&settings), Http::new())), JoinSet::new());
+    for from in peers.into_iter().take(MOST_ASKED).map(|peer| peer.address) {
+        let client = Arc::clone(&client);
+        asked.spawn(async move { client.0.fetch(&client.1, from).await });
+    }
+    let is_ours = |copy: &Revisions| record.certificate.as_ref().is_some_and(|ours| ours.ca_hash == copy.ca);
+    let copies = asked.join_all().await.into_iter().flatten().filter(is_ours);
+    let newest = copies.max_by_key(|copy| copy.stamp.clone()).context("no other machine has a copy")?;
+    Ok(FILE.replace(&settings.state_dir, &newest)?)
 }
 
 #[cfg(test)]
@@ -148,7 +176,8 @@ mod tests {
         let all = all.begin(vec!["backup.bucket: 1".into()], 0);
         FILE.write(state.path(), &all).unwrap();
         let [whole, part] = [0, 1].map(|at| server.offer(at).unwrap());
-        assert!(server.open(0, &whole) == Some(all.clone()) && !part.contains(&hex::encode("hunter2")));
+        assert!(server.open(0, &whole) == Some(all.clone()));
+        assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
         assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
         let Revisions { after: got, history, .. } = worker.open(1, &part).unwrap();
         assert!(history[0].lines.is_empty());
@@ -162,5 +191,7 @@ mod tests {
             ]
         );
         assert!(worker.open(1, &worker.seal(1, &all).unwrap()).is_none());
+        FILE.write(state.path(), &worker.open(1, &part).unwrap()).unwrap();
+        assert!(Exchange::new(&settings).offer(0).is_none(), "a former worker offers its part as the whole");
     }
 }

@@ -51,6 +51,10 @@ impl RevisionStore for Disk {
         self.write(|disk| disk.stored = copy.cloned())
     }
 
+    fn is_saved(&self) -> bool {
+        self.stored.is_some()
+    }
+
     fn save_applied(&mut self, applied: &Applied) -> Result<(), Crash> {
         self.write(|disk| disk.applied = applied.clone())
     }
@@ -81,7 +85,7 @@ impl Maintenance {
     /// The start of the agent.
     pub fn load_revision(&mut self) {
         let Some(Files { disk, keeper, .. }) = &mut self.revisions else { return };
-        *keeper = RevisionKeeper::new(disk.stored.clone(), disk.applied.clone());
+        *keeper = RevisionKeeper::new(disk.stored.clone(), disk.applied.clone(), false);
         keeper.running =
             disk.stored.as_ref().map(|stored| stored.in_force().values.clone()).unwrap_or_default();
         let has = |key| keeper.running.contains_key(key);

@@ -99,6 +99,9 @@ pub struct Revisions {
     pub before: Revision,
     pub after: Revision,
     pub history: Vec<Change>,
+    /// Whether it has only what a machine with a worker token gets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 impl Revisions {
@@ -125,6 +128,7 @@ impl Revisions {
             before: known.map(Self::in_force).cloned().unwrap_or_default(),
             after: Revision { number, ..after },
             history: known.map(|known| known.history.clone()).unwrap_or_default(),
+            is_partial: false,
         })
     }
 

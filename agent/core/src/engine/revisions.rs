@@ -32,6 +32,8 @@ pub trait RevisionStore {
     type Error;
 
     fn save(&mut self, copy: Option<&Revisions>) -> Result<(), Self::Error>;
+    /// Whether the saved copy is there and can be read.
+    fn is_saved(&self) -> bool;
     fn save_applied(&mut self, applied: &Applied) -> Result<(), Self::Error>;
     fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
     /// Why this machine cannot use these settings. To a proposal it also objects if they add a warning.
@@ -54,11 +56,16 @@ pub struct RevisionKeeper {
 }
 
 impl RevisionKeeper {
-    pub fn new(stored: Option<Revisions>, applied: Applied) -> Self {
+    pub fn new(stored: Option<Revisions>, applied: Applied, is_worker: bool) -> Self {
         let mut keeper = Self { applied, ..Self::default() };
         if stored.is_some() {
             keeper.hold(stored);
         }
+        // A former worker keeps its part in force, and is no spare until it has fetched the whole.
+        keeper
+            .claim
+            .stamp
+            .take_if(|_| !is_worker && keeper.stored.as_ref().is_some_and(|own| own.is_partial));
         keeper
     }
 
@@ -145,6 +152,9 @@ impl RevisionKeeper {
         let none = Revision::default();
         let in_force = self.stored.as_ref().map_or(&none, Revisions::in_force);
         let is_due = self.placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
+        if is_due && self.stored.is_some() && !store.is_saved() {
+            store.save(self.stored.as_ref())?;
+        }
         // A machine that joins may have just moved its files aside.
         if is_due || seen.record.data == Data::None && !in_force.files.is_empty() {
             store.place_files(in_force)?;

@@ -11,6 +11,7 @@ use crate::config::{ConfigWatcher, Env, Flags, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::metrics::Metrics;
+use crate::revisions::exchange::replace_damaged;
 use crate::types::Rule;
 
 /// How soon a failed start is retried.
@@ -104,6 +105,9 @@ async fn configured(flags: &Flags) -> Loaded {
             // Write it every time: an old status would look like a hung agent.
             parking.report(errors.why(), &Metrics::begin(None));
             tokio::time::sleep(RETRY_DELAY).await;
+            if let Err(cause) = replace_damaged(&env, flags).await {
+                tracing::debug!("the cluster's settings were not fetched: {cause:#}");
+            }
             if !errors.fingerprint.holds() {
                 break;
             }

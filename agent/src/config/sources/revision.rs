@@ -20,7 +20,8 @@ use crate::types::Known;
 
 pub(crate) const FILE: StateFile<Revisions> = StateFile::json(
     "revisions.json",
-    "delete it: this machine gets the cluster's settings from a server again",
+    "Muster fetches the cluster's settings from another machine, and leaves k3s as it is. Only if no machine has \
+     them: take this file from a backup, or delete it to use this machine's own settings",
 );
 const OVERRIDE: &str = "/etc/muster/override.toml";
 

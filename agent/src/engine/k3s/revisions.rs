@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::revisions::{Revision, Revisions, Stage};
+use crate::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
 use crate::config::sources::revision::FILE;
 use crate::config::{Env, Flags, Loaded, Settings, ShownSetting};
 use crate::decide::heal::revision;
@@ -46,6 +46,10 @@ impl RevisionStore for Disk<'_> {
         Ok(())
     }
 
+    fn is_saved(&self) -> bool {
+        FILE.read(&self.paths.state_dir).yes().is_some()
+    }
+
     fn save_applied(&mut self, applied: &Applied) -> anyhow::Result<()> {
         Ok(APPLIED.replace(&self.paths.state_dir, applied)?)
     }
@@ -80,7 +84,7 @@ impl ClusterSettings {
         let applied = APPLIED.read(state).assume_absent("the change is then tried again").unwrap_or_default();
         Self {
             exchange: Arc::new(exchange),
-            keeper: RevisionKeeper::new(stored, applied),
+            keeper: RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none()),
             flags: Flags::default(),
             shown: Vec::new(),
             compared_at: None,
@@ -100,7 +104,12 @@ impl ClusterSettings {
         let others = revision::members(seen).map(|claim| Machine {
             name: claim.name.clone(),
             role: claim.role,
-            revision: claim.restart.revision.as_deref().cloned(),
+            // A command prints these texts of another machine.
+            revision: claim.restart.revision.as_deref().map(|its| RevisionClaim {
+                cause: brief(&its.cause),
+                overrides: brief(&its.overrides),
+                ..its.clone()
+            }),
             differs: [
                 revision::differences(seen, claim),
                 other_parts(

@@ -1,6 +1,8 @@
 use super::*;
+use crate::config::revisions::{Revision, Revisions};
 use crate::decide::heal::tests::healer;
 use crate::decide::tests::{heal_of, hears, server, settings, view};
+use crate::engine::{Applied, RevisionKeeper, RevisionStore};
 use crate::gossip::Unwell;
 
 fn rolling() -> Stamp {
@@ -99,4 +101,46 @@ fn the_status_names_a_setting_that_must_be_the_same_and_an_older_muster() {
     let stamp = Some(rolling().at(Stage::Done));
     heal_of(&mut seen).restart.revision.claim = Some(RevisionClaim { stamp, ..RevisionClaim::default() });
     assert!(warning(&seen).unwrap().detail.contains("older Muster"));
+}
+
+impl RevisionStore for Option<Revisions> {
+    type Error = ();
+
+    fn save(&mut self, copy: Option<&Revisions>) -> Result<(), ()> {
+        *self = copy.cloned();
+        Ok(())
+    }
+
+    fn is_saved(&self) -> bool {
+        self.is_some()
+    }
+
+    fn save_applied(&mut self, _: &Applied) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn place_files(&mut self, _: &Revision) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn objection(&self, _: &Revision, _: bool) -> Option<String> {
+        None
+    }
+}
+
+#[test]
+fn a_former_worker_fetches_the_whole_copy_and_a_lost_file_is_written_again() {
+    let (mut seen, born) = healer(&settings(&[]));
+    let whole = Revisions::propose(None, &born.ca_hash, "a", Revision::default(), 0).unwrap();
+    let mut disk = Some(Revisions { is_partial: true, ..whole.clone() });
+    assert!(RevisionKeeper::new(disk.clone(), Applied::default(), true).claim.stamp.is_some());
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+    keeper.advance(&seen, &mut disk).unwrap();
+    assert_eq!(keeper.claim.stamp, None);
+    keeper.take(&seen, &mut disk, whole.clone()).unwrap();
+    keeper.advance(&seen, &mut disk).unwrap();
+    assert!(disk.take() == Some(whole.clone()) && keeper.claim.stamp.is_some());
+    seen.now += Duration::from_secs(30);
+    keeper.advance(&seen, &mut disk).unwrap();
+    assert!(disk == Some(whole));
 }
