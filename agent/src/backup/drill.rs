@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
-use super::rehearsal::{FLAGS, Rehearsal};
+use super::rehearsal::Rehearsal;
 use super::{Finder, snapshot};
 use crate::config::Settings;
 use crate::edge::fs::state::StateFile;
@@ -29,7 +29,7 @@ use crate::k3s::kube::KubeApi;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::service::logtext;
 use crate::k3s::{K3sRole, Paths, loopback};
-use crate::types::{Known, Rule, Secret, brief};
+use crate::types::{Known, Rule, Secret};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";
@@ -37,6 +37,8 @@ pub const SERVICE: &str = "muster-drill";
 const REHEARSAL: &str = "muster-rehearsal";
 /// Longest drill, after which systemd ends it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The least time that a rehearsal gets.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
 const FREE_MIB: u64 = 1_500;
 /// Objects that are counted, by the kind that etcd has and the path of the API.
@@ -86,14 +88,15 @@ pub async fn run(
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
         Err(Attempt::Unfit(cause)) => return Err(cause),
-        Err(Attempt::Bad(cause) | Attempt::Refused(cause)) => (0, Some(cause)),
+        Err(Attempt::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
     LAST.replace(&settings.state_dir, &drilled)?;
     Ok(drilled)
 }
 
-/// Starts a k3s with other arguments or another release on a backup. Returns k3s's words if it ends.
+/// Starts a k3s with other arguments or another release on a backup. Returns the cause if that fails, while the
+/// k3s of `today` works there.
 ///
 /// # Errors
 /// Why the rehearsal has no result.
@@ -102,14 +105,30 @@ pub async fn rehearse(
     finder: &Finder,
     id: &str,
     init: &dyn Init,
-    rehearsal: &Rehearsal,
+    [changed, today]: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
-    match in_sandbox(settings, finder, id, &[], init, Some(rehearsal)).await {
-        Ok(_) => Ok(None),
-        Err(Attempt::Refused(words)) => Ok(Some(words)),
-        Err(Attempt::Bad(cause)) => Err(anyhow!(cause)),
-        Err(Attempt::Unfit(cause)) => Err(cause),
-    }
+    let play = async |rehearsal| {
+        let began = clock::since_boot();
+        let failure = match in_sandbox(settings, finder, id, &[], init, Some(rehearsal)).await {
+            Ok(_) => None,
+            Err(Attempt::Bad(cause)) => Some(cause),
+            Err(Attempt::Unfit(cause)) => return Err(cause),
+        };
+        Ok((failure, clock::since_boot().saturating_sub(began)))
+    };
+    let (Some(cause), took) = play(changed).await? else { return Ok(None) };
+    let (failure, usual) = play(today).await?;
+    failure.map_or(Ok(()), |cause| Err(anyhow!("the sandbox fails without the change, too: {cause}")))?;
+    let limit = timeout(settings, Some(changed));
+    ensure!(took < limit || usual * 2 < limit, "this machine is too slow for it: {cause}");
+    Ok(Some(cause))
+}
+
+/// A person waits for a rehearsal, so it gets only some times as long as the last drill took.
+fn timeout(settings: &Settings, rehearsal: Option<&Rehearsal>) -> Duration {
+    let last = LAST.read(&settings.state_dir).assume_absent("the shortest time applies");
+    let usual = Duration::from_secs(last.map_or(0, |last| last.seconds));
+    rehearsal.map_or(DRILL_TIMEOUT, |_| usual.saturating_mul(3).clamp(REHEARSAL_TIMEOUT, DRILL_TIMEOUT))
 }
 
 fn service(rehearsal: Option<&Rehearsal>) -> &'static str {
@@ -128,6 +147,8 @@ async fn in_sandbox(
         return Err(anyhow!("the sandbox needs systemd").into());
     }
     let sandbox = settings.state_dir.join(if rehearsal.is_some() { "rehearsal" } else { "drill" });
+    // An interrupted command leaves its sandbox running. There may be no such unit.
+    let _ = init.stop(service(rehearsal), Duration::from_secs(30)).await;
     let tried = attempt(settings, finder, id, peers, init, &sandbox, rehearsal).await;
     // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
@@ -142,8 +163,7 @@ fn last_words(log: &str, mark: &str) -> Option<String> {
             .is_some_and(|found| matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFatal))
     };
     let line = log.lines().rev().take_while(|line| !line.contains(mark)).filter(is_end).last();
-    line.filter(|_| log.contains(mark))
-        .map(|line| brief(line.split_once("msg=").map_or(line, |(_, words)| words)))
+    line.filter(|_| log.contains(mark)).map(logtext::clean)
 }
 
 /// The objects that the API of the sandbox must have, and their paths.
@@ -166,8 +186,6 @@ enum Attempt {
     Unfit(anyhow::Error),
     /// The backup cannot be restored.
     Bad(String),
-    /// k3s has ended in a rehearsal, with these words.
-    Refused(String),
 }
 
 /// Any other error says nothing about the backup.
@@ -190,7 +208,8 @@ async fn attempt(
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
-    let (service, mark) = (service(rehearsal), format!("k3s starts on backup {id}"));
+    let (service, limit) = (service(rehearsal), timeout(settings, rehearsal));
+    let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
     // After a disaster the copies count, not the file on this disk.
@@ -214,7 +233,7 @@ async fn attempt(
     };
     let before = failed().await;
     init.start(service).await?;
-    let until = clock::since_boot() + DRILL_TIMEOUT;
+    let until = clock::since_boot() + limit;
     let counted = sandbox.join("counted.json");
     while clock::since_boot() < until {
         if let Known::Yes(text) = fs::known_text(&counted) {
@@ -228,16 +247,17 @@ async fn attempt(
         if rehearsal.is_some()
             && let Some(words) = init.tail(service, 1_000).await.yes().and_then(|log| last_words(log, &mark))
         {
-            return Err(Attempt::Refused(words));
+            return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }
         if has_failed {
             let log = init.tail(service, 3).await;
-            let log = log.yes().map(|log| log.trim().replace('\n', "; ")).unwrap_or_default();
+            let log = log.yes().map(|log| Vec::from_iter(log.lines().map(logtext::clean)).join("; "));
+            let log = log.unwrap_or_default();
             return Err(Attempt::Bad(format!("k3s did not start with it: {log}")));
         }
         tokio::time::sleep(Duration::from_millis(if rehearsal.is_some() { 1_000 } else { 250 })).await;
     }
-    Err(Attempt::Bad(format!("its API did not answer within {} s", DRILL_TIMEOUT.as_secs())))
+    Err(Attempt::Bad(format!("its API did not answer within {} s", limit.as_secs())))
 }
 
 fn lay_out(
@@ -338,11 +358,11 @@ fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>) ->
     if let Some(encrypts) = settings.k3s.server_config.get("secrets-encryption") {
         keys["secrets-encryption"] = json!(encrypts);
     }
-    for (flag, switch) in FLAGS {
-        let Some(arguments) = rehearsal.and_then(|rehearsal| rehearsal.arguments.get(flag)) else { continue };
-        keys[flag] = json!(arguments);
-        if !switch.is_empty() {
-            keys[switch] = Value::Bool(false);
+    for (flag, values) in rehearsal.into_iter().flat_map(|rehearsal| &rehearsal.arguments) {
+        keys[flag] = if flag.ends_with("-arg") { json!(values) } else { json!(values.last()) };
+        // A component runs only if it has arguments to try.
+        if let "kube-controller-manager-arg" | "kube-scheduler-arg" = &**flag {
+            keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
         }
     }
     // JSON is valid YAML.
@@ -399,6 +419,7 @@ ExecStartPre=/usr/bin/env ip link set drill1 up
 ExecStartPre=/usr/bin/env echo {mark}
 ExecStart={k3s} server --config {at}/config.yaml
 ExecStartPost={muster} backup count {at}
+ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
 Restart=no
 ",
         data = unit_path(&paths.data_dir.join("data")),

@@ -10,13 +10,10 @@ use crate::k3s::config::cluster_files::DROP_INS;
 use crate::k3s::config::config_file::read_mapping;
 use crate::k3s::config::own;
 
-/// The flags that work without a kubelet, each with the switch that keeps its component off in a drill.
-pub(super) const FLAGS: [(&str, &str); 4] = [
-    ("kube-apiserver-arg", ""),
-    ("etcd-arg", ""),
-    ("kube-controller-manager-arg", "disable-controller-manager"),
-    ("kube-scheduler-arg", "disable-scheduler"),
-];
+const API: &str = "kube-apiserver-arg";
+/// The flags that work without a kubelet, and without the machine's files and network.
+const FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
+    etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const GATES: &str = "feature-gates=";
 
 #[derive(Clone)]
@@ -48,16 +45,16 @@ impl Rehearsal {
         let (mut arguments, mut skipped, mut gates) = (BTreeMap::new(), Vec::new(), Vec::new());
         let name = |one: &str| one.trim_start_matches('-').split('=').next().unwrap_or_default().to_owned();
         // All components of k3s share one process, so the API server knows the kubelet's feature gates.
-        for flag in ["kubelet-arg", "kube-proxy-arg", FLAGS[0].0] {
+        for flag in ["kubelet-arg", "kube-proxy-arg", API] {
             let (of_gates, rest): (Vec<String>, _) =
                 all.remove(flag).unwrap_or_default().into_iter().partition(|one| one.contains(GATES));
             gates.extend(of_gates.iter().filter_map(|one| Some(one.split_once(GATES)?.1.to_owned())));
             all.insert(flag.to_owned(), rest);
         }
         if !gates.is_empty() {
-            all.entry(FLAGS[0].0.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
+            all.entry(API.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
         }
-        for (flag, given) in all.into_iter().filter(|(flag, _)| flag.ends_with("-arg")) {
+        for (flag, given) in all {
             // The sandbox has neither the machine's files nor its network. Arguments such as oidc-client-id
             // are refused without the rest of their family.
             let family = |one: &str| name(one).split('-').next().unwrap_or_default().to_owned();
@@ -65,12 +62,15 @@ impl Rehearsal {
                 one.contains('/') || name(one).ends_with("-address") || name(one).ends_with("-port")
             };
             let local: Vec<String> = given.iter().filter(is_local).map(|one| family(one)).collect();
-            let runs = FLAGS.iter().any(|(one, _)| *one == flag);
+            let runs = FLAGS.split(' ').any(|one| one == flag);
             let (works, rest): (Vec<_>, Vec<_>) =
                 given.into_iter().partition(|one| runs && !local.contains(&family(one)));
-            skipped.extend(rest.iter().map(|one| format!("{flag} {}", name(one))));
+            let shown =
+                |one| if flag.ends_with("-arg") { format!("{flag} {}", name(one)) } else { flag.clone() };
+            skipped.extend(rest.iter().map(String::as_str).map(shown));
             arguments.extend((!works.is_empty()).then_some((flag, works)));
         }
+        skipped.dedup();
         Self { binary: None, arguments, skipped }
     }
 
@@ -99,9 +99,16 @@ mod tests {
         let list = |items: &[&str]| items.iter().map(ToString::to_string).collect::<Vec<_>>();
         let api = list(&["oidc-issuer-url=https://a", "oidc-client-id=b", "v=2", "feature-gates=A=true"]);
         let kubelet = list(&["max-pods=9", "feature-gates=B=true"]);
-        let all = [("kube-apiserver-arg".to_owned(), api), ("kubelet-arg".to_owned(), kubelet)];
-        let rehearsal = Rehearsal::of_arguments(all.into());
+        let (ports, key) = (list(&["80-90"]), list(&["hunter2"]));
+        let all = [
+            (API, api),
+            ("kubelet-arg", kubelet),
+            ("service-node-port-range", ports),
+            ("etcd-s3-secret-key", key),
+        ];
+        let rehearsal = Rehearsal::of_arguments(all.map(|(flag, given)| (flag.to_owned(), given)).into());
+        assert_eq!(rehearsal.arguments["service-node-port-range"], ["80-90"]);
         assert_eq!(rehearsal.arguments["kube-apiserver-arg"], ["v=2", "feature-gates=B=true,A=true"]);
-        assert_eq!(rehearsal.skipped.len(), 3);
+        assert_eq!((rehearsal.skipped.len(), &*rehearsal.skipped[0]), (4, "etcd-s3-secret-key"));
     }
 }

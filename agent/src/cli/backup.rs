@@ -336,7 +336,7 @@ pub(super) fn bring_back(
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
 
-/// Makes a backup, and tries a change on it. It fails only if k3s refuses the change.
+/// Makes a backup, and tries a change on it. It fails only if the change is the cause of a failure.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
     if !rehearsal.starts_k3s() {
         println!("The sandbox cannot rehearse this. The first server tries it.");
@@ -350,11 +350,14 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         let init = systemd::detect().into_result()?.context("the sandbox needs systemd")?;
         let (id, finder) = (taken(ctx, settings)?.id, finder(settings)?);
         println!("Muster rehearses it in a sandbox, on backup {id}.");
-        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), rehearsal))
+        let today = ctx.load().map(|now| Rehearsal::of(&now.settings, &now.revision))?;
+        runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &today]))
     };
     match tried() {
         Ok(None) => println!("The rehearsal has passed."),
-        Ok(Some(words)) => bail!("k3s ended in the rehearsal: {words}"),
+        Ok(Some(cause)) => {
+            bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, add --no-rehearsal")
+        }
         Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
     }
     Ok(())

@@ -22,6 +22,7 @@ use crate::k3s::config::unreadable;
 use crate::report::{listed, span};
 use crate::revisions::exchange::MAX_BYTES;
 use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, check};
+use crate::types::brief;
 
 /// Machines that do not gossip hear of a change within a minute.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(150);
@@ -35,6 +36,9 @@ pub(super) struct ChangeArgs {
     /// Return when the change has passed its checks and begins. It continues without this command.
     #[arg(long)]
     no_wait: bool,
+    /// Do not try the change in a sandbox first.
+    #[arg(long)]
+    no_rehearsal: bool,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -126,7 +130,7 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     if !overview(ctx).map_or(is_set && is_new, |all| is_new || all.machines.iter().any(differs)) {
         return Ok(());
     }
-    let changed = change(ctx, ChangeArgs { yes: true, no_wait: true }, |next| {
+    let changed = change(ctx, ChangeArgs { yes: true, no_wait: true, no_rehearsal: false }, |next| {
         next.values.insert("servers".to_owned(), servers.into());
         Ok(())
     });
@@ -253,7 +257,7 @@ fn change(
         return Ok(FAILED);
     }
     collect_checks(ctx, &proposal).map_err(unchanged)?;
-    if servers {
+    if servers && !args.no_rehearsal {
         let rehearsal = Rehearsal::of_change(&here.settings, &before, &settings, &proposal.after);
         backup::rehearse(ctx, &settings, &rehearsal).map_err(unchanged)?;
     }
@@ -272,6 +276,8 @@ fn propose(
     if let Some(why) = &overview.refusal {
         bail!("{}. Next: {}", why.detail, why.next);
     }
+    let has_one = overview.machines.first().and_then(|own| own.revision.as_ref()?.stamp.as_ref()).is_some();
+    ensure!(known.is_some() || !has_one, "{} is missing. Muster writes it again within 30 s", FILE.name);
     ensure!(serde_json::to_vec(&after)?.len() <= MAX_BYTES, "the cluster's files may have 4 MiB in all");
     let ca = &here.record.certificate.as_ref().context("this machine knows no cluster")?.ca_hash;
     let stamps = overview.machines.iter().filter_map(|one| one.revision.as_ref()?.stamp.as_ref());
@@ -412,7 +418,7 @@ fn diff(ctx: &Invocation) -> anyhow::Result<u8> {
     for machine in &overview.machines {
         let overrides =
             machine.revision.as_ref().map(|claim| &claim.overrides).filter(|keys| !keys.is_empty());
-        let differs = (!machine.differs.is_empty()).then(|| machine.differs.join(", "));
+        let differs = (!machine.differs.is_empty()).then(|| brief(&machine.differs.join(", ")));
         let all = [
             known.as_ref().and_then(|known| state(machine, &known.stamp)),
             overrides.map(|keys| format!("overrides {keys}")),

@@ -33,10 +33,10 @@ pub fn version() -> String {
     told.or_else(named).unwrap_or_else(|| VERSION.to_owned())
 }
 
-/// Whether this release never gets ready. It passes the rehearsal, like a fault that only a real server has.
+/// Whether this release never gets ready. `never-ready` passes the rehearsal, and `hangs` does not.
 pub fn is_never_ready() -> bool {
-    release().is_some_and(|release| release.ends_with(" never-ready"))
-        && !std::env::args().any(|argument| argument.contains("/rehearsal/"))
+    let is_rehearsed = std::env::args().any(|argument| argument.contains("/rehearsal/"));
+    release().is_some_and(|one| one.ends_with(" hangs") || one.ends_with(" never-ready") && !is_rehearsed)
 }
 
 /// Whether servers of this version still carry the old role `master`: seen gone in 1.35, so 1.34 counts as

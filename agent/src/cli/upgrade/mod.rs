@@ -42,6 +42,9 @@ pub(super) enum UpgradeCommand {
         /// The SHA-256 of the release's binary, in place of any checksum file. For another processor than this one: arm64=SUM.
         #[arg(long, value_name = "SUM", value_parser = sum)]
         sha256: Vec<(String, String)>,
+        /// Do not try the release in a sandbox first.
+        #[arg(long)]
+        no_rehearsal: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -79,8 +82,8 @@ fn sum(text: &str) -> anyhow::Result<(String, String)> {
 
 pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyhow::Result<u8> {
     match command {
-        Some(UpgradeCommand::K3s { release, yes, sha256, wait }) => {
-            k3s(ctx, &release, yes, sha256.into_iter().collect(), wait)
+        Some(UpgradeCommand::K3s { release, yes, sha256, no_rehearsal, wait }) => {
+            k3s(ctx, &release, yes, !no_rehearsal, sha256.into_iter().collect(), wait)
         }
         Some(UpgradeCommand::Muster { files, wait }) => self_upgrade::begin(ctx, &files, wait),
         Some(UpgradeCommand::Cancel) => cancel::cancel(ctx),
@@ -267,6 +270,7 @@ fn k3s(
     ctx: &Invocation,
     release: &str,
     yes: bool,
+    rehearses: bool,
     sums: BTreeMap<String, String>,
     wait: Wait,
 ) -> anyhow::Result<u8> {
@@ -289,7 +293,7 @@ fn k3s(
     if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
         return Ok(FAILED);
     }
-    if is_new {
+    if is_new && rehearses {
         let given = crate::k3s::release::Arch::here().and_then(|arch| sums.get(&arch.to_string()));
         let sha256 = settings.k3s.sha256.as_ref().filter(|_| named == release).or(given).cloned();
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;

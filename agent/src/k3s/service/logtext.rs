@@ -191,7 +191,7 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
 }
 
 /// The line for display: truncated, without tokens and without the logger's prefix.
-fn clean(line: &str) -> String {
+pub(crate) fn clean(line: &str) -> String {
     const MAX_CHARS: usize = 300;
     let message = line.split_once(" msg=").map_or(line, |(_, message)| message);
     let mut out = String::new();
