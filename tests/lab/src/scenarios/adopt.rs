@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::invite::{join, run};
-use super::{Context, Scenario, heal, upgrade, workload};
+use super::{Context, Scenario, encryption, heal, upgrade, workload};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::probe;
@@ -24,6 +24,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         sqlite,
     )
     .with_next_release(),
+    Scenario::new(
+        "adopt-grows",
+        "one server in sqlite and two agents are taken over, and `muster up --servers 3` promotes the agents",
+        |ctx| grows(ctx).map(drop),
+    ),
+    Scenario::new("adopt-grows-encrypts", "the same, and then one command encrypts the Secrets", |ctx| {
+        grows(ctx).and_then(|lab| encryption::by_revision(ctx, &lab))
+    })
+    .long(),
     Scenario::new(
         "adopt-undo",
         "two operators begin at once; three servers and an agent are taken over while a client writes, and given back",
@@ -334,6 +343,41 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     host.start()?;
     ctx.formed(&both, &both.hosts, 1, 90)?;
     upgrades_and_restores(ctx, &both, 1)
+}
+
+fn grows(ctx: &mut Context) -> Result<Lab> {
+    let lab = bare(ctx, 3)?;
+    let (first, agents) = (&lab.hosts[0], &lab.hosts[1..]);
+    install(first, "", "")?;
+    first.write("/etc/muster/conf.d/70-lab.toml", "[host]\nmax-fsync-ms = 10000\n")?;
+    let joins = format!("K3S_TOKEN='{TOKEN}'\nK3S_URL='https://{}'\n", api(first)?);
+    for agent in agents {
+        agent.shell(&format!("rm -r {CONFIG}.d"))?;
+        install_as(agent, "agent", "", &joins)?;
+    }
+    with_pods(ctx, &lab)?;
+    run(first, "muster adopt --yes --accept-outage")?;
+    agents.iter().try_for_each(|agent| join(ctx, first, "", agent))?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    run(first, "muster adopt --take-over --accept-outage --yes")?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ctx.fact("grown", run(first, "muster up --servers 3 2>&1")?);
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    for server in agents {
+        let list: Value = serde_json::from_str(&server.shell("kubectl get --raw /api/v1/nodes")?)?;
+        let revision = list["items"][0]["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+        ensure!(
+            revision.len() > 11,
+            "{} has other data than the first server: revision {revision}",
+            server.name
+        );
+    }
+    ctx.until("the change is over, and no machine differs", 120, || {
+        let is_over = |host: &Host| host.status_text().is_some_and(|text| !text.contains("settings-"));
+        let is_same = first.shell("muster config diff")?.contains("No machine differs");
+        Ok((is_same && lab.hosts.iter().all(is_over)).then_some(()))
+    })?;
+    Ok(lab)
 }
 
 fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()> {

@@ -10,6 +10,7 @@ use super::context::{Context, without};
 use super::heal::role;
 use super::volumes::post;
 use crate::host::Host;
+use crate::lab::Lab;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -46,6 +47,17 @@ fn have_one_key(servers: &[Host]) -> bool {
     let is_finished =
         |host: &Host| host.read(STATE).is_some_and(|state| state.starts_with(b"reencrypt_finished"));
     servers.iter().all(|host| is_finished(host) && host.read(KEYS) == servers[0].read(KEYS))
+}
+
+/// Encrypts the Secrets of three servers by one command.
+pub(super) fn by_revision(ctx: &mut Context, lab: &Lab) -> Result<()> {
+    write(&lab.hosts[0], "before")?;
+    let line = "muster config set k3s.server-config.secrets-encryption true --yes";
+    let done = lab.hosts[1].inside(&["sh", "-c", line], ctx.limit(600))?;
+    ensure!(done.success() && done.stdout.contains("rehearsal has passed"), "{}{}", done.stdout, done.stderr);
+    ctx.until("every server has the one key", 300, || Ok(have_one_key(&lab.hosts).then_some(())))?;
+    ctx.formed(lab, &lab.hosts, 3, 90)?;
+    all_read(&lab.hosts, &["before".to_owned()])
 }
 
 fn switch_on(ctx: &mut Context) -> Result<()> {

@@ -65,9 +65,28 @@ pub(super) fn put(host: &Host, release: &str) -> Result<()> {
     .map(drop)
 }
 
+/// Puts the lab's k3s on a host under the name of the good or the bad release. The bad one hangs on the stand-in,
+/// and cannot unpack its programs on a real k3s.
+pub(super) fn put_relabelled(host: &Host, version: &str, works: bool) -> Result<&'static str> {
+    let release = if works { GOOD } else { BAD.split(' ').next().unwrap_or_default() };
+    let ((name, sums), to) = (k3s_names(), source(release));
+    if !host.real {
+        put(host, &format!("{release}{}", if works { "" } else { " hangs" }))?;
+        return Ok(release);
+    }
+    let damage = if works { "true" } else { "dd if=/dev/zero bs=1M seek=20 count=1 conv=notrunc" };
+    host.shell(&format!(
+        "rm -f {to}; mkdir {to} && cd {to} && LC_ALL=C sed 's/{version}/{release}/g' {K3S_SOURCE}/{name} >{name} \
+         && {damage} of={name} && sha256sum {name} >{sums}"
+    ))?;
+    Ok(release)
+}
+
 /// The drop-in that names where the lab has its releases, since the hosts cannot download.
 pub(super) fn sources(ctx: &Context) -> (&'static str, String) {
-    let sources = serde_json::json!([K3S_SOURCE, source(&good(ctx)), source(BAD)]);
+    let mut sources = vec![K3S_SOURCE.to_owned(), source(&good(ctx)), source(GOOD), source(BAD)];
+    sources.dedup();
+    let sources = serde_json::json!(sources);
     ("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))
 }
 
@@ -138,13 +157,22 @@ fn halts(ctx: &mut Context) -> Result<()> {
     let server = address::holder(ctx, &lab, "a server has the address", 30, None)?;
     server.shell("muster upgrade k3s v1.37.2")?;
     let began = Instant::now();
-    let halted = ctx.until("a server went back, and the others know", 600, || {
+    let halted = ctx.until("a server went back, and the others know", 400, || {
         let says =
             |host: &&Host| host.shell("muster upgrade").is_ok_and(|said| said.contains("k3s-upgrade-halted"));
         Ok((lab.hosts.iter().filter(says).count() >= 3).then_some(()))
     });
     ctx.fact_seconds("halted_seconds", began);
     halted?;
+    for host in &lab.hosts {
+        ensure!(
+            !host.journal(Some("muster"), &[])?.contains("moved aside"),
+            "{} gave its data up",
+            host.name
+        );
+    }
+    let said = server.shell("muster upgrade")?.split_whitespace().collect::<Vec<_>>().join(" ");
+    ensure!(said.contains(": k3s is not ready"), "the cause is missing: {said}");
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     ensure!(releases(&lab)? == old, "somebody runs another release: {:?}", releases(&lab)?);
     server.shell("muster upgrade k3s v1.37.1")?;
