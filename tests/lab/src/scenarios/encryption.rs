@@ -55,7 +55,11 @@ pub(super) fn by_revision(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let line = "muster config set k3s.server-config.secrets-encryption true --yes";
     let done = lab.hosts[1].inside(&["sh", "-c", line], ctx.limit(600))?;
     ensure!(done.success() && done.stdout.contains("rehearsal has passed"), "{}{}", done.stdout, done.stderr);
-    ctx.until("every server has the one key", 300, || Ok(have_one_key(&lab.hosts).then_some(())))?;
+    // The last server has the key on its disk before its k3s serves again.
+    let is_over = |host: &Host| host.status_text().is_some_and(|text| !text.contains("secrets-key-changing"));
+    ctx.until("every server runs with the one key", 300, || {
+        Ok((have_one_key(&lab.hosts) && lab.hosts.iter().all(is_over)).then_some(()))
+    })?;
     ctx.formed(lab, &lab.hosts, 3, 90)?;
     all_read(&lab.hosts, &["before".to_owned()])
 }
