@@ -74,10 +74,15 @@ pub(super) fn put_relabelled(host: &Host, version: &str, works: bool) -> Result<
         put(host, &format!("{release}{}", if works { "" } else { " hangs" }))?;
         return Ok(release);
     }
-    let damage = if works { "true" } else { "dd if=/dev/zero bs=1M seek=20 count=1 conv=notrunc" };
+    // The last three versions in the file are outside its archive. Another name makes k3s unpack that archive.
+    let damage = if works { "" } else { "put 20000000 'these bytes are no archive'" };
     host.shell(&format!(
-        "rm -f {to}; mkdir {to} && cd {to} && LC_ALL=C sed 's/{version}/{release}/g' {K3S_SOURCE}/{name} >{name} \
-         && {damage} of={name} && sha256sum {name} >{sums}"
+        "set -e; rm -f {to}; mkdir {to}; cd {to}; cp {K3S_SOURCE}/{name} .; export LC_ALL=C
+         put() {{ printf %s \"$2\" | dd of={name} bs=1 seek=$1 conv=notrunc status=none; }}
+         for at in $(grep -aboF {version} {name} | tail -n 3 | cut -d: -f1); do put $at {release}; done
+         put $(grep -aboP '[0-9a-f]{{64}}[.]tar[.]zst' {name} | cut -d: -f1) x
+         {damage}
+         sha256sum {name} >{sums}"
     ))?;
     Ok(release)
 }
