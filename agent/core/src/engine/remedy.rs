@@ -61,11 +61,11 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
-    if let Remedy::RemoveMember { address, .. } = remedy {
+    if let Remedy::RemoveMember { address, given_up, .. } = remedy {
         let may_be_new = |node: &NodeSeen| node.is_ready() || !(node.held.volumes || node.is_left_behind());
         // A Node that is stuck in deletion no longer represents a machine.
         return match node {
-            Some(node) if !node.deleting && may_be_new(&node) => {
+            Some(node) if !node.deleting && may_be_new(&node) && given_up.as_ref() != Some(&node.uid) => {
                 Outcome::Refused(format!("there is a Node named {name}"))
             }
             _ => remove_member(ops, name, Some(*address)).await,
@@ -225,7 +225,13 @@ mod tests {
             address: Some(at(3)),
             evidence: Vec::new(),
         };
-        let member_of = |n| Remedy::RemoveMember { name: name(), address: at(n), evidence: Vec::new() };
+        let removal = |n, given_up| Remedy::RemoveMember {
+            name: name(),
+            address: at(n),
+            given_up,
+            evidence: Vec::new(),
+        };
+        let member_of = |n| removal(n, None);
         let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into(), stuck: false };
         let stuck = || Remedy::Demote { name: name(), uid: String::new(), stuck: true };
         let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
@@ -244,6 +250,9 @@ mod tests {
             (member_of(3), node(false, true), false, &["remove 33"]),
             (member_of(3), with(NodeReady::Unheard("silent".into())), false, &["remove 33"]),
             (member_of(3), with(NodeReady::NotReady), false, &[]),
+            (member_of(3), node(true, false), false, &[]),
+            (removal(3, Some("u1".into())), node(true, false), false, &["remove 33"]),
+            (removal(3, Some("u0".into())), node(true, false), false, &[]),
             (member_of(4), Known::Absent, false, &[]),
             (member_of(3), unread(), false, &[]),
             (demote("u1"), node(true, false), false, &["drain"]),

@@ -251,6 +251,12 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
 /// The remedy that removes a lost server, or why it stays for now.
 fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advice, Why> {
     let (name, evidence) = (&one.name, one.evidence.lines());
+    let member = |address, given_up| Remedy::RemoveMember {
+        name: name.clone(),
+        address,
+        given_up,
+        evidence: evidence.clone(),
+    };
     let node = healer.node(name);
     let Some(node) = node.filter(|node| !node.deleting) else {
         let Some(address) = one.address else {
@@ -263,7 +269,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
             None => "it has no Node: etcd is told to remove it",
         };
         let why = Why::new(Rule::MemberWithoutNode, diagnosis, next);
-        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        return Ok(Advice::act(why, member(address, None)));
     };
     if let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
         && healer.live().any(|claim| node.is_kept_for(claim))
@@ -273,7 +279,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
             diagnosis,
             "etcd removes its member; it joins again and keeps its Node",
         );
-        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        return Ok(Advice::act(why, member(address, Some(node.uid.clone()))));
     }
     // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
     if one.verdict == Verdict::Dead && node.held.volumes {
@@ -285,7 +291,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
         };
         let why =
             Why::new(Rule::ServerRemoved, diagnosis, "etcd removes its member; its Node keeps its volumes");
-        return Ok(Advice::act(why, Remedy::RemoveMember { name: name.clone(), address, evidence }));
+        return Ok(Advice::act(why, member(address, None)));
     }
     if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
         let next = "its volumes are freed first; then it is replaced";

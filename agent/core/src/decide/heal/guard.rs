@@ -163,8 +163,12 @@ mod tests {
     fn a_remedy_is_refused_unless_everything_that_it_rests_on_is_still_so() {
         let unread = || Known::unknown("the members of etcd", "no answer");
         let demotes = |name: &str| Remedy::Demote { name: name.into(), uid: String::new(), stuck: false };
-        let member =
-            Remedy::RemoveMember { name: "c".into(), address: [10, 0, 0, 3].into(), evidence: Vec::new() };
+        let member = Remedy::RemoveMember {
+            name: "c".into(),
+            address: [10, 0, 0, 3].into(),
+            given_up: None,
+            evidence: Vec::new(),
+        };
         let silent = || Known::Yes(Reach::Silent);
         let all = quorum(&["a", "b", "c"], &["a", "b", "c"]);
         let two = quorum(&["a", "b", "c"], &["a", "b"]);

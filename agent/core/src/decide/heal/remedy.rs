@@ -21,6 +21,9 @@ pub enum Remedy {
         name: String,
         /// The address of its peer URL.
         address: IpAddr,
+        /// The UID of its Node, if the machine itself has given up the member. That Node may still be Ready.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        given_up: Option<String>,
         evidence: Vec<String>,
     },
     /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then

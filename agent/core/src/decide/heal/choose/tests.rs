@@ -269,6 +269,7 @@ fn a_server_that_rejoins_keeps_its_node_unless_it_can_only_be_an_agent() {
         world.hears(Claim { eligible, phase, why, ..claim(3, Role::Undecided) }, true);
         let (_, remedy) = world.at(8).remedy.unwrap();
         assert_eq!(remedy.subject(), ("node3", if eligible { "remove-member" } else { "remove-server" }));
+        assert_eq!(matches!(remedy, Remedy::RemoveMember { given_up: Some(_), .. }), eligible);
     }
 }
 
