@@ -49,8 +49,7 @@ fn phase(seen: &Observed) -> Phase {
 pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
     let (first, others) = seen.k3s.damage.files.split_first()?;
-    // k3s takes its certificate authorities from etcd, so they stay while etcd is damaged.
-    if seen.is_ready(role) || seen.k3s.damage.of_etcd().is_some() {
+    if seen.is_ready(role) || seen.k3s.damage.keeps_files() {
         return None;
     }
     let detail = match others.len() {
@@ -63,6 +62,13 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     }
     let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
     RuleResult::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+}
+
+/// Names a file that the check could not read, because it may be why k3s is not Ready.
+pub(super) fn reports_unread(case: &Case<'_>) -> Option<RuleResult> {
+    let unread = case.seen.k3s.damage.unread.as_ref().filter(|_| !case.seen.is_ready(case.role))?;
+    let next = "it may be whole, so Muster leaves it. Check its permissions, and the disk: dmesg";
+    RuleResult::note(Why::new(Rule::DataUnknown, unread.to_string(), next))
 }
 
 /// Restarts a k3s that accepts connections and answers none.
@@ -95,10 +101,9 @@ pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
     in_files.or_else(|| seen.k3s.has_trouble(Rule::K3sEtcdLogBehind).then(behind))
 }
 
-/// The end of etcd's log, unless it has lost entries.
+/// The end of etcd's log, unless it may have lost entries.
 pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
-    let is_cut = seen.k3s.damage.files.iter().any(DamagedFile::is_etcd_log)
-        || seen.k3s.has_trouble(Rule::K3sEtcdLogBehind);
+    let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_trouble(Rule::K3sEtcdLogBehind);
     seen.heal.own.log.filter(|_| !is_cut)
 }
 

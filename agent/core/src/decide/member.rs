@@ -22,6 +22,7 @@ const MEMBER: &[Step] = &[
     by_hand::stays_stopped,
     // k3s itself may be one of the files.
     damage::replaces_files,
+    damage::reports_unread,
     waits_for_host_and_k3s,
     // The later rules need a machine with data.
     has_lost_a_servers_data,

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::types::Unread;
+
 /// A file that was read, and is not what k3s writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedFile {
@@ -12,17 +14,15 @@ pub struct DamagedFile {
     pub is_etcd: bool,
 }
 
-impl DamagedFile {
-    pub fn is_etcd_log(&self) -> bool {
-        self.path.ends_with("member/wal")
-    }
-}
-
 /// The state of this machine's files, and its past repairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DamageSeen {
     /// While k3s is Ready, only its programs are checked.
     pub files: Vec<DamagedFile>,
+    /// The first file that could not be read. It is neither whole nor damaged.
+    pub unread: Option<Unread>,
+    /// Whether etcd's log may have lost its end. A cut log looks whole, so only the database can confirm it.
+    pub is_log_in_doubt: bool,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
     /// How often this machine was damaged in the last week.
@@ -38,5 +38,10 @@ pub struct DamageSeen {
 impl DamageSeen {
     pub fn of_etcd(&self) -> Option<&DamagedFile> {
         self.files.iter().find(|file| file.is_etcd)
+    }
+
+    /// k3s takes its certificate authorities from etcd, so they stay while etcd is damaged or unreadable.
+    pub fn keeps_files(&self) -> bool {
+        self.of_etcd().is_some() || self.is_log_in_doubt && self.unread.is_some()
     }
 }

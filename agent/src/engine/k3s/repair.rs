@@ -1,6 +1,7 @@
 //! Checks k3s's files in the background, repairs them, and remembers the repairs.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -40,9 +41,11 @@ fn boot() -> String {
     clock::boot_id().assume_absent("all repairs then count as those of one boot").unwrap_or_default()
 }
 
-/// The repairs of the last week. A clock that jumps forgets them.
+/// The repairs of the last week. A clock that jumps forgets them. Only a repair writes the record, so one that
+/// cannot be read counts as one damage.
 fn past(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
-    let all = REPAIRS.read(state_dir).assume_absent("the damaged file is reported").unwrap_or_default();
+    let one = |_| Some(vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }]);
+    let all = REPAIRS.read(state_dir).into_result().unwrap_or_else(one).unwrap_or_default();
     all.into_iter().filter(|one| (now_unix - one.unix).abs() < WEEK).collect()
 }
 
@@ -60,12 +63,12 @@ fn times_damaged(repairs: &[Repair]) -> usize {
 pub(super) struct FileCheck {
     paths: Paths,
     scope: Scope,
-    last: Vec<DamagedFile>,
+    last: DamageSeen,
     interval: Duration,
 }
 
 impl Sensor for FileCheck {
-    type Reading = Vec<DamagedFile>;
+    type Reading = DamageSeen;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let found = find(&self.paths, self.scope).await;
@@ -76,16 +79,20 @@ impl Sensor for FileCheck {
         self.last = found;
         self.interval = match is_confirmed {
             false => CONFIRM_DELAY,
-            true if self.scope.ready && self.last.is_empty() => READY_INTERVAL,
+            true if self.scope.ready && self.last.files.is_empty() => READY_INTERVAL,
             true => LONGEST_INTERVAL.min(self.interval * 2),
         };
         self.interval
     }
 }
 
-async fn find(paths: &Paths, scope: Scope) -> Vec<DamagedFile> {
+async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let paths = paths.clone();
-    tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_default()
+    tokio::task::spawn_blocking(move || damage::find(&paths, scope)).await.unwrap_or_else(|_| DamageSeen {
+        unread: Known::<()>::unknown("k3s's files", "the check has failed").into_result().err(),
+        is_log_in_doubt: true,
+        ..DamageSeen::default()
+    })
 }
 
 impl K3s {
@@ -98,6 +105,7 @@ impl K3s {
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
         let checks = role.is_some() && !is_left_alone;
+        self.fetch.has_replaced_broken.fetch_and(checks && !is_ready, Ordering::Relaxed);
         let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
         let (since, before) = same_state.unwrap_or((now, Scope::default()));
         let large = before.large || has_crashed && !is_ready || now.saturating_sub(since) >= START_TIME;
@@ -111,7 +119,7 @@ impl K3s {
         self.file_check.run_if(checks, || FileCheck {
             paths: paths.clone(),
             scope,
-            last: Vec::new(),
+            last: DamageSeen::default(),
             interval: CONFIRM_DELAY,
         });
         if is_ready
@@ -129,13 +137,19 @@ impl K3s {
         let is_recent = |one: &&Repair| (now_unix - one.unix).abs() < HOUR && one.boot == boot();
         // Muster's own unit may see a directory as read-only that is not.
         let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
+        let mut found = self.file_check.get(now);
+        // The fetch may be quicker than the check, and it sees more: it compares the checksum.
+        if self.fetch.has_replaced_broken.load(Ordering::Relaxed) {
+            let fault = "could not run, and was fetched again";
+            found.files.push(DamagedFile { path: self.paths.binary.clone(), fault, is_etcd: false });
+        }
         DamageSeen {
-            files: self.file_check.get(now),
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
             times_repaired: occasions(&repairs),
             only_reports: self.only_reports,
             is_read_only: self.checked.is_some() && data.is_ok_and(|data| is_read_only(&data)),
+            ..found
         }
     }
 
@@ -147,6 +161,7 @@ impl K3s {
         repairs.push(Repair { unix, boot: boot(), of_damage });
         // First, so that a repair that fails is not repeated without end.
         REPAIRS.replace(&self.paths.state_dir, &repairs)?;
+        self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
         let scope = self.checked.take().map(|(_, scope)| scope).unwrap_or_default();
         self.file_check.stop();
         let votes = self.facts().is_some_and(|facts| facts.voter() == Known::Yes(true));
@@ -154,14 +169,14 @@ impl K3s {
         if stopped != Outcome::Done || why.rule != Rule::FilesDamaged {
             return Ok(stopped);
         }
-        let files = find(&self.paths, scope).await;
-        if let Some(file) = files.iter().find(|file| file.is_etcd) {
-            return Ok(Outcome::Refused(format!("{} {}, too", file.path.display(), file.fault)));
+        let found = find(&self.paths, scope).await;
+        if found.keeps_files() {
+            return Ok(Outcome::Refused("etcd's data is damaged or unreadable, too".to_owned()));
         }
-        if damage::ends_pods(&self.paths, &files) {
+        if damage::ends_pods(&self.paths, &found.files) {
             leftovers::end_pods(&leftovers::programs(&self.paths.data_dir)).await?;
         }
-        damage::move_aside(&self.paths, &files)?;
+        damage::move_aside(&self.paths, &found.files)?;
         Ok(Outcome::Done)
     }
 }
@@ -180,5 +195,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         REPAIRS.write(state.path(), &repairs).unwrap();
         assert_eq!(past(state.path(), WEEK + 100), repairs[3..]);
+        crate::edge::fs::write_atomic(&REPAIRS.path(state.path()), b"", 0o600).unwrap();
+        assert_eq!(times_damaged(&past(state.path(), WEEK)), 1, "an unreadable record is not an empty one");
     }
 }

@@ -1,6 +1,7 @@
 //! Fetches the k3s binary in the background.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -13,7 +14,7 @@ use crate::edge::fs::{self, FsError};
 use crate::edge::{clock, task};
 use crate::engine::tasks::Job;
 use crate::k3s::Paths;
-use crate::k3s::release::fetch::{self, AskVersion, Progress, RunBinary, WantedBinary};
+use crate::k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
 use crate::k3s::release::{Arch, self_verified};
 use crate::k3s::upgrade::{kept, unpacked};
 use crate::types::{Upgrade, Why};
@@ -40,6 +41,8 @@ pub(crate) struct Fetch {
     /// Why the last attempt failed.
     cause: String,
     again: Duration,
+    /// Whether a k3s that could not run has been replaced, until that is recorded as a repair.
+    pub(crate) has_replaced_broken: Arc<AtomicBool>,
 }
 
 impl Fetch {
@@ -55,6 +58,7 @@ impl Fetch {
             failures: 0,
             cause: String::new(),
             again: Duration::ZERO,
+            has_replaced_broken: Arc::default(),
         }
     }
 
@@ -210,7 +214,7 @@ impl Fetch {
             runs.map_or(Ok(()), |runs| kept::keep(&binary, &data_dir, &runs))?;
             Ok::<bool, FsError>(false)
         };
-        let paths = paths.clone();
+        let (paths, has_replaced_broken) = (paths.clone(), Arc::clone(&self.has_replaced_broken));
         self.job.begin(&self.wake, async move {
             if tokio::task::spawn_blocking(before).await?? {
                 RunBinary.relabel(&target).await;
@@ -219,7 +223,13 @@ impl Fetch {
             }
             let arch = Arch::here().context("k3s is not released for this machine's processor")?;
             let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
+            let is_broken = !staged
+                && fs::known_there(&target).assume_absent("it then counts as no repair").is_some()
+                && RunBinary.version_line(&target).await.is_err();
             let installed = fetch::install(&wanted, &RunBinary, &progress).await?;
+            if is_broken && matches!(installed, Installed::Done { .. }) {
+                has_replaced_broken.store(true, Ordering::Relaxed);
+            }
             tracing::info!(?installed, "k3s binary in place");
             if !staged {
                 task::spawn(unpacked::unpack_first(paths));

@@ -3,22 +3,23 @@
 //! | files | check | who makes them again |
 //! |---|---|---|
 //! | keys and certificates | whole PEM blocks | k3s; the authorities come from its datastore |
-//! | `server/cred`, without kubeconfigs | their form | k3s, from its datastore |
+//! | a server's kubeconfigs | their form | k3s, when it makes their certificates again |
+//! | the rest of `server/cred` | their form | k3s, from its datastore |
 //! | the node's password | its form, and Muster's copy | Muster, from that copy |
 //! | the name of the etcd member | its form | Muster, from etcd's list of members |
 //! | the kubelet's checkpoints, `dynamic-cert.json` | JSON | k3s |
 //! | containerd's databases | every page | containerd starts empty, and gets its images again |
 //! | `data/HASH` | k3s's list of checksums | k3s unpacks itself |
 //! | k3s itself | its ELF segments | Muster fetches it |
-//! | etcd's database and log | every page, every record, and that they fit together | the other servers |
+//! | etcd's database, log and `.snap` files | every page, every record, and that they fit together | the other servers |
 //!
-//! k3s rewrites its kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster its
-//! configuration. Volumes, snapshots and a user's manifests and images are never read. A file that cannot be
-//! read is not damaged.
+//! k3s rewrites the other kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster
+//! its configuration. Volumes, snapshots and a user's manifests and images are never read. A file that cannot be
+//! read is neither whole nor damaged. A program that a person has replaced is not damaged.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
@@ -31,14 +32,24 @@ use crate::backup::bolt::{Bolt, BoltError};
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
+use crate::types::Unread;
 pub use muster_core::k3s::damage::{DamageSeen, DamagedFile};
 
-const UNREAD: &str = "a file that cannot be read is not damaged";
 const CONTAINERD: &str = "agent/containerd";
+const ETCD_LOG: &str = "server/db/etcd/member/wal";
 const ETCD_NAME: &str = "server/db/etcd/name";
 const ETCD_DATABASE: &str = "server/db/etcd/member/snap/db";
 /// How the names of k3s's own keys begin. A user's root and intermediate authorities lie next to them.
 const KEY_NAMES: [&str; 7] = ["client", "serv", "request-header", "peer", "kube-", "token-ca", "apiserver-"];
+/// k3s writes a kubeconfig in `server/cred` only together with its certificate in `server/tls`.
+const KUBECONFIGS: [(&str, &str); 6] = [
+    ("admin.kubeconfig", "client-admin.crt"),
+    ("supervisor.kubeconfig", "client-supervisor.crt"),
+    ("controller.kubeconfig", "client-controller.crt"),
+    ("scheduler.kubeconfig", "client-scheduler.crt"),
+    ("api-server.kubeconfig", "client-kube-apiserver.crt"),
+    ("cloud-controller.kubeconfig", "client-k3s-cloud-controller.crt"),
+];
 const KUBELET_CHECKPOINTS: [&str; 6] = [
     "cpu_manager_state",
     "memory_manager_state",
@@ -62,71 +73,106 @@ pub struct Scope {
 /// Whether the content of a small file is whole.
 type IsWhole = fn(&[u8]) -> bool;
 
-pub fn find(paths: &Paths, scope: Scope) -> Vec<DamagedFile> {
+/// A damaged file, and what is wrong with it.
+type Finding = (PathBuf, &'static str);
+type Checked = Result<Option<Finding>, Unread>;
+
+/// Fills in what the files show. The record of repairs has the rest.
+pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let data = &paths.data_dir;
-    if scope.ready {
-        let damaged = |(path, fault)| DamagedFile { path, fault, is_etcd: false };
-        return programs(&data.join("data"), scope.large).map(damaged).collect();
+    let (mut seen, mut checks) = (DamageSeen::default(), Vec::new());
+    if !scope.ready {
+        checks = small_files(paths, scope);
+        checks.push(password(paths));
+        checks.extend(each(&data.join(CONTAINERD), |part| [containerd(&part)]));
+        let is_cut = is_cut_program(&paths.binary);
+        checks.push(is_cut.map(|is_cut| is_cut.then(|| (paths.binary.clone(), "is not a whole program"))));
     }
-    let small = small_files(paths, scope).into_iter().filter_map(|(path, is_whole)| {
-        let content = read(&path)?;
-        let fault = if content.is_empty() { "is empty" } else { "is cut short or overwritten" };
-        (!is_whole(&content)).then_some((path, fault))
-    });
-    let mut found: Vec<_> = small.collect();
-    found.extend(password(paths));
-    found.extend(containerd(&data.join(CONTAINERD)));
-    found.extend(programs(&data.join("data"), scope.large));
-    found.extend(is_cut_program(&paths.binary).then(|| (paths.binary.clone(), "is not a whole program")));
-    let remade = found.into_iter().map(|(path, fault)| {
-        let is_etcd = path.ends_with(ETCD_NAME) && original(paths, &path).is_none();
-        DamagedFile { path, fault, is_etcd }
-    });
-    let of_etcd = (scope.server && scope.large).then(|| etcd(data)).flatten();
-    of_etcd
-        .map(|(path, fault)| DamagedFile { path, fault, is_etcd: true })
-        .into_iter()
-        .chain(remade)
-        .collect()
+    checks.extend(each(&data.join("data"), |path| (name(&path).len() == 64).then(|| release(path, scope))));
+    if scope.server && !scope.ready {
+        // The repair of other files relies on etcd.
+        let checked = etcd(data, scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_)))));
+        seen.is_log_in_doubt = !matches!(checked, Ok((_, true)));
+        checks.insert(0, checked.map(|(found, _)| found));
+    }
+    for found in checks.into_iter().filter_map(Result::transpose) {
+        let file = found.and_then(|(path, fault)| {
+            let is_etcd = path.starts_with(data.join("server/db")) && original(paths, &path)?.is_none();
+            Ok(DamagedFile { path, fault, is_etcd })
+        });
+        match file {
+            Ok(file) => seen.files.push(file),
+            Err(unread) => seen.unread = seen.unread.or(Some(unread)),
+        }
+    }
+    seen
 }
 
-fn read(path: &Path) -> Option<Zeroizing<Vec<u8>>> {
-    fs::known_bytes(path).assume_absent(UNREAD).map(Zeroizing::new)
+fn unread(path: &Path) -> impl Fn(std::io::Error) -> Unread {
+    |error| Unread { what: path.display().to_string().into(), cause: error.to_string().into() }
 }
 
-fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let (names, directory) = (fs::known_names(directory).assume_absent(UNREAD), directory.to_owned());
-    names.into_iter().flatten().map(move |name| directory.join(name))
+fn read(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
+    fs::known_bytes(path).map(Zeroizing::new).into_result()
+}
+
+fn entries(directory: &Path) -> Result<Vec<PathBuf>, Unread> {
+    let names = fs::known_names(directory).into_result()?;
+    Ok(names.into_iter().flatten().map(|name| directory.join(name)).collect())
+}
+
+/// Runs a check on each entry of a directory.
+fn each<C: IntoIterator<Item = Checked>>(directory: &Path, check: impl Fn(PathBuf) -> C) -> Vec<Checked> {
+    entries(directory)
+        .map_or_else(|unread| vec![Err(unread)], |all| all.into_iter().flat_map(check).collect())
 }
 
 fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn small_files(paths: &Paths, scope: Scope) -> Vec<(PathBuf, IsWhole)> {
-    let data = &paths.data_dir;
-    let mut keys: Vec<PathBuf> = entries(&data.join("agent")).collect();
-    let kubelet = paths.root.join("var/lib/kubelet");
-    let mut files: Vec<(PathBuf, IsWhole)> =
-        KUBELET_CHECKPOINTS.iter().map(|name| (kubelet.join(name), is_json as IsWhole)).collect();
+fn small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
+    Ok(read(&path)?
+        .filter(|content| !is_whole(content))
+        .map(|content| (path, if content.is_empty() { "is empty" } else { "is cut short or overwritten" })))
+}
+
+fn key(path: PathBuf) -> Option<Checked> {
+    let is_key = path.extension().is_some_and(|end| end == "crt" || end == "key")
+        && KEY_NAMES.iter().any(|begin| name(&path).starts_with(begin));
+    is_key.then(|| small_file(path, is_pem))
+}
+
+fn small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
+    let (data, kubelet) = (&paths.data_dir, paths.root.join("var/lib/kubelet"));
+    let mut checks = each(&data.join("agent"), key);
+    checks.extend(KUBELET_CHECKPOINTS.map(|name| small_file(kubelet.join(name), is_json)));
     if scope.server {
-        let top = entries(&data.join("server/tls")).filter(|path| !name(path).starts_with("discarded-"));
-        keys.extend(top.flat_map(|path| entries(&path).chain([path])));
+        checks.extend(each(&data.join("server/tls"), |path| match key(path.clone()) {
+            None if !name(&path).starts_with("discarded-") && !fs::known_directory(&path).is_absent() => {
+                each(&path, key)
+            }
+            checked => Vec::from_iter(checked),
+        }));
+        let has_its_end: IsWhole = |text| is_lines(text) && text.windows(10).any(|key| key == b"client-key");
+        checks.extend(
+            KUBECONFIGS.map(|(name, _)| small_file(data.join("server/cred").join(name), has_its_end)),
+        );
         let others: [(&str, IsWhole); 6] = [
             ("server/tls/dynamic-cert.json", is_json),
             ("server/cred/encryption-config.json", is_json),
             ("server/cred/encryption-state.json", |text| ends_in_hex(text, 64)),
-            ("server/cred/passwd", |text| is_text(text) && text.ends_with(b"\n")),
-            ("server/cred/ipsec.psk", |text| is_text(text) && text.ends_with(b"\n")),
+            ("server/cred/passwd", is_lines),
+            ("server/cred/ipsec.psk", is_lines),
             (ETCD_NAME, |text| ends_in_hex(text, 8)),
         ];
-        files.extend(others.map(|(path, is_whole)| (data.join(path), is_whole)));
+        checks.extend(others.map(|(path, is_whole)| small_file(data.join(path), is_whole)));
     }
-    let is_key = |path: &PathBuf| {
-        path.extension().is_some_and(|end| end == "crt" || end == "key")
-            && KEY_NAMES.iter().any(|begin| name(path).starts_with(begin))
-    };
-    keys.into_iter().filter(is_key).map(|path| (path, is_pem as IsWhole)).chain(files).collect()
+    checks
+}
+
+fn is_lines(bytes: &[u8]) -> bool {
+    is_text(bytes) && bytes.ends_with(b"\n")
 }
 
 fn is_text(bytes: &[u8]) -> bool {
@@ -157,9 +203,11 @@ pub fn password_copy(paths: &Paths) -> PathBuf {
 /// Keeps a copy of the password with which this node is Ready. With a new one, the cluster would accept the
 /// machine only after its Node was deleted.
 pub fn copy_password(paths: &Paths) -> Result<(), FsError> {
-    let (copy, password) = (password_copy(paths), read(&paths.node_password()));
-    match password.filter(|own| is_text(own) && read(&copy).as_ref() != Some(own)) {
-        Some(own) if self::password(paths).is_none() => fs::write_atomic(&copy, &own, 0o600),
+    let copy = password_copy(paths);
+    match read(&paths.node_password())? {
+        Some(own) if read(&copy)?.as_ref() != Some(&own) && password(paths)?.is_none() => {
+            fs::write_atomic(&copy, &own, 0o600)
+        }
         _ => Ok(()),
     }
 }
@@ -168,36 +216,39 @@ pub fn copy_password(paths: &Paths) -> Result<(), FsError> {
 /// a Node with a server's labels is replaced.
 pub fn restore_password(paths: &Paths) -> Result<(), FsError> {
     let path = paths.node_password();
-    match fs::known_there(&path).is_absent().then(|| original(paths, &path)).flatten() {
-        Some(password) => fs::write_atomic(&path, &password, 0o600),
-        None => Ok(()),
+    if fs::known_there(&path).into_result()?.is_none()
+        && let Some(password) = original(paths, &path)?
+    {
+        fs::write_atomic(&path, &password, 0o600)?;
     }
+    Ok(())
 }
 
-fn password(paths: &Paths) -> Option<(PathBuf, &'static str)> {
-    let (path, copy) = (paths.node_password(), read(&password_copy(paths)));
-    let content = read(&path)?;
-    let own = content.trim_ascii();
+fn password(paths: &Paths) -> Checked {
+    let path = paths.node_password();
+    let Some(content) = read(&path)? else { return Ok(None) };
+    let (own, copy) = (content.trim_ascii(), read(&password_copy(paths))?);
     let is_cut = copy.is_some_and(|copy| copy.starts_with(own) && copy.trim_ascii() != own);
-    (is_cut || !is_text(own)).then_some((path, "is empty, cut short or overwritten"))
+    Ok((is_cut || !is_text(own)).then_some((path, "is empty, cut short or overwritten")))
 }
 
 /// The content of a file that k3s would not make again as it was.
-fn original(paths: &Paths, path: &Path) -> Option<Zeroizing<Vec<u8>>> {
+fn original(paths: &Paths, path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
     if path == paths.node_password() {
-        return read(&password_copy(paths)).filter(|copy| is_text(copy));
+        return Ok(read(&password_copy(paths))?.filter(|copy| is_text(copy)));
     }
     if !path.ends_with(ETCD_NAME) {
-        return None;
+        return Ok(None);
     }
     #[derive(serde::Deserialize)]
     struct Member {
         name: String,
     }
-    let own = format!("{:x}", wal::own_id(&paths.data_dir.join("server/db/etcd/member/wal"))?);
-    let member = value(&open(&paths.data_dir.join(ETCD_DATABASE)).ok()?, "members", &own)?;
-    let name = serde_json::from_slice::<Member>(&member).ok()?.name.into_bytes();
-    ends_in_hex(&name, 8).then(|| Zeroizing::new(name))
+    let (database, log) = (paths.data_dir.join(ETCD_DATABASE), paths.data_dir.join(ETCD_LOG));
+    let Some(own) = wal::own_id(&log).map_err(unread(&log))? else { return Ok(None) };
+    let member = query(&database, |opened| value(opened, "members", &format!("{own:x}")))?;
+    let member = member.and_then(|member| serde_json::from_slice::<Member>(&member).ok());
+    Ok(member.map(|member| Zeroizing::new(member.name.into_bytes())).filter(|name| ends_in_hex(name, 8)))
 }
 
 fn open(path: &Path) -> Result<Bolt, BoltError> {
@@ -208,88 +259,117 @@ fn open(path: &Path) -> Result<Bolt, BoltError> {
     Bolt::open(file, length)
 }
 
-fn value(database: &Bolt, bucket: &str, key: &str) -> Option<Vec<u8>> {
-    let bucket = database.buckets().ok()?.into_iter().find(|one| one.name == bucket.as_bytes())?;
-    let mut found = None;
-    let mut keep = |other: &[u8], value: &[u8]| {
-        found = found.take().or_else(|| (other == key.as_bytes()).then(|| value.to_vec()));
-        Ok(())
-    };
-    database.each(&bucket, &mut keep).ok()?;
-    found
+/// Asks a database. One that is missing or damaged has no answer.
+fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Result<Option<T>, Unread> {
+    match open(path).and_then(|database| ask(&database)) {
+        Err(BoltError::Io(error)) if error.kind() != ErrorKind::NotFound => Err(unread(path)(error)),
+        answer => Ok(answer.ok()),
+    }
+}
+
+/// Empty if there is no such key.
+fn value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
+    let mut found = Vec::new();
+    for bucket in database.buckets()?.iter().filter(|one| one.name == bucket.as_bytes()) {
+        database.each(bucket, &mut |other, value| {
+            found.extend(value.iter().filter(|_| other == key.as_bytes()));
+            Ok(())
+        })?;
+    }
+    Ok(found)
 }
 
 /// Whether a database fails its check. A writer reuses old pages, so the answer counts only if nothing was
 /// committed meanwhile.
-fn is_broken_database(path: &Path) -> bool {
-    let commit = || open(path).ok().map(|database| database.transaction());
-    let before = commit();
-    matches!(open(path).and_then(|database| database.check()), Err(BoltError::Damaged(_)))
-        && commit() == before
+fn is_broken_database(path: &Path) -> Result<bool, Unread> {
+    let commit = || query(path, |database| Ok(database.transaction()));
+    let (is_there, before) = (fs::known_metadata(path).into_result()?.is_some(), commit()?);
+    Ok(is_there && query(path, Bolt::check)?.is_none() && commit()? == before)
 }
 
-fn containerd(directory: &Path) -> Option<(PathBuf, &'static str)> {
-    let mut databases = entries(directory).filter_map(|part| match name(&part) {
-        "io.containerd.metadata.v1.bolt" => Some(part.join("meta.db")),
-        other => other.starts_with("io.containerd.snapshotter.").then(|| part.join("metadata.db")),
-    });
-    Some((databases.find(|path| is_broken_database(path))?, "fails its check"))
+fn containerd(part: &Path) -> Checked {
+    let database = match name(part) {
+        "io.containerd.metadata.v1.bolt" => part.join("meta.db"),
+        other if other.starts_with("io.containerd.snapshotter.") => part.join("metadata.db"),
+        _ => return Ok(None),
+    };
+    Ok(is_broken_database(&database)?.then_some((database, "fails its check")))
 }
 
-fn etcd(data: &Path) -> Option<(PathBuf, &'static str)> {
-    let (database, log) = (data.join(ETCD_DATABASE), data.join("server/db/etcd/member/wal"));
-    fs::known_there(&log).assume_absent("other rules handle a server without data")?;
-    let misfit = misfit(database.clone(), log);
-    // The log comes first, because a recovery trusts the end of a log that is not reported.
-    match misfit {
-        Some((ref path, _)) if *path != database => misfit,
-        _ if is_broken_database(&database) => Some((database, "fails its check")),
-        _ => misfit,
+/// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the
+/// files are read to their ends only if their beginnings are wrong: with an empty one, k3s hangs and never crashes.
+fn etcd(data: &Path, large: bool) -> Result<(Option<Finding>, bool), Unread> {
+    let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
+    // Other rules handle a server without data.
+    if fs::known_there(&log).into_result()?.is_none() {
+        return Ok((None, true));
     }
-}
-
-/// The one of etcd's database and log that lacks what the other needs.
-fn misfit(database: PathBuf, log: PathBuf) -> Option<(PathBuf, &'static str)> {
     // The snapshots come first, then the database, then the log: each is at least as new as the one before.
-    let snapshots: Vec<PathBuf> = entries(fs::directory_of(&database)).collect();
-    let index =
-        |path: &PathBuf| u64::from_str_radix(name(path).strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
-    let snapshot = snapshots.iter().filter_map(index).max().unwrap_or_default();
-    let is_received = snapshots.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
-    let applied = match open(&database) {
-        Ok(opened) => {
-            let unread = if opened.buckets().is_ok() { 0 } else { snapshot };
-            let index = value(&opened, "meta", "consistent_index").and_then(|bytes| bytes.try_into().ok());
-            index.map_or(unread, u64::from_be_bytes)
-        }
-        Err(BoltError::Io(error)) if error.kind() == ErrorKind::NotFound => 0,
-        Err(BoltError::Damaged(_)) => snapshot,
-        Err(_) => return None,
-    };
-    if applied < snapshot && !is_received {
-        return Some((database, "lacks data that etcd's log no longer has"));
+    let files = entries(fs::directory_of(&database))?;
+    let (snapshot, broken_snapshot) = snapshots(&files)?;
+    let is_received = files.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
+    let needed = if is_received { 0 } else { snapshot };
+    let applied = query(&database, |opened| {
+        Ok(value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
+    });
+    let begins_well = applied.as_ref().is_ok_and(|applied| *applied >= Some(needed))
+        && broken_snapshot.is_none()
+        && wal::own_id(&log).map_err(unread(&log))?.is_some();
+    if begins_well && !large {
+        return Ok((None, true));
     }
-    let end = wal::last_entry(&log).ok()?;
-    end.is_none_or(|end| end.index < applied).then_some((log, "lacks entries that etcd has applied"))
+    let least = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
+    if wal::last_entry(&log).map_err(unread(&log))?.is_none_or(|end| end.index < least) {
+        return Ok((Some((log, "lacks entries that etcd has applied")), false));
+    }
+    let applied = applied?;
+    let found = if is_broken_database(&database)? {
+        Some((database, "fails its check"))
+    } else if applied.unwrap_or_default() < needed {
+        Some((database, "lacks data that etcd's log no longer has"))
+    } else if let Some(path) = broken_snapshot
+        && wal::gapless_after(&log).map_err(unread(&log))? > snapshot
+    {
+        Some((path, "fails its check, and etcd's log cannot replace it"))
+    } else {
+        None
+    };
+    Ok((found, applied.is_some_and(|applied| applied >= needed)))
 }
 
-/// The unpacked releases with a file whose checksum differs. Without `large`, only empty files are compared.
-fn programs(directory: &Path, large: bool) -> impl Iterator<Item = (PathBuf, &'static str)> {
-    let differs = move |release: &PathBuf| {
-        let bin = release.join("bin");
-        let sums = fs::known_text(&bin.join(".sha256sums")).assume_absent(UNREAD).unwrap_or_default();
-        sums.lines().filter_map(|line| line.split_once(' ')).any(|(wanted, file)| {
-            let path = bin.join(file.trim_start());
-            let is_due =
-                fs::known_metadata(&path).assume_absent(UNREAD).is_some_and(|file| large || file.len() == 0);
-            is_due && wanted.len() == 64 && checksum(&path).is_ok_and(|sum| sum != wanted)
-        })
-    };
-    let is_release = |path: &PathBuf| name(path).len() == 64;
-    entries(directory)
-        .filter(is_release)
-        .filter(differs)
-        .map(|path| (path, "has a file with a wrong checksum"))
+/// The index of the newest whole `.snap` file, and a broken one that is newer. etcd renames those that it meets.
+fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
+    let (mut newest, mut broken) = (0, None);
+    for path in files {
+        let stem = name(path).trim_end_matches(".broken").strip_suffix(".snap");
+        let index = stem.and_then(|stem| u64::from_str_radix(stem.split_once('-')?.1, 16).ok());
+        let Some(index) = index else { continue };
+        match read(path)?.map(|content| wal::is_whole_snapshot(&content)) {
+            Some(true) if index >= newest => (newest, broken) = (index, None),
+            Some(false) => broken = Some(path.clone()),
+            _ => {}
+        }
+    }
+    Ok((newest, broken))
+}
+
+/// Compares an unpacked release with its checksums. Without `large`, only empty files are compared.
+fn release(path: PathBuf, scope: Scope) -> Checked {
+    let list = path.join("bin/.sha256sums");
+    let metadata = |path: &Path| fs::known_metadata(path).into_result();
+    let (Some(sums), Some(listed)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
+    let mut is_damaged = !is_lines(&sums);
+    for (wanted, file) in String::from_utf8_lossy(&sums).lines().filter_map(|line| line.split_once(' ')) {
+        let program = list.with_file_name(file.trim_start());
+        if !is_damaged
+            && let Some(found) = metadata(&program)?.filter(|found| scope.large || found.len() == 0)
+        {
+            // k3s gives its files the time of its build, and a failing disk changes no time.
+            let is_replaced = found.mtime() > listed.mtime() && !is_cut_program(&program)?;
+            is_damaged = !is_replaced && checksum(&program).map_err(unread(&program))? != wanted;
+        }
+    }
+    Ok(is_damaged.then_some((path, "has a file with a wrong checksum")))
 }
 
 fn checksum(path: &Path) -> std::io::Result<String> {
@@ -303,7 +383,7 @@ fn checksum(path: &Path) -> std::io::Result<String> {
 }
 
 /// Whether a file is neither a script nor an ELF file, or one of 64 bits that ends before its segments do.
-fn is_cut_program(path: &Path) -> bool {
+fn is_cut_program(path: &Path) -> Result<bool, Unread> {
     let check = || -> std::io::Result<bool> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -324,7 +404,11 @@ fn is_cut_program(path: &Path) -> bool {
         }
         Ok(false)
     };
-    check().unwrap_or_else(|error| error.kind() == ErrorKind::UnexpectedEof)
+    check().or_else(|error| match error.kind() {
+        ErrorKind::UnexpectedEof => Ok(true),
+        ErrorKind::NotFound => Ok(false),
+        _ => Err(unread(path)(error)),
+    })
 }
 
 /// Whether the pods of this machine must end before these files move.
@@ -359,19 +443,25 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
                 fs::write_atomic(&imported, b"", 0o600)?;
             }
             // The parts belong together. The damaged one moves last, so that a crash leaves the evidence.
-            let all = entries(&paths.data_dir.join(CONTAINERD));
-            let mut parts: Vec<PathBuf> =
-                all.filter(|part| name(part).starts_with("io.containerd.")).collect();
+            let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
+            parts.retain(|part| name(part).starts_with("io.containerd."));
             parts.sort_by_key(|part| file.path.starts_with(part));
             parts.iter().try_for_each(|part| away(part))?;
-        } else if let Some(content) = original(paths, &file.path) {
+        } else if let Some(content) = original(paths, &file.path)? {
             // k3s would invent another content for a missing file, so it is never missing.
             let kept = aside.join(name(&file.path));
             fs::create_directory(&aside, 0o700)?;
             fs::copy_atomic(&file.path, &kept, 0o600)?;
             fs::write_atomic(&file.path, &content, 0o600)?;
         } else {
-            away(&file.path)?;
+            // The kubeconfig moves last, so that a crash leaves the evidence.
+            let certificate = KUBECONFIGS.iter().find(|(kubeconfig, _)| name(&file.path) == *kubeconfig);
+            let certificate = certificate.map(|(_, name)| paths.data_dir.join("server/tls").join(name));
+            for path in certificate.iter().chain([&file.path]) {
+                if !fs::known_there(path).is_absent() {
+                    away(path)?;
+                }
+            }
         }
     }
     Ok(())

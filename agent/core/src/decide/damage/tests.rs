@@ -62,6 +62,19 @@ fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
 }
 
 #[test]
+fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log() {
+    let ours = settings(&[]);
+    let mut seen = with_damage(unwell(3, &ours).0, false);
+    heal_of(&mut seen).own.log = Some(LogEnd { term: 2, index: 9 });
+    seen.k3s.damage.unread = Known::<()>::unknown("db", "I/O error").into_result().err();
+    assert!(repairs(&decide(&seen, &ours)) && whole_log(&seen).is_some());
+    seen.k3s.damage.is_log_in_doubt = true;
+    let plan = decide(&seen, &ours);
+    assert!(!repairs(&plan) && !moves_data(&plan) && whole_log(&seen).is_none());
+    assert!(plan.why.iter().any(|why| why.detail == "cannot read db: I/O error"), "{plan:?}");
+}
+
+#[test]
 fn a_server_that_is_ready_repairs_a_program_only_in_its_turn() {
     let ours = settings(&[]);
     let mut seen = with_damage(unwell(3, &ours).0, false);

@@ -16,6 +16,7 @@ use crate::types::{Datastore, Known, Phase, Rule, Why};
 const JOINING: &[Step] = &[
     by_hand::stays_stopped,
     damage::replaces_files,
+    damage::reports_unread,
     waits_for_host_and_k3s,
     stops_its_old_role,
     votes_by_its_own_log,

@@ -35,9 +35,8 @@ pub fn end(directory: &Path) -> Known<LogEnd> {
 
 /// The same, but `None` for a log that was read and has no complete entry.
 pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
-    let names = files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default();
     // A new file begins without an entry.
-    for name in names.iter().rev() {
+    for name in listed(directory)?.iter().rev() {
         if let Some(end) = end_of(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))? {
             return Ok(Some(end));
         }
@@ -46,11 +45,43 @@ pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
 }
 
 /// etcd's id of the member that wrote this log. Each file begins with it.
-pub fn own_id(directory: &Path) -> Option<u64> {
-    let file = File::open(directory.join(files(directory).yes()?.last()?)).ok()?;
+pub fn own_id(directory: &Path) -> std::io::Result<Option<u64>> {
+    let Some(last) = listed(directory)?.pop() else { return Ok(None) };
     let mut membership = Membership::default();
-    records(file.take(4096), |kind, bytes| membership.apply(kind, bytes)).ok()?;
-    Some(membership.own).filter(|id| *id != 0)
+    records(File::open(directory.join(last))?.take(4096), |kind, bytes| membership.apply(kind, bytes))?;
+    Ok(Some(membership.own).filter(|id| *id != 0))
+}
+
+/// The index after which the log has every entry. etcd needs a snapshot that is at least as new.
+pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
+    let (mut after, mut last) = (0, 0);
+    all_records(directory, |kind, bytes| {
+        let Some(Fields { numbers: [_, first, _, third, _], .. }) = fields(bytes) else { return };
+        let (before, index) = match kind {
+            ENTRY => (third.saturating_sub(1), third),
+            SNAPSHOT if first > last => (first, first),
+            _ => return,
+        };
+        (after, last) = (if before > last { before } else { after }, index);
+    })?;
+    Ok(after)
+}
+
+/// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
+pub fn is_whole_snapshot(content: &[u8]) -> bool {
+    fields(content).is_some_and(|Fields { numbers, bytes }| {
+        !bytes.is_empty() && numbers[1] == u64::from(sum_of(0, bytes))
+    })
+}
+
+fn all_records(directory: &Path, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+    listed(directory)?.iter().try_for_each(|name| {
+        records(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?), &mut each)
+    })
+}
+
+fn listed(directory: &Path) -> std::io::Result<Vec<String>> {
+    Ok(files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default())
 }
 
 /// The log's files, in the order in which they were written.
@@ -76,17 +107,10 @@ fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
 /// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
 /// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
 pub fn votes(directory: &Path) -> Known<bool> {
-    let names = try_yes!(files(directory));
+    try_yes!(files(directory));
     let mut membership = Membership::default();
-    for name in names {
-        let read = File::open(directory.join(name)).and_then(|file| {
-            records(BufReader::with_capacity(1 << 20, file), |kind, bytes| membership.apply(kind, bytes))
-        });
-        if let Err(error) = read {
-            return Known::unknown(directory.display().to_string(), error.to_string());
-        }
-    }
-    Known::Yes(membership.votes())
+    let read = all_records(directory, |kind, bytes| membership.apply(kind, bytes));
+    Known::of_result(directory.display().to_string(), read.map(|()| membership.votes()))
 }
 
 /// The membership of the member that wrote a log.
