@@ -32,6 +32,40 @@ pub const REMADE: &[&str] = &[
     "/var/lib/rancher/k3s/server/tls/*",
     "/var/lib/rancher/k3s/server/tls/*/*",
 ];
+/// Each kind of file by itself. Paths without a first slash are in k3s's data directory. A repair of the kinds
+/// that begin with `etcd` may move the server's data aside.
+pub const KINDS: &[(&str, &str)] = &[
+    ("password", "/etc/rancher/node/password"),
+    (
+        "rewritten",
+        "/etc/rancher/k3s/muster-*-token agent/etc/*.json agent/etc/containerd/config.toml server/*token \
+         server/etc/* server/db/etcd/config",
+    ),
+    ("kubeconfigs", "agent/*.kubeconfig server/cred/*.kubeconfig"),
+    ("kubelet", "/var/lib/kubelet/*_state /var/lib/kubelet/device-plugins/*_checkpoint"),
+    ("agent_certificates", "agent/*.crt"),
+    ("agent_keys", "agent/*.key"),
+    ("containerd", "agent/containerd/*.bolt/meta.db"),
+    ("snapshotter", "agent/containerd/*/metadata.db"),
+    ("programs", "data/*/bin/*"),
+    ("k3s", K3S),
+    ("credentials", "server/cred/passwd server/cred/*.psk server/cred/*.json"),
+    (
+        "authorities",
+        "server/tls/*-ca.crt server/tls/*-ca.key server/tls/*.nochain.crt server/tls/service.* \
+         server/tls/etcd/*-ca.crt server/tls/etcd/*-ca.key",
+    ),
+    (
+        "server_certificates",
+        "server/tls/serving-* server/tls/client-a* server/tls/client-co* server/tls/client-k* \
+         server/tls/client-s* server/tls/*-*/* server/tls/etcd/*client.crt server/tls/etcd/*client.key \
+         server/tls/dynamic-cert.json",
+    ),
+    ("member_name", "server/db/etcd/name"),
+    ("etcd_database", ETCD_DATABASE),
+    ("etcd_log", ETCD_LOG),
+    ("etcd_snap", "server/db/etcd/member/snap/*.snap"),
+];
 pub const K3S: &str = "/usr/local/bin/k3s";
 pub const ETCD_DATABASE: &str = "/var/lib/rancher/k3s/server/db/etcd/member/snap/db";
 pub const ETCD_LOG: &str = "/var/lib/rancher/k3s/server/db/etcd/member/wal/*.wal";
@@ -43,11 +77,17 @@ pub const REPAIRS: &str = "/var/lib/muster/repairs.json";
 /// # Errors
 /// A file cannot be replaced.
 pub fn apply(host: &Host, patterns: &[&str], harm: Harm) -> Result<usize> {
-    let files: Vec<PathBuf> = patterns.iter().flat_map(|pattern| matches(&host.path(pattern))).collect();
+    let files = files(host, patterns);
     for file in &files {
         spoil(file, harm).with_context(|| format!("damage {}", file.display()))?;
     }
     Ok(files.len())
+}
+
+/// The files of a host that match.
+pub fn files(host: &Host, patterns: &[&str]) -> Vec<PathBuf> {
+    let whole = |pattern| Path::new("/var/lib/rancher/k3s").join(pattern);
+    patterns.iter().flat_map(|pattern| matches(&host.path(&whole(pattern).to_string_lossy()))).collect()
 }
 
 /// The regular files that match. Links are not followed, because they may lead out of the host.
@@ -80,6 +120,10 @@ fn spoil(path: &Path, harm: Harm) -> std::io::Result<()> {
         Harm::Empty => file.set_len(0)?,
         Harm::CutShort => file.set_len(at)?,
         Harm::Overwritten => file.write_all_at(&vec![0; (length - at).min(16 << 20) as usize], at)?,
+    }
+    // A disk changes no time. A program with a later one counts as replaced by a person.
+    if path.parent().is_some_and(|directory| directory.ends_with("bin")) {
+        file.set_modified(fs::metadata(path)?.modified()?)?;
     }
     fs::rename(copy, path)
 }

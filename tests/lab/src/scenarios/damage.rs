@@ -9,10 +9,11 @@ use super::Scenario;
 use super::context::Context;
 use super::heal::role;
 use super::volumes::post;
-use crate::damage::{self, ETCD_DATABASE, ETCD_LOG, Harm, K3S, REMADE, REPAIRS};
+use crate::damage::{self, ETCD_DATABASE, ETCD_LOG, Harm, K3S, KINDS, REMADE, REPAIRS};
 use crate::host::Host;
 use crate::lab::{self, Lab};
 use crate::pods;
+use crate::setup::images::AGENT_FILES;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -37,8 +38,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the only server has a damaged etcd: no data moves, and it names the backup and the command that restores it",
         only_server,
     ),
+    Scenario::new("damage-each-empty", "a server and an agent boot with each kind of file empty, in turn", |ctx| each_kind(ctx, Harm::Empty)).long(),
+    Scenario::new("damage-each-cut", "the same, with files that are cut short", |ctx| each_kind(ctx, Harm::CutShort)).after("damage-each-empty").long(),
+    Scenario::new("damage-each-overwritten", "the same, with files that are overwritten", |ctx| each_kind(ctx, Harm::Overwritten)).after("damage-each-cut").long(),
     Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it; then a program is damaged while it serves", hang).long(),
-    Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both", replaced).long(),
+    Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both, while the add-ons have no images", replaced).long(),
     Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
 
@@ -64,12 +68,11 @@ fn cluster(ctx: &mut Context) -> Result<Lab> {
         pod["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
         pods::apply(&server, &[claim, user])?;
     }
-    in_each_volume(ctx, &lab, "echo kept > /data/line && sync /data/line")?;
+    in_each_volume(ctx, &lab, &server, "echo kept > /data/line && sync /data/line")?;
     Ok(lab)
 }
 
-fn in_each_volume(ctx: &Context, lab: &Lab, line: &str) -> Result<()> {
-    let server = with_role(lab, "server")?;
+fn in_each_volume(ctx: &Context, lab: &Lab, server: &Host, line: &str) -> Result<()> {
     lab.hosts.iter().filter(|_| !ctx.binaries.images.is_empty()).try_for_each(|host| {
         let command = format!("kubectl exec deploy/{} -- sh -c '{line}'", host.name);
         ctx.until(&command, 40, || Ok(server.shell(&command).ok().map(drop)))
@@ -95,7 +98,10 @@ fn has_lost_nothing(ctx: &Context, lab: &Lab, written: &[&str]) -> Result<()> {
             .iter()
             .try_for_each(|name| server.shell(&format!("kubectl get pod {name} -o json")).map(drop))?;
     }
-    if lab.hosts.len() > 1 { in_each_volume(ctx, lab, "grep -q kept /data/line") } else { Ok(()) }
+    if lab.hosts.len() == 1 {
+        return Ok(());
+    }
+    in_each_volume(ctx, lab, &with_role(lab, "server")?, "grep -q kept /data/line")
 }
 
 /// Cuts the power of these hosts, damages their files, and boots them.
@@ -167,6 +173,35 @@ fn files(ctx: &mut Context) -> Result<()> {
     has_lost_nothing(ctx, &lab, &["first"])
 }
 
+fn each_kind(ctx: &mut Context, harm: Harm) -> Result<()> {
+    let lab = cluster(ctx)?;
+    let both = [with_role(&lab, "server")?, with_role(&lab, "agent")?];
+    let server = &both[0];
+    let identities = || both.iter().map(|host| node_uid(server, host)).collect::<Result<Vec<_>>>();
+    let (before, mut written) = (identities()?, Vec::new());
+    for (kind, patterns) in KINDS {
+        let patterns: Vec<&str> = patterns.split(' ').collect();
+        let has_it = |host: &&Host| !damage::files(host, &patterns).is_empty();
+        let hosts: Vec<Host> = both.iter().filter(has_it).cloned().collect();
+        if hosts.is_empty() {
+            ensure!(!ctx.binaries.real, "no host has a file of the kind {kind}");
+            continue;
+        }
+        let name = format!("{harm:?}-{kind}").to_lowercase().replace('_', "-");
+        write(ctx, server, &name)?;
+        written.push(name);
+        let moved = server.shell(DISCARDED)?;
+        let booted = boot_with(&lab, &hosts, &patterns, harm)?;
+        heals(ctx, &lab, &hosts, booted, kind)?;
+        in_each_volume(ctx, &lab.part(&hosts), server, "grep -q kept /data/line").context(*kind)?;
+        ensure!(kind.starts_with("etcd") || server.shell(DISCARDED)? == moved, "{kind}: etcd's data moved");
+        ensure!(identities()? == before && role(server) == "server", "{kind}: a Node was replaced");
+        ensure!(*kind != "k3s" || server.path(REPAIRS).exists(), "the new k3s is not counted as a repair");
+        hosts.iter().for_each(|host| host.unlink(REPAIRS));
+    }
+    has_lost_nothing(ctx, &lab, &Vec::from_iter(written.iter().map(String::as_str)))
+}
+
 fn etcd(ctx: &mut Context) -> Result<()> {
     let lab = cluster(ctx)?;
     let rounds = [("database", ETCD_DATABASE, Harm::Overwritten), ("log", ETCD_LOG, Harm::CutShort)];
@@ -219,21 +254,17 @@ fn two_servers(ctx: &mut Context) -> Result<()> {
     for (host, moved) in damaged.iter().zip(&moved) {
         advises(ctx, host, moved, &format!("{}, run there: muster recover", whole.name))?;
     }
-    let recover = |host: &Host| host.shell(&format!("muster recover --survivor {} --yes", host.name));
-    ensure!(recover(&damaged[0]).is_err(), "a damaged server may be the survivor");
-    let outlook = ctx.until("the whole server knows of the damage", 30, || {
-        let text = whole.shell("muster recover; true")?;
-        let is_decided = text.contains("To do it") || text.contains("may have acknowledged");
-        Ok(is_decided.then_some(text))
+    let names = format!("{},{}", damaged[0].name, damaged[1].name);
+    let recover = |host: &Host, more: &str| {
+        host.shell(&format!("muster recover --survivor {} {more} --yes", host.name))
+    };
+    let gives_up = format!("--destroyed {names}");
+    ensure!(recover(&damaged[0], &gives_up).is_err(), "a damaged server may be the survivor");
+    // Without their databases, nobody can tell whether their logs are whole.
+    ctx.until("the whole server knows of the damage", 30, || {
+        Ok(whole.shell("muster recover; true")?.contains("may have acknowledged").then_some(()))
     })?;
-    if outlook.contains("To do it") {
-        recover(&whole)?;
-    } else {
-        // The power cut came before this server had the last entry, which k3s wrote for itself.
-        let names = format!("{},{}", damaged[0].name, damaged[1].name);
-        ctx.fact("given_up", names.clone());
-        whole.shell(&format!("muster recover --survivor {} --destroyed {names} --yes", whole.name))?;
-    }
+    recover(&whole, &gives_up)?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     has_lost_nothing(ctx, &lab, &["first", "latest"])
 }
@@ -271,7 +302,14 @@ fn hang(ctx: &mut Context) -> Result<()> {
 }
 
 fn replaced(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(2).up()?;
+    let archives = format!("/{AGENT_FILES}/images/add-ons-*");
+    let without_images = |host: &Host| {
+        damage::apply(host, &[&archives], Harm::Empty)?;
+        // The pulls fail within the host.
+        let hosts = String::from_utf8(host.read("/etc/hosts").unwrap_or_default())?;
+        host.write("/etc/hosts", format!("{hosts}127.0.0.1 registry-1.docker.io\n"))
+    };
+    let lab = ctx.cluster().servers(3).agents(2).with_add_ons().each(without_images).up()?;
     let useless = with_role(&lab, "server")?;
     write(ctx, &useless, "first")?;
     let broken = Instant::now();
@@ -284,6 +322,15 @@ fn replaced(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     ctx.fact_seconds("useless_seconds", broken);
     ensure!(!useless.shell(DISCARDED)?.is_empty(), "its data was not kept");
+    if !ctx.binaries.images.is_empty() {
+        let said = ctx.until("a server says why CoreDNS does not run", 60, || {
+            let servers = lab.hosts.iter().filter(|host| role(host) == "server");
+            let mut said = servers.filter_map(|host| host.shell("muster health --all || echo unwell").ok());
+            Ok(said.find(|said| ["coredns", "ImagePull", "unwell"].iter().all(|word| said.contains(word))))
+        })?;
+        ensure!(!said.contains("traefik"), "an add-on that is disabled counts: {said}");
+        ctx.fact("add_ons", said);
+    }
 
     let (failing, broken) = (with_role(&lab, "server")?, Instant::now());
     failing.shell(

@@ -17,7 +17,7 @@ pub const TEST_IMAGE: &str = "lab.invalid/busybox:1";
 /// The image that holds a pod's namespaces. The name of k3s's own changes with its releases.
 const PAUSE_IMAGE: &str = "lab.invalid/pause:1";
 /// The part of a host's image that is linked into k3s's data directory.
-const AGENT_FILES: &str = "usr/share/muster-lab/agent";
+pub(crate) const AGENT_FILES: &str = "usr/share/muster-lab/agent";
 
 /// The endings of the archives that k3s imports.
 const ARCHIVES: [&str; 8] = [".tar", ".tar.lz4", ".tar.bz2", ".tbz", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
