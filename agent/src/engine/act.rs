@@ -74,10 +74,10 @@ impl Real {
                 Some(role) => self.restart(role, next).await?,
                 None => Outcome::AlreadySo,
             },
-            Act::Repair { role, why } => match K3sRole::of(role) {
+            Act::Repair { role, cause, .. } => match K3sRole::of(role) {
                 Some(role) => {
                     self.floating.stop().await;
-                    self.k3s.repair(role, &why).await?
+                    self.k3s.repair(role, cause).await?
                 }
                 None => undecided(),
             },

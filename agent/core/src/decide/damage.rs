@@ -12,7 +12,7 @@ use super::heal::quorum::{lists, majority, voters};
 use super::heal::{is_spare, quorum_lost};
 use super::observed::Observed;
 use super::pause;
-use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, discards};
+use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_members, discards};
 use super::rules::{Case, RuleResult};
 use crate::backup::made_at;
 use crate::gossip::{Claim, NoVote, Role};
@@ -61,7 +61,12 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         return RuleResult::note(Why::new(Rule::FilesDamaged, detail, next));
     }
     let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
-    RuleResult::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+    RuleResult::plan(acts(
+        phase(seen),
+        why.clone(),
+        [Act::Repair { role, cause: RepairCause::DamagedFiles, why }],
+        FAST_TICK,
+    ))
 }
 
 /// Names a file that the check could not read, because it may be why k3s is not Ready.
@@ -87,7 +92,12 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
         return RuleResult::note(Why::new(Rule::K3sHangs, detail, next));
     }
     let why = Why::new(Rule::K3sHangs, detail, "Muster restarts it");
-    RuleResult::plan(acts(phase(seen), why.clone(), [Act::Repair { role, why }], FAST_TICK))
+    RuleResult::plan(acts(
+        phase(seen),
+        why.clone(),
+        [Act::Repair { role, cause: RepairCause::NotWorking, why }],
+        FAST_TICK,
+    ))
 }
 
 /// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
@@ -114,7 +124,11 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     let next = match may_rejoin(case) {
         Ok(()) => {
             let then = "its data is moved aside, not deleted, and it joins again under the same name";
-            return RuleResult::plan(repaired(case, discards(&seen.record, Rule::DataDamaged, detail, then)));
+            return RuleResult::plan(repaired(
+                case,
+                RepairCause::DamagedEtcd,
+                discards(&seen.record, Rule::DataDamaged, detail, then),
+            ));
         }
         Err(next) => next,
     };
@@ -143,12 +157,16 @@ pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     }
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
     let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
-    RuleResult::plan(repaired(case, discards(&record, Rule::ServerUseless, detail, then)))
+    RuleResult::plan(repaired(
+        case,
+        RepairCause::NotWorking,
+        discards(&record, Rule::ServerUseless, detail, then),
+    ))
 }
 
 /// Adds the step that stops k3s and records the repair.
-fn repaired(case: &Case<'_>, mut plan: Plan) -> Plan {
-    let repair = plan.why.first().map(|why| Act::Repair { role: case.role, why: why.clone() });
+fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> Plan {
+    let repair = plan.why.first().map(|why| Act::Repair { role: case.role, cause, why: why.clone() });
     plan.acts.extend(repair);
     plan
 }

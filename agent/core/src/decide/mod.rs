@@ -56,7 +56,7 @@ pub use observed::{
     Observed, SourceSeen, UnitSeen, Watch,
 };
 pub use obstacle::Obstacle;
-pub use plan::{Act, BackupStep, K3sWanted, Plan, TokenStep};
+pub use plan::{Act, BackupStep, K3sWanted, Plan, RepairCause, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub use report::{Outcome, Report};
 pub use since::Since;

@@ -87,6 +87,15 @@ pub enum BackupStep {
     },
 }
 
+/// What a repair is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RepairCause {
+    DamagedFiles,
+    DamagedEtcd,
+    /// k3s hangs or does not serve, and no damage was found.
+    NotWorking,
+}
+
 /// One step. All steps are idempotent. Irreversible ones have a guard that is checked just before they run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "do")]
@@ -127,7 +136,12 @@ pub enum Act {
     },
     /// Stop a k3s that does not work, and record the repair. Damaged files that can be made again are moved
     /// aside.
-    Repair { role: Role, why: Why },
+    Repair {
+        role: Role,
+        #[serde(skip)]
+        cause: RepairCause,
+        why: Why,
+    },
     /// Give k3s's files the content that the adoption's step in the ledger needs.
     Adopt { wanted: K3sWanted },
     /// Stop a k3s that serves, once its clients have moved away.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::K3s;
+use crate::decide::RepairCause;
 use crate::edge::clock;
 use crate::edge::fs::state::StateFile;
 use crate::engine::Outcome;
@@ -15,7 +16,7 @@ use crate::k3s::data::damage::{self, DamageSeen, DamagedFile, Scope};
 use crate::k3s::service::leftovers;
 use crate::k3s::{K3sRole, Paths, is_read_only};
 use crate::ledger::Record;
-use crate::types::{Known, Rule, Why, chain};
+use crate::types::{Known, chain};
 
 /// k3s writes most files in place, so a finding counts only if the next check has it, too.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
@@ -154,10 +155,10 @@ impl K3s {
     }
 
     /// Records the repair and stops k3s. For damaged files, it moves aside those that are still damaged then.
-    pub(crate) async fn repair(&mut self, role: K3sRole, why: &Why) -> anyhow::Result<Outcome> {
+    pub(crate) async fn repair(&mut self, role: K3sRole, cause: RepairCause) -> anyhow::Result<Outcome> {
         let unix = clock::wall_seconds();
         let mut repairs = past(&self.paths.state_dir, unix);
-        let of_damage = why.is_any(&[Rule::FilesDamaged, Rule::DataDamaged]);
+        let of_damage = cause != RepairCause::NotWorking;
         repairs.push(Repair { unix, boot: boot(), of_damage });
         // First, so that a repair that fails is not repeated without end.
         REPAIRS.replace(&self.paths.state_dir, &repairs)?;
@@ -166,7 +167,7 @@ impl K3s {
         self.file_check.stop();
         let votes = self.facts().is_some_and(|facts| facts.voter() == Known::Yes(true));
         let stopped = if votes { self.stop(role).await } else { self.abort(role).await };
-        if stopped != Outcome::Done || why.rule != Rule::FilesDamaged {
+        if stopped != Outcome::Done || cause != RepairCause::DamagedFiles {
             return Ok(stopped);
         }
         let found = find(&self.paths, scope).await;

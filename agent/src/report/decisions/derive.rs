@@ -348,7 +348,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("k3s data", "restore", &detail)
         }
         Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
-        Act::Repair { role, why } => step(&k3s(role), "repair", &format!("{}: {}", why.rule, why.detail)),
+        Act::Repair { role, why, .. } => step(&k3s(role), "repair", &format!("{}: {}", why.rule, why.detail)),
         Act::Reboot { .. } => step("machine", "reboot", "reboot this machine in its turn"),
         Act::ChangeKeys { step: change } => {
             step("k3s server", "change-keys", &format!("change the keys for Secrets: {change:?}"))

@@ -30,7 +30,7 @@ use super::settings::{may_have_changed, restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
 use crate::decide::observed::{Binary, Observed};
-use crate::decide::plan::{Act, Plan};
+use crate::decide::plan::{Act, Plan, RepairCause};
 use crate::decide::ready::lacks_binary;
 use crate::decide::{adoption, damage};
 use crate::founding::Certificate;
@@ -157,7 +157,11 @@ fn program_damaged(seen: &Observed, role: Role) -> Option<Due> {
     Some(Due {
         operation: Operation::Restart,
         rule: Rule::FilesDamaged,
-        act: Some(Act::Repair { role, why: Why::new(Rule::FilesDamaged, detail.clone(), cure) }),
+        act: Some(Act::Repair {
+            role,
+            cause: RepairCause::DamagedFiles,
+            why: Why::new(Rule::FilesDamaged, detail.clone(), cure),
+        }),
         detail,
         cure,
         hold: damage::holds_back(seen),
