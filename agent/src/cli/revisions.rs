@@ -16,7 +16,6 @@ use crate::config::sources::revision::{FILE, check_key, masked, typed, values_of
 use crate::config::{Env, Flags, Loaded, Settings};
 use crate::edge::clock;
 use crate::edge::fs::text;
-use crate::gossip::Role;
 use crate::k3s::config::cluster_files::{self, AUDIT, DROP_INS, MANIFESTS, REGISTRIES};
 use crate::k3s::config::unreadable;
 use crate::report::{listed, span};
@@ -226,10 +225,10 @@ fn change(
     }
     let (servers, agents) = restarts(&before, &after);
     let (proposal, settings) = propose(ctx, &here, known.as_ref(), &overview, after).map_err(unchanged)?;
-    let older: Vec<&Machine> = overview.machines.iter().filter(|one| one.revision.is_none()).collect();
-    let names = listed(&older.iter().map(|one| &*one.name).collect::<Vec<_>>());
-    let is_concerned = |one: &&Machine| one.role == Role::Server || agents;
-    ensure!(!older.iter().any(is_concerned), "upgrade Muster on {names} first. Nothing was changed");
+    let older = overview.machines.iter().filter(|one| one.revision.is_none());
+    let older = Vec::from_iter(older.map(|one| (&*one.name, one.role)));
+    crate::decide::heal::admission::machines::refuse_revision(&older, agents).map_err(anyhow::Error::msg)?;
+    let names = listed(&Vec::from_iter(older.iter().map(|(name, _)| *name)));
 
     println!("Revision {}:", proposal.stamp.number);
     lines.iter().for_each(|line| println!("  {line}"));

@@ -212,14 +212,14 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
         detail: if is_unknown {
-            "a release waits, and the settings that k3s runs with are unknown".to_owned()
+            "a change waits, and the settings that k3s runs with are unknown".to_owned()
         } else {
             format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
         },
         cure: "k3s is restarted, which applies them; pods keep running",
         hold: if is_unknown && restarted_within(seen, Duration::from_secs(3_600)) {
             Some("Muster has restarted k3s, and does so again within an hour. Check that the disk can be written".into())
-        } else if restart.revision.ordered {
+        } else if restart.revision.ordered && !(is_unknown && stops_api) {
             let servers = super::revision::waits_for_servers(seen, role);
             servers.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
         } else if stops_api && !order.is_some_and(|order| order.outage) {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::admission::{Moment, Operation, admit, hazard};
-use super::settings::{PROVEN_AFTER, limit_and_cause};
+use super::settings::{PROVEN_AFTER, limit_and_cause, may_have_changed};
 use super::upgrade::can_pass;
 use crate::config::revisions::{Failure, Progress, RevisionClaim, Stage, Stamp};
 use crate::decide::observed::Observed;
@@ -119,9 +119,10 @@ impl RevisionTrial {
             return (Progress::Failed, cause.clone());
         }
         let is_left_alone = seen.k3s.stopped_by_hand || !can_pass(seen, role);
-        if !restart.changed.is_empty() || is_left_alone {
-            *self = Self { restarts: self.restarts || !restart.changed.is_empty(), ..Self::default() };
-            let waits = !restart.changed.is_empty() || seen.k3s.stopped_by_hand;
+        let must_restart = !restart.changed.is_empty() || may_have_changed(seen);
+        if must_restart || is_left_alone {
+            *self = Self { restarts: self.restarts || must_restart, ..Self::default() };
+            let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
         let lasts = seen.age(*self.began.get_or_insert(seen.now));

@@ -138,10 +138,11 @@ pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Optio
         .then_some(Act::Restart { role, next: false })
 }
 
-/// Whether a release waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
+/// Whether a release or a revision waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
 pub(super) fn may_have_changed(seen: &Observed) -> bool {
-    let RestartSeen { settings, release, .. } = &seen.heal.restart;
-    settings.unrecorded && release.next.is_some() && !release.replaced && seen.k3s.ready.yes() == Some(&true)
+    let RestartSeen { settings, release, revision, .. } = &seen.heal.restart;
+    let is_awaited = revision.ordered || release.next.is_some();
+    settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
 }
 
 /// The next server may get the same settings, so it waits for the verdict on them.

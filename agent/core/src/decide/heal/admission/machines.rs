@@ -41,6 +41,15 @@ pub fn refuse_old(machines: &[Machine<'_>], cannot: &str) -> Result<(), String> 
     ))
 }
 
+/// Refuses a change of the cluster's settings that a machine needs, but whose Muster is too old to take it.
+pub fn refuse_revision(older: &[(&str, Role)], restarts_agents: bool) -> Result<(), String> {
+    if older.iter().any(|(_, role)| *role == Role::Server || restarts_agents) {
+        let names = listed(&Vec::from_iter(older.iter().map(|(name, _)| *name)));
+        return Err(format!("upgrade Muster on {names} first. Nothing was changed"));
+    }
+    Ok(())
+}
+
 /// Why an order to reboot the machine of this Node would never be carried out.
 pub fn never_reboots(machines: &[Machine<'_>], node: &str, boot_id: &str) -> Option<&'static str> {
     let servers = machines.iter().filter(|one| one.role == Role::Server).count();

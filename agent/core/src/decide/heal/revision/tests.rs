@@ -55,6 +55,19 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
 }
 
 #[test]
+fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
+    let after_a_minute = |unrecorded| {
+        let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+        let restart = &mut heal_of(&mut seen).restart;
+        (restart.settings.unrecorded, restart.revision.ordered) = (unrecorded, true);
+        trial.observe(&seen, true);
+        seen.now += Duration::from_secs(60);
+        trial.observe(&seen, true).0
+    };
+    assert_eq!([after_a_minute(false), after_a_minute(true)], [Progress::Applied, Progress::Waiting]);
+}
+
+#[test]
 fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute() {
     let waits = |other, role| waits_for_servers(&member([at(Progress::Applied), at(other)]), role).is_some();
     assert!(waits(Progress::Trying, Role::Server) && waits(Progress::Failed, Role::Server));
