@@ -43,9 +43,9 @@ fn a_full_output_is_an_error_and_no_panic() {
     let directory = tempfile::tempdir().unwrap();
     for line in ["version", "token new", "config show --state-dir /nowhere"] {
         let full = File::options().write(true).open("/dev/full").unwrap();
-        let (code, _, said) = run(muster(directory.path(), line).stdout(full));
-        assert_eq!(code, Some(1), "{line}: {said}");
-        assert!(!said.contains("panicked"), "{line}: {said}");
+        let (code, _, errors) = run(muster(directory.path(), line).stdout(full));
+        assert_eq!(code, Some(1), "{line}: {errors}");
+        assert!(!errors.contains("panicked"), "{line}: {errors}");
     }
 }
 
@@ -86,9 +86,12 @@ fn a_closed_output_never_ends_a_change_half_way() {
 #[test]
 fn a_command_of_another_tool_is_answered_with_the_one_that_does_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (code, _, said) = run(&mut muster(directory.path(), "join 10.0.0.1"));
+    let (code, _, errors) = run(&mut muster(directory.path(), "join 10.0.0.1"));
     assert_eq!(code, Some(2));
-    assert!(said.starts_with("muster: there is no command join. ") && said.contains("muster up"), "{said}");
+    assert!(
+        errors.starts_with("muster: there is no command join. ") && errors.contains("muster up"),
+        "{errors}"
+    );
 }
 
 #[test]
@@ -97,9 +100,9 @@ fn a_variable_for_the_output_stops_no_service() {
     let with = |value: &str, line: &str| run(muster(directory.path(), line).env("MUSTER_OUTPUT", value));
     assert_eq!(with("", "version").0, Some(0));
     assert!(with("JSON", "version").1.starts_with("{\"version\":"));
-    let (code, _, said) = with("yaml", "version");
+    let (code, _, errors) = with("yaml", "version");
     assert_eq!(
-        (code, said.as_str()),
+        (code, errors.as_str()),
         (Some(2), "muster: the environment variable MUSTER_OUTPUT is \"yaml\". Allowed are table and json\n")
     );
     let gate = format!("gate server --state-dir {0} --k3s-data-dir {0}", directory.path().display());
@@ -113,13 +116,13 @@ fn the_word_of_an_agent_that_has_ended_is_no_answer() {
     let sample = include_str!("../testdata/released/cc5b38d/status.json");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let line = format!("why --run-dir {}", directory.path().display());
-    let (code, _, said) = run(&mut muster(directory.path(), &line));
-    assert!(code == Some(1) && said.contains("muster up"), "{said}");
+    let (code, _, errors) = run(&mut muster(directory.path(), &line));
+    assert!(code == Some(1) && errors.contains("muster up"), "{errors}");
     for (age, wanted) in [(0, 0), (39, 1)] {
         let status = sample.replacen("1797535098", &(now - age).to_string(), 1);
         fs::write(directory.path().join("status.json"), status).unwrap();
-        let (code, shown, said) = run(&mut muster(directory.path(), &line));
-        assert_eq!(code, Some(wanted), "{shown}{said}");
+        let (code, shown, errors) = run(&mut muster(directory.path(), &line));
+        assert_eq!(code, Some(wanted), "{shown}{errors}");
         assert!(shown.contains("serving"), "{shown}");
     }
 }
@@ -129,9 +132,9 @@ fn a_directory_is_found_from_where_the_command_is_typed() {
     let directory = tempfile::tempdir().unwrap();
     fs::create_dir(directory.path().join("conf")).unwrap();
     fs::write(directory.path().join("conf/muster.toml"), "servers = 1\nnode-name = \"here\"\n").unwrap();
-    let (_, shown, said) = run(&mut muster(directory.path(), "config show --config-dir conf"));
-    assert!(shown.contains("here"), "{shown}{said}");
-    let (code, _, said) = run(&mut muster(directory.path(), "config check --config-dir cnof"));
+    let (_, shown, errors) = run(&mut muster(directory.path(), "config show --config-dir conf"));
+    assert!(shown.contains("here"), "{shown}{errors}");
+    let (code, _, errors) = run(&mut muster(directory.path(), "config check --config-dir cnof"));
     assert_eq!(code, Some(1));
-    assert!(said.contains("there is no directory") && said.contains("/cnof."), "{said}");
+    assert!(errors.contains("there is no directory") && errors.contains("/cnof."), "{errors}");
 }

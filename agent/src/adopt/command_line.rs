@@ -75,9 +75,12 @@ mod tests {
             ("k3s server '' --docker", "flags: --docker"),
             ("k3s agent --selinux false", "after --selinux, and that switch is on. Delete the word"),
         ] {
-            let said = stray_word(&words(command)).unwrap_or_default();
-            assert!(said.ends_with(ending) && said.is_empty() == ending.is_empty(), "{command}: {said}");
-            assert!(!said.contains("hunter2"), "{said}");
+            let message = stray_word(&words(command)).unwrap_or_default();
+            assert!(
+                message.ends_with(ending) && message.is_empty() == ending.is_empty(),
+                "{command}: {message}"
+            );
+            assert!(!message.contains("hunter2"), "{message}");
         }
     }
 }

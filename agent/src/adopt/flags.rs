@@ -376,8 +376,11 @@ pub(super) mod tests {
             ("server --node-external-ip 192.0.2.7", "advertise-address"),
             ("server --etcd-arg force-new-cluster=7443", "force-new-cluster"),
         ] {
-            let said = plain(words).refusals();
-            assert!(said.len() == 1 && said[0].contains(reason) && !said[0].contains("7443"), "{said:?}");
+            let messages = plain(words).refusals();
+            assert!(
+                messages.len() == 1 && messages[0].contains(reason) && !messages[0].contains("7443"),
+                "{messages:?}"
+            );
         }
         let usual = "server --https-listen-port 6443 --disable-agent false --write-kubeconfig-mode 644 \
                      --node-external-ip 192.0.2.7 --advertise-address 10.0.0.1 --kube-controller-arg a=b";

@@ -174,14 +174,15 @@ mod tests {
     #[test]
     fn another_server_is_refused_for_its_etcd_address_or_its_age() {
         let root = tempfile::tempdir().unwrap();
-        let said = |found: &Found| refusals(found, &Paths::under(root.path()), "n2").unwrap().concat();
+        let messages = |found: &Found| refusals(found, &Paths::under(root.path()), "n2").unwrap().concat();
         let mut sound = found("server", "https://10.0.0.1:2380", "/k3s".into());
-        assert_eq!(said(&sound), "");
+        assert_eq!(messages(&sound), "");
         assert!(
-            said(&found("server", "https://[fd00::7]:2380", "/k3s".into())).ends_with("node-ip to fd00::7")
+            messages(&found("server", "https://[fd00::7]:2380", "/k3s".into()))
+                .ends_with("node-ip to fd00::7")
         );
         sound.machines[0].k3s_version = "v1.26.4+k3s1".into();
-        assert!(said(&sound).ends_with("v1.27, v1.28, v1.29"), "{}", said(&sound));
+        assert!(messages(&sound).ends_with("v1.27, v1.28, v1.29"), "{}", messages(&sound));
     }
 
     #[test]

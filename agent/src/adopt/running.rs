@@ -131,8 +131,8 @@ mod tests {
                 ]
             };
             files(old).iter().for_each(|(name, text)| put(&paths, name, text));
-            let said = find(&paths).unwrap().refusal(&paths).unwrap();
-            let script = format!("systemctl() {{ :; }}; {}", said.split('`').nth(1).unwrap());
+            let message = find(&paths).unwrap().refusal(&paths).unwrap();
+            let script = format!("systemctl() {{ :; }}; {}", message.split('`').nth(1).unwrap());
             crate::edge::exec::run("sh", &["-c", &script], Duration::from_secs(20)).await.unwrap();
             for ((before, _), (after, text)) in files(old).into_iter().zip(files("k3s-agent")) {
                 assert!(fs::known_there(&paths.root.join(before)).is_absent());

@@ -158,24 +158,24 @@ mod tests {
         let paths = Paths { binary: "/usr/local/bin/k3s".into(), ..Paths::under(root.path()) };
         let gate = gate_drop_in(&paths, K3sRole::Agent, false);
         crate::k3s::config::place::put(std::slice::from_ref(&gate)).unwrap();
-        let said = |unit: &str| {
+        let messages = |unit: &str| {
             fs::write_atomic(&unit_file(&paths, K3sRole::Agent), unit.as_bytes(), 0o644).unwrap();
             refusals(&paths, K3sRole::Agent).unwrap().join("; ")
         };
         let usual = "[Service]\nEnvironmentFile=-/etc/default/%N\n# Note=1\nKillMode=process\n\
                      ExecStartPre=-/sbin/modprobe overlay\nExecStart=/usr/local/bin/k3s \\\n agent \\\n '--data-dir=/k3s'\n";
-        assert_eq!(said(usual), "");
+        assert_eq!(messages(usual), "");
         assert_eq!(data_dir(&paths, K3sRole::Agent), Some("/k3s".into()));
-        assert_eq!(said(&usual.replace('\n', "\r\n")), "");
-        let proxy = said(&format!("{usual}Environment=HTTPS_PROXY=http://me:hunter2@proxy\n"));
+        assert_eq!(messages(&usual.replace('\n', "\r\n")), "");
+        let proxy = messages(&format!("{usual}Environment=HTTPS_PROXY=http://me:hunter2@proxy\n"));
         assert!(proxy.starts_with("has Environment in") && !proxy.contains("hunter2"), "{proxy}");
         assert!(proxy.contains("k3s-agent.service:9,"), "{proxy}");
-        assert!(said(&usual.replace(" agent ", " agent agent ")).contains(".service:6: k3s ignores"));
-        assert_eq!(said(&format!("After=network.target\n{usual}")), "");
-        assert!(said(&format!("{usual}Environment=K3S_TOKEN=a\n")).ends_with("config.yaml"));
-        assert!(said(&usual.replace("=process", "=mixed")).contains("end its pods"));
-        assert!(said(&usual.replace("/usr/local/bin", "/opt")).contains("does not run k3s from"));
+        assert!(messages(&usual.replace(" agent ", " agent agent ")).contains(".service:6: k3s ignores"));
+        assert_eq!(messages(&format!("After=network.target\n{usual}")), "");
+        assert!(messages(&format!("{usual}Environment=K3S_TOKEN=a\n")).ends_with("config.yaml"));
+        assert!(messages(&usual.replace("=process", "=mixed")).contains("end its pods"));
+        assert!(messages(&usual.replace("/usr/local/bin", "/opt")).contains("does not run k3s from"));
         fs::write_atomic(&gate.path.with_file_name("own.conf"), b"[Service]\nExecStart=\n", 0o644).unwrap();
-        assert!(said(usual).starts_with("has ExecStart in"));
+        assert!(messages(usual).starts_with("has ExecStart in"));
     }
 }

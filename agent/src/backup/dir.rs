@@ -172,14 +172,14 @@ mod tests {
         let mut names = Vec::new();
         for days in [40, 39, 0] {
             let taken = now - days * 86_400;
-            let said = about(&rule::name(taken, [0, 0, days as u8]), taken);
+            let header = about(&rule::name(taken, [0, 0, days as u8]), taken);
             let scratch = backup_dir.scratch_dir().unwrap();
             let file = scratch.path().join("one");
-            backup(&file, &said, token, 1_000);
-            assert_eq!(proven(&file, &said.id, &said.cluster_id, &key(token)).unwrap(), said);
-            assert!(proven(&file, "another", &said.cluster_id, &key(token)).is_err());
-            backup_dir.put(&said.id, &file).unwrap();
-            names.push(said.id);
+            backup(&file, &header, token, 1_000);
+            assert_eq!(proven(&file, &header.id, &header.cluster_id, &key(token)).unwrap(), header);
+            assert!(proven(&file, "another", &header.cluster_id, &key(token)).is_err());
+            backup_dir.put(&header.id, &file).unwrap();
+            names.push(header.id);
         }
         // Unrelated files do not count, and neither does a backup under another name.
         let path = backup_dir.path(&names[0]).unwrap();

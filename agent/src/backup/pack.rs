@@ -492,7 +492,7 @@ pub(crate) mod testing {
     reason = "the tests damage files on purpose, and call the manual's reader"
 )]
 mod tests {
-    use super::testing::{about as said, backup, key};
+    use super::testing::{about as sample, backup, key};
     use super::*;
     use crate::types::Secret;
 
@@ -523,8 +523,8 @@ mod tests {
         for size in [0, 1, CHUNK, 700_000] {
             let _ = std::fs::remove_dir_all(&into);
             std::fs::create_dir(&into).unwrap();
-            backup(&path, &said("one", 5), TOKEN, size);
-            assert_eq!(about(&path).unwrap(), said("one", 5));
+            backup(&path, &sample("one", 5), TOKEN, size);
+            assert_eq!(about(&path).unwrap(), sample("one", 5));
             let (_, manifest) = open(&path, &key(TOKEN), Some(&into)).unwrap();
             assert_eq!(manifest.files.len(), 2);
             assert_eq!(std::fs::metadata(into.join(SNAPSHOT)).unwrap().len(), size as u64);
@@ -540,11 +540,11 @@ mod tests {
         let (path, files) =
             (directory.path().join("one"), [("/etc/muster/muster.toml".to_owned(), b"a".to_vec())]);
         let to = File::create(&path).unwrap();
-        write(to, &said("one", 5), &key(TOKEN), None, &files, Manifest::default()).unwrap();
+        write(to, &sample("one", 5), &key(TOKEN), None, &files, Manifest::default()).unwrap();
         let (_, manifest) = open(&path, &key(TOKEN), None).unwrap();
         assert!(!manifest.has_cluster());
         assert_eq!(manifest.files.keys().collect::<Vec<_>>(), ["files/etc/muster/muster.toml"]);
-        backup(&path, &said("one", 5), TOKEN, 1);
+        backup(&path, &sample("one", 5), TOKEN, 1);
         assert!(open(&path, &key(TOKEN), None).unwrap().1.has_cluster());
     }
 
@@ -555,12 +555,12 @@ mod tests {
         let reader = page.split("```python\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let (path, token) = (directory.path().join("one"), directory.path().join("token"));
-        backup(&path, &said("one", 5), TOKEN, 300_000);
+        backup(&path, &sample("one", 5), TOKEN, 300_000);
         std::fs::write(&token, format!("{TOKEN}\n")).unwrap();
         let mut python = std::process::Command::new("python3");
         let opened = python.args(["-c", reader]).arg(&path).arg("muster").arg(&token).output().unwrap();
-        let said = String::from_utf8_lossy(&opened.stderr);
-        assert!(opened.status.success(), "python3 with python3-cryptography: {said}");
+        let sample = String::from_utf8_lossy(&opened.stderr);
+        assert!(opened.status.success(), "python3 with python3-cryptography: {sample}");
         let mut archive = tar::Archive::new(zstd::Decoder::new(opened.stdout.as_slice()).unwrap());
         let names: Vec<String> = archive
             .entries()
@@ -574,7 +574,7 @@ mod tests {
     fn a_backup_that_was_cut_or_changed_anywhere_is_none() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("one");
-        backup(&path, &said("one", 5), TOKEN, 300_000);
+        backup(&path, &sample("one", 5), TOKEN, 300_000);
         let whole = std::fs::read(&path).unwrap();
         let start = whole.iter().enumerate().filter(|(_, byte)| **byte == b'\n').nth(1).unwrap().0 + 1;
         let read = |bytes: &[u8]| {

@@ -316,8 +316,8 @@ mod tests {
     fn an_image_must_be_there_and_each_of_its_steps_must_succeed() {
         let place = tempfile::tempdir().unwrap();
         for (root, words) in [("no/such", "there is no image at"), ("", "is the image mounted?")] {
-            let said = image(&place.path().join(root)).unwrap_err().to_string();
-            assert!(said.contains(words) && said.contains("Nothing was changed"), "{said}");
+            let message = image(&place.path().join(root)).unwrap_err().to_string();
+            assert!(message.contains(words) && message.contains("Nothing was changed"), "{message}");
         }
         std::fs::create_dir(place.path().join("etc")).unwrap();
         assert_eq!(image(place.path()).unwrap(), place.path().canonicalize().unwrap());
@@ -360,12 +360,15 @@ mod tests {
                 Some("Muster cannot tell"),
             ),
         ] {
-            let said = Depends { runs, has_data, starts }.refuses(yes);
+            let message = Depends { runs, has_data, starts }.refuses(yes);
             match words {
-                None => assert_eq!(said, None, "{what}"),
+                None => assert_eq!(message, None, "{what}"),
                 Some(words) => {
-                    let said = said.unwrap();
-                    assert!(said.contains(words) && said.contains("Nothing was changed"), "{what}: {said}");
+                    let message = message.unwrap();
+                    assert!(
+                        message.contains(words) && message.contains("Nothing was changed"),
+                        "{what}: {message}"
+                    );
                 }
             }
         }

@@ -170,7 +170,7 @@ mod tests {
     fn a_change_is_named_with_what_it_needs_and_one_that_is_taken_back_is_forgotten() {
         let (mut watch, write) = watched();
         let mut now = Duration::ZERO;
-        let mut said = |text: Option<&str>| {
+        let mut warnings_for = |text: Option<&str>| {
             text.into_iter().for_each(&write);
             now += CHECK_INTERVAL;
             watch
@@ -179,7 +179,7 @@ mod tests {
                 .map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(said(None), Vec::<String>::new());
+        assert_eq!(warnings_for(None), Vec::<String>::new());
         for (text, words) in [
             (
                 "founding = \"never\"\nseeds = [\"10.0.0.2\"]\n",
@@ -191,10 +191,13 @@ mod tests {
             ),
             ("servers = \"b\"\n", ["have an error now", "still uses"]),
         ] {
-            let said = said(Some(text));
-            let holds = |words: &&str| said[0].contains(*words);
-            assert!(said.len() == 1 && words.iter().all(holds), "{said:?}");
+            let warnings_for = warnings_for(Some(text));
+            let holds = |words: &&str| warnings_for[0].contains(*words);
+            assert!(warnings_for.len() == 1 && words.iter().all(holds), "{warnings_for:?}");
         }
-        assert_eq!(said(Some("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n")), Vec::<String>::new());
+        assert_eq!(
+            warnings_for(Some("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n")),
+            Vec::<String>::new()
+        );
     }
 }

@@ -35,8 +35,8 @@ pub struct DrillRecord {
     pub began_unix: i64,
     pub outcome: DrillOutcome,
     /// The events of the drill, one sentence each.
-    #[serde(default)]
-    pub said: Vec<String>,
+    #[serde(default, rename = "said")]
+    pub events: Vec<String>,
     /// The client's measurements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<ClientReport>,
@@ -61,10 +61,10 @@ impl DrillRecord {
 
     /// The whole record as text for people.
     pub fn text(&self, now_unix: i64) -> String {
-        let said: String = self.said.iter().map(|line| format!("  {line}\n")).collect();
+        let events: String = self.events.iter().map(|line| format!("  {line}\n")).collect();
         let result = self.result(now_unix);
         let (first, rest) = result.split_once('\n').unwrap_or((&result, ""));
-        format!("{first}\n{said}{rest}")
+        format!("{first}\n{events}{rest}")
     }
 
     /// The outcome as text, without the events.
@@ -100,7 +100,7 @@ mod tests {
             node: "node1".to_owned(),
             began_unix: 1_000,
             outcome: DrillOutcome::Running,
-            said: vec!["k3s stops.".to_owned()],
+            events: vec!["k3s stops.".to_owned()],
             client: None,
             well_after_seconds: Some(7),
         };

@@ -473,8 +473,11 @@ mod tests {
         let text = "servers = 1\nnode-ip = \"192.0.2.7\"\n";
         crate::host::testing::put(root.path(), "/etc/muster/conf.d/40-adopt.toml", text);
         let loaded = crate::config::load(root.path(), &Default::default(), &Default::default());
-        let said = with_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
-        assert!(said.starts_with("gone; node-ip is set in /") && said.ends_with("40-adopt.toml:2"), "{said}");
+        let message = with_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
+        assert!(
+            message.starts_with("gone; node-ip is set in /") && message.ends_with("40-adopt.toml:2"),
+            "{message}"
+        );
     }
 
     #[test]

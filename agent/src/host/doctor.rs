@@ -286,7 +286,7 @@ mod tests {
         facts
     }
 
-    fn said(facts: &HostFacts, wanted: &HostWanted) -> (Fit, bool, Option<String>) {
+    fn summary_of(facts: &HostFacts, wanted: &HostWanted) -> (Fit, bool, Option<String>) {
         let diagnosis = diagnose(facts, wanted, "10.0.0.5 on eth0".into());
         (diagnosis.fit, diagnosis.suffices(), diagnosis.worst.map(|finding| finding.row))
     }
@@ -340,7 +340,7 @@ mod tests {
             ("configuration", &facts, &broken(false), Fit::Neither, false, Some("configuration")),
             ("no token yet", &facts, &broken(true), Fit::Server, true, Some("configuration")),
         ] {
-            assert_eq!(said(facts, wanted), (fit, suffices, worst.map(ToOwned::to_owned)), "{name}");
+            assert_eq!(summary_of(facts, wanted), (fit, suffices, worst.map(ToOwned::to_owned)), "{name}");
         }
         assert_eq!(diagnose(&slow, &auto, String::new()).class, Some(0));
         assert_eq!(diagnose(&facts, &auto, String::new()).class, Some(3));
@@ -366,8 +366,8 @@ mod tests {
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
         let facts = seen(tree.path());
         let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
-        let told = HostWanted { shared: vec![why], ..serving };
-        let diagnosis = diagnose(&facts, &told, String::new());
+        let with_shared = HostWanted { shared: vec![why], ..serving };
+        let diagnosis = diagnose(&facts, &with_shared, String::new());
         assert_eq!((diagnosis.fit, diagnosis.findings.len()), (Fit::Server, 1), "{:?}", diagnosis.findings);
     }
 

@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn only_what_no_boot_mends_is_told_before_the_start() {
-        let said = |name: &str, mount: &str, node_name_given| {
+        let outcome = |name: &str, mount: &str, node_name_given| {
             let tree = copy_of("debian-12.cloud-vm.by-hand");
             put(tree.path(), "/proc/sys/kernel/hostname", name);
             put(tree.path(), "/proc/net/route", "Iface\n");
@@ -286,14 +286,14 @@ mod tests {
         };
         let (free, hardened) =
             ("30 1 8:1 / /var rw - ext4 a rw\n", "30 1 8:1 / /var rw,noexec - ext4 a rw\n");
-        assert!(said("node-1\n", free, false).is_empty());
-        assert!(said("localhost\n", free, false).is_empty(), "the network may bring a name");
-        assert_eq!(said("pi_node\n", free, false), ["host.host-name"]);
-        assert!(said("pi_node\n", free, true).is_empty());
-        assert_eq!(said("node-1\n", hardened, false), ["host.disk.exec"]);
+        assert!(outcome("node-1\n", free, false).is_empty());
+        assert!(outcome("localhost\n", free, false).is_empty(), "the network may bring a name");
+        assert_eq!(outcome("pi_node\n", free, false), ["host.host-name"]);
+        assert!(outcome("pi_node\n", free, true).is_empty());
+        assert_eq!(outcome("node-1\n", hardened, false), ["host.disk.exec"]);
         let own =
             "30 1 8:1 / /var rw,noexec - ext4 a rw\n31 30 8:2 / /var/lib/rancher/k3s/data rw - ext4 b rw\n";
-        assert!(said("node-1\n", own, false).is_empty(), "its programs have a file system of their own");
+        assert!(outcome("node-1\n", own, false).is_empty(), "its programs have a file system of their own");
     }
 
     #[test]

@@ -93,11 +93,14 @@ mod tests {
             ("pods", true, true, vec![runner(7, "containerd-shim", true)], Some("never sealed")),
             ("another agent", true, true, vec![runner(8, "muster", true)], Some("systemctl stop muster")),
         ] {
-            let said = refusal(live, this_machine, 9, &runners);
+            let message = refusal(live, this_machine, 9, &runners);
             match words {
-                None => assert_eq!(said, None, "{what}"),
+                None => assert_eq!(message, None, "{what}"),
                 Some(words) => {
-                    assert!(said.as_ref().is_some_and(|said| said.contains(words)), "{what}: {said:?}")
+                    assert!(
+                        message.as_ref().is_some_and(|message| message.contains(words)),
+                        "{what}: {message:?}"
+                    )
                 }
             }
         }

@@ -13,7 +13,7 @@ fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
         for entry in std::fs::read_dir(&directory).unwrap() {
             let path = entry.unwrap().path();
             let kind = std::fs::symlink_metadata(&path).unwrap();
-            let said = if kind.is_symlink() {
+            let description = if kind.is_symlink() {
                 format!("-> {}", std::fs::read_link(&path).unwrap().display())
             } else if kind.is_dir() {
                 todo.push(path.clone());
@@ -21,7 +21,7 @@ fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
             } else {
                 fs::read_text(&path).unwrap().unwrap()
             };
-            all.insert(path.strip_prefix(root).unwrap().to_owned(), said);
+            all.insert(path.strip_prefix(root).unwrap().to_owned(), description);
         }
     }
     all
@@ -166,7 +166,7 @@ fn of_a_used_server_nothing_stays_but_what_the_image_brought() {
     assert_eq!(sealed.verified.findings, []);
     let files: Vec<String> = snapshot(image.path())
         .into_iter()
-        .filter(|(_, said)| said != "directory")
+        .filter(|(_, description)| description != "directory")
         .map(|(path, _)| format!("/{}", path.display()))
         .collect();
     let mut wanted: Vec<String> = KEPT.iter().map(|path| (*path).to_owned()).collect();

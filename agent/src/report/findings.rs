@@ -464,7 +464,7 @@ mod tests {
         FindingContext { now_unix: NOW, takes_requests }
     }
 
-    fn told(status: &Status, context: &FindingContext) -> Vec<(String, FixedBy)> {
+    fn reported(status: &Status, context: &FindingContext) -> Vec<(String, FixedBy)> {
         findings(status, context).into_iter().map(|one| (one.why.rule.into_owned(), one.fixed_by)).collect()
     }
 
@@ -685,7 +685,7 @@ mod tests {
             breaks(&mut status, &mut context);
             let expected: Vec<_> =
                 expected.iter().map(|(rule, fixed_by)| ((*rule).to_owned(), *fixed_by)).collect();
-            assert_eq!(told(&status, &context), expected, "case {number}");
+            assert_eq!(reported(&status, &context), expected, "case {number}");
         }
     }
 
@@ -709,21 +709,21 @@ mod tests {
         };
         status.peers.push(before_reset);
         (status.peers[2].live, status.peers[2].silent_seconds) = (false, Some(200));
-        assert_eq!(told(&status, &context()), [("agent-silent".to_owned(), FixedBy::You)]);
+        assert_eq!(reported(&status, &context()), [("agent-silent".to_owned(), FixedBy::You)]);
         (status.peers[2].phase, status.peers[2].why) = (Phase::Parked, "left-cluster".to_owned());
-        assert!(told(&status, &context()).is_empty() && status.machines().len() == 3);
+        assert!(reported(&status, &context()).is_empty() && status.machines().len() == 3);
         (status.peers[2].live, status.peers[2].silent_seconds) = (true, None);
-        assert_eq!(told(&status, &context()), []);
+        assert_eq!(reported(&status, &context()), []);
     }
 
     #[test]
     fn other_api_servers_answer_only_where_one_does() {
-        let said = |takes: &[(&str, bool)]| {
+        let messages = |takes: &[(&str, bool)]| {
             let takes_requests = takes.iter().map(|(name, takes)| ((*name).to_owned(), *takes)).collect();
             findings(&well(), &FindingContext { now_unix: NOW, takes_requests })[0].why.next.clone()
         };
-        assert!(said(&[("node1", false), ("node2", true)]).starts_with("the others answer"));
-        assert!(said(&[("node1", false)]).starts_with("if it lasts"));
+        assert!(messages(&[("node1", false), ("node2", true)]).starts_with("the others answer"));
+        assert!(messages(&[("node1", false)]).starts_with("if it lasts"));
     }
 
     #[test]
@@ -732,7 +732,7 @@ mod tests {
         status.peers[0].live = false;
         status.peers[2].ready = Some(false);
         assert_eq!(
-            told(&status, &context()),
+            reported(&status, &context()),
             [("node-not-ready".to_owned(), FixedBy::You), ("server-silent".to_owned(), FixedBy::Muster)]
         );
     }
@@ -742,7 +742,7 @@ mod tests {
         for rule in [Rule::K3sUnavailable, Rule::MembersSplit, Rule::SettingsRefused] {
             let mut status = well();
             status.why = vec![Why::new(rule, "", "")];
-            assert_eq!(told(&status, &context()), [(rule.name().to_owned(), FixedBy::You)]);
+            assert_eq!(reported(&status, &context()), [(rule.name().to_owned(), FixedBy::You)]);
         }
     }
 
@@ -773,12 +773,12 @@ mod tests {
     fn nobody_is_told_to_start_a_machine_before_the_others_can_have_been_heard() {
         let mut status = well();
         status.peers.clear();
-        for (seconds, told) in [(2.0, false), (60.0, true)] {
+        for (seconds, reported) in [(2.0, false), (60.0, true)] {
             status.timeline = vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.5, seconds }];
             let headline = crate::report::headline(&status);
-            assert_eq!(headline.ends_with("start another machine"), told, "{headline}");
+            assert_eq!(headline.ends_with("start another machine"), reported, "{headline}");
             let found = findings(&status, &FindingContext { now_unix: NOW, ..FindingContext::default() });
-            assert_eq!(found.iter().any(|finding| finding.why.rule == Rule::ServersMissing), told);
+            assert_eq!(found.iter().any(|finding| finding.why.rule == Rule::ServersMissing), reported);
         }
     }
 

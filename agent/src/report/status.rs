@@ -589,7 +589,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
 mod tests {
     use super::*;
 
-    fn told() -> Value {
+    fn sample_json() -> Value {
         let mut status = stuck("lab", "node1", vec![Why::named("a-rule", "a detail", "do this")], 17);
         status.phase = Phase::Serving;
         serde_json::to_value(&status).unwrap()
@@ -597,7 +597,7 @@ mod tests {
 
     #[test]
     fn a_summary_is_read_whatever_else_another_version_writes() {
-        let mut value = told();
+        let mut value = sample_json();
         let expected = StatusSummary {
             version: env!("CARGO_PKG_VERSION").into(),
             written_unix: Some(17),
@@ -617,7 +617,7 @@ mod tests {
         assert_eq!((summary.phase, &*summary.phase_name), (Phase::Unknown, "upgrading"));
         assert!(StatusSummary::read("{\"version\"").is_none() && StatusSummary::read("[]").is_none());
 
-        let status: Status = serde_json::from_value(told()).unwrap();
+        let status: Status = serde_json::from_value(sample_json()).unwrap();
         let short = StatusSummary::read(&status.short().to_string()).unwrap();
         assert_eq!(short, StatusSummary { short: true, ..expected });
     }
@@ -636,7 +636,7 @@ mod tests {
     #[test]
     fn what_is_only_for_people_hides_nothing_when_another_version_wrote_it() {
         for field in ["host", "notes", "decisions", "discovery", "timeline", "gossip", "discarded"] {
-            let mut value = told();
+            let mut value = sample_json();
             value[field] = "another form".into();
             let status: Status = serde_json::from_value(value.clone()).unwrap();
             assert_eq!(status.phase, Phase::Serving, "{field}");
@@ -644,7 +644,7 @@ mod tests {
             assert!(serde_json::from_value::<Status>(value).is_ok(), "{field}");
         }
         // A list of peers that cannot be read must not count as empty.
-        let mut value = told();
+        let mut value = sample_json();
         value["peers"] = "another form".into();
         assert!(serde_json::from_value::<Status>(value).is_err());
     }

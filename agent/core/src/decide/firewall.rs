@@ -60,22 +60,22 @@ mod tests {
         let proposed = Certificate { parameters_hash, ..(*certificate(2)).clone() };
         let proposal = Some(Proposal { ballot: ballot(1, 2), certificate: Some(proposed.into()) });
         let mut seen = alone(&ours);
-        let said = |seen: &Observed| {
+        let reasons = |seen: &Observed| {
             let why = decide(seen, &ours).why;
             (why[0].rule.to_string(), why.iter().any(|why| why.rule == *"host.firewall"))
         };
-        assert_eq!(said(&seen), ("no-peer-answers".to_owned(), false), "there is none");
+        assert_eq!(reasons(&seen), ("no-peer-answers".to_owned(), false), "there is none");
         seen.host.firewall = Some(crate::decide::tests::unmet("firewall"));
-        assert_eq!(said(&seen), ("no-peer-answers".to_owned(), true));
+        assert_eq!(reasons(&seen), ("no-peer-answers".to_owned(), true));
         hears(&mut seen, claim(3, &ours), &ours);
-        assert_eq!(said(&seen), ("waiting-for-founders".to_owned(), false));
+        assert_eq!(reasons(&seen), ("waiting-for-founders".to_owned(), false));
         let promised = Some(Register { promised: Some(ballot(1, 2)), accepted: None });
         record(&mut seen).register = promised.clone().unwrap_or_default();
         hears(&mut seen, Claim { register: promised.clone(), proposal, ..claim(2, &ours) }, &ours);
         let theirs = Claim { register: promised, ..claim(3, &ours) };
         hears(&mut seen, theirs, &ours);
         seen.checks.insert(address(2), Known::unknown("node2", "timed out"));
-        assert_eq!(said(&seen), ("founder-unproven".to_owned(), true));
+        assert_eq!(reasons(&seen), ("founder-unproven".to_owned(), true));
     }
 
     #[test]

@@ -343,7 +343,7 @@ mod tests {
         ReleaseFacts { version: NEW, named: false, installed, place, servers, untold, wanted, halted }
     }
 
-    fn told(versions: &[&str]) -> Vec<Option<String>> {
+    fn outcomes(versions: &[&str]) -> Vec<Option<String>> {
         versions.iter().map(|text| Some((*text).to_owned())).collect()
     }
 
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn who_joins_takes_what_the_servers_run_whatever_its_file_says() {
-        let half = told(&["v1.35.6+k3s1", "v1.34.9+k3s1"]);
+        let half = outcomes(&["v1.35.6+k3s1", "v1.34.9+k3s1"]);
         for version in ["v1.37.1+k3s1", "v1.33.1+k3s1"] {
             let joins = ReleaseFacts { version, named: true, ..scene(DataRole::Joins, Some(version), &half) };
             assert_eq!(word(aim(&joins)), "v1.34.9+k3s1", "in the middle of an upgrade");
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_server_goes_to_the_newest_word_and_is_told_the_way_to_go() {
-        let (near, far) = (told(&["v1.35.6+k3s1"]), told(&["v1.34.1+k3s1"]));
+        let (near, far) = (outcomes(&["v1.35.6+k3s1"]), outcomes(&["v1.34.1+k3s1"]));
         let named = |installed, servers| ReleaseFacts {
             named: true,
             ..scene(DataRole::Server, Some(installed), servers)
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_release_that_failed_is_left_until_the_next_word() {
-        let near = told(&["v1.35.6+k3s1"]);
+        let near = outcomes(&["v1.35.6+k3s1"]);
         let halted = |installed, back| {
             let halted = Some(Halted { on: "node2", release: NEW, back, cause: "" });
             word(aim(&ReleaseFacts {
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn an_agent_follows_to_what_all_servers_run() {
         let follows = |kept, servers: &[&str], untold: Option<&str>| {
-            let servers = told(servers);
+            let servers = outcomes(servers);
             let untold = untold.map(str::to_owned);
             word(aim(&ReleaseFacts { untold, ..scene(DataRole::Follows, Some(kept), &servers) }))
         };
@@ -442,7 +442,7 @@ mod tests {
 
     #[test]
     fn an_agent_goes_back_from_a_release_that_failed_and_stays_there() {
-        let (old, all) = ("v1.35.6+k3s1", told(&[NEW, NEW]));
+        let (old, all) = ("v1.35.6+k3s1", outcomes(&[NEW, NEW]));
         let follows = |kept| {
             let halted = Some(Halted { on: "node4", release: NEW, back: Some(old), cause: "" });
             word(aim(&ReleaseFacts { halted, ..scene(DataRole::Follows, Some(kept), &all) }))
@@ -459,7 +459,7 @@ mod tests {
         assert!(listed(r#"{"ServerAddresses":null}"#).is_empty() && listed("{").is_empty());
         let mut peers = PeerView::default();
         assert_eq!(untold(&[], &peers).as_deref(), Some("every server"));
-        let mut says = |n: u8, ready: Option<bool>, version: Option<&str>| {
+        let mut add_claim = |n: u8, ready: Option<bool>, version: Option<&str>| {
             let id = crate::gossip::testing::signer(n).node_id().clone();
             let claim = Claim {
                 name: format!("node{n}"),
@@ -474,10 +474,10 @@ mod tests {
             peers.peers.insert(id, Peer { claim, live, gossip_address, parameters: None, quiet: false });
             untold(&both, &peers)
         };
-        assert_eq!(says(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
+        assert_eq!(add_claim(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
         // Its agent has just started, so it reports the binary on its disk.
-        assert_eq!(says(2, None, Some(NEW)).as_deref(), Some("node2"));
-        assert_eq!(says(2, Some(true), None).as_deref(), Some("node2"), "Muster 0.1.0");
-        assert_eq!(says(2, Some(true), Some(NEW)), None);
+        assert_eq!(add_claim(2, None, Some(NEW)).as_deref(), Some("node2"));
+        assert_eq!(add_claim(2, Some(true), None).as_deref(), Some("node2"), "Muster 0.1.0");
+        assert_eq!(add_claim(2, Some(true), Some(NEW)), None);
     }
 }

@@ -320,44 +320,44 @@ fn one_founder_among_many_machines_is_refused() {
     assert_eq!(rule(&decide(&seen, &joins)), "founding-never", "it founds nothing, and joins");
     hears(&mut seen, claim(2, &joins), &joins);
     assert_eq!(rule(&decide(&seen, &joins)), "founding-never");
-    let told = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
-    let mut seen = alone(&told);
+    let as_server = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
+    let mut seen = alone(&as_server);
     record(&mut seen).heard.insert(id(1));
-    assert_eq!(rule(&decide(&seen, &told)), "nominating");
-    hears(&mut seen, claim(2, &told), &told);
-    assert_eq!(rule(&decide(&seen, &told)), "too-many-founders");
+    assert_eq!(rule(&decide(&seen, &as_server)), "nominating");
+    hears(&mut seen, claim(2, &as_server), &as_server);
+    assert_eq!(rule(&decide(&seen, &as_server)), "too-many-founders");
 }
 
 #[test]
 fn what_ends_k3s_stands_first_while_a_founding_waits_for_it() {
-    let told = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
-    let mut seen = alone(&told);
+    let as_server = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
+    let mut seen = alone(&as_server);
     record(&mut seen).heard.insert(id(1));
-    let mut plan = decide(&seen, &told);
+    let mut plan = decide(&seen, &as_server);
     // The founding proceeds step by step until k3s should start.
     while let Some(next) = plan.commit.take() {
         seen.record = std::sync::Arc::new(*next);
-        plan = decide(&seen, &told);
+        plan = decide(&seen, &as_server);
     }
     seen.k3s.disk_ca = Known::unknown("the CA", "its datastore is not healthy yet");
     let why = crate::k3s::Trouble::Logged(Rule::K3sFatal, "k3s ended with an error".into());
     seen.k3s.trouble = vec![why];
-    let plan = decide(&seen, &told);
+    let plan = decide(&seen, &as_server);
     assert_eq!((plan.phase, rule(&plan)), (Phase::Founding, "k3s-fatal"), "{:?}", plan.why);
     assert!(plan.why.len() > 1, "{:?}", plan.why);
 }
 
 #[test]
 fn nothing_is_founded_on_data_or_where_data_may_be() {
-    let told = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
+    let as_server = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);
     let founds = |look: fn(&mut Observed)| {
-        let mut seen = alone(&told);
+        let mut seen = alone(&as_server);
         record(&mut seen).heard.insert(id(1));
         look(&mut seen);
-        let mut plan = decide(&seen, &told);
+        let mut plan = decide(&seen, &as_server);
         while let Some(next) = plan.commit.take() {
             seen.record = std::sync::Arc::new(*next);
-            plan = decide(&seen, &told);
+            plan = decide(&seen, &as_server);
         }
         (matches!(seen.record.data, Data::Provisional { .. }), rule(&plan).to_owned())
     };

@@ -431,10 +431,10 @@ mod tests {
             prop_assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len());
             let given = GroupToken::Cluster(token.clone());
             let ring = KeyRing::gossip(&cluster, &given, Some(&keys.server_password));
-            let said = format!("{given:?} {keys:?} {ring:?} {:?}", WorkerKeys::derive(&cluster, &keys.worker_token));
-            prop_assert!(!said.contains(token.expose()));
+            let printed = format!("{given:?} {keys:?} {ring:?} {:?}", WorkerKeys::derive(&cluster, &keys.worker_token));
+            prop_assert!(!printed.contains(token.expose()));
             for secret in all.iter().filter(|text| text.len() >= 64) {
-                prop_assert!(!said.contains(secret.as_str()));
+                prop_assert!(!printed.contains(secret.as_str()));
             }
         }
     }

@@ -92,21 +92,24 @@ mod tests {
 
     #[test]
     fn a_command_of_another_tool_leads_to_the_one_that_does_it() {
-        let said = |line: &str| {
+        let suggestion = |line: &str| {
             let parsed = crate::cli::command().try_get_matches_from(line.split(' '));
             instead(&parsed.expect_err("no such command"))
         };
         for name in ["init", "join", "start", "stop", "update", "logs"] {
-            let said = said(&format!("muster {name}")).expect("a way");
-            assert!(said.starts_with(&format!("there is no command {name}. ")), "{said}");
+            let suggestion = suggestion(&format!("muster {name}")).expect("a way");
+            assert!(suggestion.starts_with(&format!("there is no command {name}. ")), "{suggestion}");
         }
-        assert!(said("muster join 10.0.0.1 --token x").is_some());
-        assert_eq!(said("muster wyh").as_deref(), Some("there is no command wyh. Did you mean muster why?"));
+        assert!(suggestion("muster join 10.0.0.1 --token x").is_some());
+        assert_eq!(
+            suggestion("muster wyh").as_deref(),
+            Some("there is no command wyh. Did you mean muster why?")
+        );
         // clap handles longer words.
-        assert_eq!(said("muster statsu"), None);
+        assert_eq!(suggestion("muster statsu"), None);
         let zone = "there is no flag --zone. Set zone in /etc/muster/muster.toml";
-        assert_eq!(said("muster up --zone a").as_deref(), Some(zone));
-        assert_eq!(said("muster status --nothing"), None);
+        assert_eq!(suggestion("muster up --zone a").as_deref(), Some(zone));
+        assert_eq!(suggestion("muster status --nothing"), None);
         let known: Vec<String> =
             crate::cli::command().get_subcommands().map(|c| c.get_name().to_owned()).collect();
         assert!(

@@ -134,7 +134,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
         node: looked.status.node.name.clone(),
         began_unix: clock::wall_seconds(),
         outcome: DrillOutcome::Refused,
-        said: Vec::new(),
+        events: Vec::new(),
         client: None,
         well_after_seconds: None,
     };
@@ -179,7 +179,7 @@ impl Drill<'_> {
         if !self.ctx.json {
             println!("{line}");
         }
-        self.record.said.push(line);
+        self.record.events.push(line);
     }
 
     /// Ends the drill before anything was done.

@@ -247,10 +247,11 @@ mod tests {
     fn of_two_machines_with_one_name_only_an_address_chooses() {
         let mut status = cluster();
         status.peers.push(StatusPeer { name: "node2".into(), ..peer("node9", "undecided") });
-        let said = machine(&status.peers, "node2").unwrap_err().to_string();
+        let message = machine(&status.peers, "node2").unwrap_err().to_string();
         assert!(
-            said.contains("muster remove 10.0.0.2    server") && said.contains("muster remove 10.0.0.9"),
-            "{said}"
+            message.contains("muster remove 10.0.0.2    server")
+                && message.contains("muster remove 10.0.0.9"),
+            "{message}"
         );
         let by_address = |address| {
             let chosen = machine(&status.peers, address).unwrap();

@@ -242,7 +242,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_server_is_asked_again_and_never_called_dead() {
         assert_eq!(refusal(ATTEMPTS - 1).await, None);
-        let said = refusal(ATTEMPTS).await.unwrap();
-        assert!(said.starts_with("10.0.0.3 did not answer in time") && said.contains("try again"), "{said}");
+        let message = refusal(ATTEMPTS).await.unwrap();
+        assert!(
+            message.starts_with("10.0.0.3 did not answer in time") && message.contains("try again"),
+            "{message}"
+        );
     }
 }

@@ -125,7 +125,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (port, thread) = server(answer);
         let wanted = wanted(port, directory.path(), secret);
-        let said = once(&wanted).await;
+        let outcome = once(&wanted).await;
         thread.join().unwrap();
         let kept = fs::read_text(&wanted.file).unwrap();
         let mode =
@@ -134,20 +134,20 @@ mod tests {
             // The server is gone, but a file that exists is not fetched again.
             assert!(!once(&wanted).await.unwrap());
         }
-        (said, kept, mode)
+        (outcome, kept, mode)
     }
 
     #[tokio::test]
     async fn what_comes_is_kept_for_this_boot_and_a_token_is_for_root_alone() {
         let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 29\r\nConnection: close\r\n\r\ncorrect-horse-battery-staple\n";
-        let (said, kept, mode) = tried(answer, true).await;
+        let (outcome, kept, mode) = tried(answer, true).await;
         assert_eq!(
-            (said.unwrap(), kept.as_deref(), mode),
+            (outcome.unwrap(), kept.as_deref(), mode),
             (true, Some("correct-horse-battery-staple\n"), 0o600)
         );
         let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\nConnection: close\r\n\r\nservers = 3\n";
-        let (said, kept, mode) = tried(answer, false).await;
-        assert_eq!((said.unwrap(), kept.as_deref(), mode), (true, Some("servers = 3\n"), 0o644));
+        let (outcome, kept, mode) = tried(answer, false).await;
+        assert_eq!((outcome.unwrap(), kept.as_deref(), mode), (true, Some("servers = 3\n"), 0o644));
     }
 
     #[tokio::test]
@@ -158,10 +158,10 @@ mod tests {
             (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\nConnection: close\r\n\r\nsecret", "6 characters"),
             (b"HTTP/1.1 200 OK\r\nContent-Length: 60\r\nConnection: close\r\n\r\ncut off", "no answer"),
         ] {
-            let (said, kept, _) = tried(answer, true).await;
-            let said = format!("{:#}", said.unwrap_err());
-            assert!(said.contains(words), "{said}");
-            assert!(!said.contains("secret") && kept.is_none(), "{said}");
+            let (outcome, kept, _) = tried(answer, true).await;
+            let outcome = format!("{:#}", outcome.unwrap_err());
+            assert!(outcome.contains(words), "{outcome}");
+            assert!(!outcome.contains("secret") && kept.is_none(), "{outcome}");
         }
     }
 

@@ -233,8 +233,8 @@ mod tests {
             (Some(60), 20, Some(15), false),
         ];
         for (wait, waited, parked, expected) in cases {
-            let said = keeps_waiting(wait.map(seconds), seconds(waited), parked.map(seconds));
-            assert_eq!(said, expected, "{wait:?} {waited} {parked:?}");
+            let outcome = keeps_waiting(wait.map(seconds), seconds(waited), parked.map(seconds));
+            assert_eq!(outcome, expected, "{wait:?} {waited} {parked:?}");
         }
     }
 

@@ -174,7 +174,7 @@ fn name_server(text: &str) -> anyhow::Result<SocketAddr> {
 mod tests {
     use crate::config::{ConfigErrors, DiscoverySettings, Env, Flags, Settings, load};
 
-    fn told(toml: &str) -> Result<Settings, ConfigErrors> {
+    fn check_toml(toml: &str) -> Result<Settings, ConfigErrors> {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("etc/muster");
         crate::edge::fs::create_directory(&path, 0o755).unwrap();
@@ -184,13 +184,13 @@ mod tests {
     }
 
     fn discovery(toml: &str) -> DiscoverySettings {
-        told(&format!("seeds = [\"10.0.0.1\"]\n{toml}")).unwrap().discovery
+        check_toml(&format!("seeds = [\"10.0.0.1\"]\n{toml}")).unwrap().discovery
     }
 
     #[test]
     fn a_machine_that_knows_a_token_and_nothing_else_sweeps_and_one_that_is_told_or_alone_does_not() {
         use super::SweepNetwork::Local;
-        let networks = |toml: &str| told(toml).unwrap().discovery.sweep.map(|sweep| sweep.networks);
+        let networks = |toml: &str| check_toml(toml).unwrap().discovery.sweep.map(|sweep| sweep.networks);
         assert_eq!(networks(""), Some(vec![Local]));
         assert_eq!(networks("seeds = [\"10.0.0.1\"]"), None);
         assert_eq!(networks("servers = 1"), None);
@@ -201,7 +201,7 @@ mod tests {
             Some(vec![Local])
         );
         // A machine that looks for peers is not standalone.
-        let one = told("servers = 1\nfounders = 1\n[discovery]\nmdns = \"on\"").unwrap();
+        let one = check_toml("servers = 1\nfounders = 1\n[discovery]\nmdns = \"on\"").unwrap();
         assert!(one.looks_for_peers());
     }
 
@@ -248,9 +248,10 @@ mod tests {
             ("sweeep.rate = 5", "unknown key"),
             ("aws = 5", "must be a section"),
         ] {
-            let said =
-                told(&format!("seeds = [\"10.0.0.1\"]\n[discovery]\n{toml}\n")).unwrap_err().to_string();
-            assert!(said.contains(wanted), "{toml}: {said}");
+            let message = check_toml(&format!("seeds = [\"10.0.0.1\"]\n[discovery]\n{toml}\n"))
+                .unwrap_err()
+                .to_string();
+            assert!(message.contains(wanted), "{toml}: {message}");
         }
     }
 }

@@ -71,8 +71,8 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
 
 #[test]
 fn a_wrong_number_of_copies_does_not_hide_a_wrong_bucket() {
-    let said = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
-    assert!(said.len() == 2 && said[1].starts_with("backup.bucket"), "{said:?}");
+    let messages = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
+    assert!(messages.len() == 2 && messages[1].starts_with("backup.bucket"), "{messages:?}");
 }
 
 /// Each text is accepted without a warning, or with a warning for this reason.
@@ -88,12 +88,12 @@ fn a_pod_network_must_have_room_where_k3s_gives_out_its_parts() {
         ("founders = [\"fd00::1\", \"fd00::2\", \"fd00::3\"]", Some("k3s = { cluster-cidr = \"fd42::/56\"")),
     ] {
         let (settings, doubts) = settings(&merged(text), Some(secrets()));
-        let said: Vec<String> = doubts.iter().map(ConfigError::line).collect();
+        let messages: Vec<String> = doubts.iter().map(ConfigError::line).collect();
         let right = match doubt {
-            Some(doubt) => said.len() == 1 && said[0].contains(doubt),
-            None => said.is_empty(),
+            Some(doubt) => messages.len() == 1 && messages[0].contains(doubt),
+            None => messages.is_empty(),
         };
-        assert!(settings.is_ok() && right, "{text}: {said:?}");
+        assert!(settings.is_ok() && right, "{text}: {messages:?}");
     }
 }
 
@@ -108,9 +108,9 @@ fn a_variable_that_nobody_replaced_is_doubted_wherever_any_text_is_allowed() {
         ),
     ] {
         let (settings, doubts) = settings(&merged(text), Some(secrets()));
-        let said: Vec<String> = doubts.iter().map(ConfigError::line).collect();
-        assert!(settings.is_ok() && said.len() == 1, "{text}: {said:?}");
-        assert!(said[0].starts_with(key) && said[0].contains("was not replaced"), "{said:?}");
+        let messages: Vec<String> = doubts.iter().map(ConfigError::line).collect();
+        assert!(settings.is_ok() && messages.len() == 1, "{text}: {messages:?}");
+        assert!(messages[0].starts_with(key) && messages[0].contains("was not replaced"), "{messages:?}");
     }
     // A shell command's arguments may contain its own variables.
     let (_, doubts) =
@@ -283,17 +283,21 @@ fn every_refusal_names_key_value_origin_and_what_is_allowed() {
         ("timing.nominee-patience-ms = 1", "timing.nominee-patience-ms = 1 (", "1000 to 3600000"),
     ];
     for (text, start, reason) in cases {
-        let said = checked(text).err().unwrap_or_else(|| panic!("{text} was taken"));
-        assert_eq!(said.len(), 1, "{text}: {said:?}");
-        assert!(said[0].starts_with(&format!("{start}/etc/muster/muster.toml:1): ")), "{text}: {}", said[0]);
-        assert!(said[0].contains(reason), "{text}: {}", said[0]);
+        let messages = checked(text).err().unwrap_or_else(|| panic!("{text} was taken"));
+        assert_eq!(messages.len(), 1, "{text}: {messages:?}");
+        assert!(
+            messages[0].starts_with(&format!("{start}/etc/muster/muster.toml:1): ")),
+            "{text}: {}",
+            messages[0]
+        );
+        assert!(messages[0].contains(reason), "{text}: {}", messages[0]);
     }
 }
 
 #[test]
 fn all_refusals_are_told_at_once() {
-    let said = checked("servers = 2\nrole = \"x\"\n[k3s]\nversion = \"y\"").expect_err("refusals");
-    let keys: Vec<&str> = said.iter().filter_map(|line| line.split(' ').next()).collect();
+    let messages = checked("servers = 2\nrole = \"x\"\n[k3s]\nversion = \"y\"").expect_err("refusals");
+    let keys: Vec<&str> = messages.iter().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(keys, ["servers", "role", "k3s.version"]);
 }
 

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     /// The message for a value from the environment.
-    fn said(key: Key, value: &str) -> String {
+    fn message_for(key: Key, value: &str) -> String {
         let root = tempfile::tempdir().unwrap();
         let name = key.variable();
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789"), (&name, value)]);
@@ -98,10 +98,10 @@ mod tests {
     fn every_word_that_a_refusal_offers_is_read_in_capitals_too() {
         let mut keys = 0;
         for &key in Key::ALL.iter().filter(|key| matches!(key.kind(), ValueKind::Text | ValueKind::List)) {
-            let words = listed(&said(key, "?"));
+            let words = listed(&message_for(key, "?"));
             keys += usize::from(!words.is_empty());
             for word in words {
-                let refused = |text: &str| said(key, text).contains("valid values are");
+                let refused = |text: &str| message_for(key, text).contains("valid values are");
                 assert_eq!(refused(&word.to_ascii_uppercase()), refused(&word), "{} = {word}", key.name());
             }
         }

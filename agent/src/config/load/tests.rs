@@ -159,20 +159,20 @@ fn the_first_problem_of_each_file_and_all_files_are_told() {
     root.put("/etc/muster/conf.d/2.toml", "node-name = \"fine\"");
     fs::create_directory(&root.path("/run/muster/conf.d/3.toml"), 0o755).unwrap();
     let errors = root.load(&[("MUSTER_SERVERS", "three")], &Flags::default()).expect_err("a refusal");
-    let said = lines(&errors);
+    let output = lines(&errors);
     let starts = [
         "/etc/muster/muster.toml:1: unknown key `sevrers`; did you mean `servers`?",
         "/etc/muster/conf.d/1.toml:1: `servers` has no value",
         "cannot read the configuration /run/muster/conf.d/3.toml: Is a directory",
         "environment MUSTER_SERVERS: `MUSTER_SERVERS` must be a whole number. Here it is other characters",
     ];
-    assert_eq!(said.len(), starts.len(), "{said:?}");
-    for (line, start) in said.iter().zip(starts) {
+    assert_eq!(output.len(), starts.len(), "{output:?}");
+    for (line, start) in output.iter().zip(starts) {
         assert!(line.starts_with(start), "{line}");
     }
     let why = errors.why();
     assert_eq!(why.rule, "configuration-refused");
-    assert!(said.iter().all(|line| why.detail.contains(line)) && !why.detail.contains('\n'));
+    assert!(output.iter().all(|line| why.detail.contains(line)) && !why.detail.contains('\n'));
     assert_eq!(row(&errors.shown, "node-name").value, "fine");
 }
 
@@ -214,8 +214,8 @@ fn the_environment_sets_every_key_but_tables_and_unknown_variables_are_refused()
         ("MUSTER_NO_SUCH_THING_AT_ALL", "unknown key `MUSTER_NO_SUCH_THING_AT_ALL`; known are cluster, "),
     ] {
         let errors = root.load(&[(name, TOKEN)], &Flags::default()).expect_err("a refusal");
-        let said = lines(&errors).remove(0);
-        assert!(said.starts_with(&format!("environment {name}: {wanted}")), "{said}");
+        let output = lines(&errors).remove(0);
+        assert!(output.starts_with(&format!("environment {name}: {wanted}")), "{output}");
         assert!(!format!("{errors:?}").contains(TOKEN));
     }
 }
@@ -276,9 +276,9 @@ fn a_token_that_is_given_and_wrong_is_refused_and_never_passed_over() {
     let root = Root::new();
     root.put("/etc/muster/muster.toml", TOKEN_FILE);
     let env = [("MUSTER_TOKEN", "a-good-token-in-the-environment")];
-    let said = |root: &Root| lines(&root.load(&env, &Flags::default()).expect_err("a refusal"));
+    let output = |root: &Root| lines(&root.load(&env, &Flags::default()).expect_err("a refusal"));
     assert_eq!(
-        said(&root),
+        output(&root),
         ["token-file = /etc/muster/token (/etc/muster/muster.toml:1): there is no such file"]
     );
     let of_file = "the token in /etc/muster/token (token-file)";
@@ -289,8 +289,8 @@ fn a_token_that_is_given_and_wrong_is_refused_and_never_passed_over() {
         ("abcdef.0123456789abcdef", "is refused: the token has the shape of a bootstrap token"),
     ] {
         root.put("/etc/muster/token", text);
-        let said = said(&root);
-        assert!(said.len() == 1 && said[0].starts_with(&format!("{of_file} {reason}")), "{said:?}");
+        let output = output(&root);
+        assert!(output.len() == 1 && output[0].starts_with(&format!("{of_file} {reason}")), "{output:?}");
     }
     root.put("/etc/muster/token", TOKEN);
     for (mode, what) in [(0o604, "read"), (0o644, "read"), (0o602, "changed")] {
@@ -298,13 +298,13 @@ fn a_token_that_is_given_and_wrong_is_refused_and_never_passed_over() {
         let wanted = format!(
             "{of_file} can be {what} by every user (mode {mode:04o}). Run: chmod 600 /etc/muster/token"
         );
-        assert_eq!(said(&root), [wanted]);
+        assert_eq!(output(&root), [wanted]);
     }
     root.chmod("/etc/muster/token", 0o640);
     root.loaded();
     fs::remove(&root.path("/etc/muster/token")).unwrap();
     fs::create_directory(&root.path("/etc/muster/token"), 0o700).unwrap();
-    assert_eq!(said(&root), [format!("cannot read {of_file}: it is not a regular file")]);
+    assert_eq!(output(&root), [format!("cannot read {of_file}: it is not a regular file")]);
 }
 
 #[test]
@@ -346,8 +346,8 @@ fn a_machine_that_only_works_needs_the_worker_token_alone() {
         assert_eq!(passwords.agent, crate::k3s::config::spec::Passwords::of(&server).agent);
         assert!(passwords.server.expose().is_empty(), "no server is made of it");
         assert_eq!(row(&loaded.shown, "token").value, "*** (worker token)");
-        let said = format!("{loaded:?} {}", table(&loaded.shown));
-        assert!(!said.contains(secret) && !said.contains(settings.worker_keys().agent_password.expose()));
+        let output = format!("{loaded:?} {}", table(&loaded.shown));
+        assert!(!output.contains(secret) && !output.contains(settings.worker_keys().agent_password.expose()));
     }
     // A balancer needs no more.
     set(&token, "role = \"balancer\"");
@@ -371,26 +371,26 @@ fn a_worker_token_in_another_place_or_not_whole_is_refused_with_the_way_out() {
         root.put("/etc/muster/token", file);
         root.put("/etc/muster/muster.toml", &format!("{TOKEN_FILE}{more}"));
         let errors = root.load(&[], &Flags::default()).expect_err("a refusal");
-        let said = format!("{errors:?} {errors} {}", table(&errors.shown)).to_lowercase();
-        assert!(!said.contains(&token[14..40]), "{said}");
+        let output = format!("{errors:?} {errors} {}", table(&errors.shown)).to_lowercase();
+        assert!(!output.contains(&token[14..40]), "{output}");
         lines(&errors)
     };
     for role in ["", "role = \"auto\"", "role = \"server\""] {
-        let said = refused(&token, role);
-        assert!(said.len() == 1 && said[0].contains("set such a role here, or give"), "{said:?}");
+        let output = refused(&token, role);
+        assert!(output.len() == 1 && output[0].contains("set such a role here, or give"), "{output:?}");
     }
     let agent = "role = \"agent\"\n";
     let cut = &token[..token.len() - 1];
     for file in [cut, &token[..78], &token.to_uppercase(), &format!("\"{token}\""), &format!("TOKEN={token}")]
     {
-        let said = refused(file, agent);
-        assert!(said.len() == 1 && said[0].contains("not a whole worker token"), "{said:?}");
+        let output = refused(file, agent);
+        assert!(output.len() == 1 && output[0].contains("not a whole worker token"), "{output:?}");
     }
     // The servers' files hold keys to the cluster, and are not even read.
     for key in ["previous-token-file", "k3s.token-file"] {
-        let said = refused(&token, &format!("{agent}{key} = \"/etc/muster/nowhere\""));
-        assert!(said.len() == 1 && said[0].starts_with(&format!("{key} = ")), "{said:?}");
-        assert!(said[0].contains("Remove the key and the file here"), "{said:?}");
+        let output = refused(&token, &format!("{agent}{key} = \"/etc/muster/nowhere\""));
+        assert!(output.len() == 1 && output[0].starts_with(&format!("{key} = ")), "{output:?}");
+        assert!(output[0].contains("Remove the key and the file here"), "{output:?}");
     }
     root.put("/etc/muster/agent", "agent-password\n");
     root.put(
@@ -416,12 +416,12 @@ fn the_tokens_of_an_existing_cluster_and_of_last_year_are_read_too() {
 
     fs::remove(&root.path("/etc/muster/previous")).unwrap();
     root.put("/etc/muster/k3s", "K10broken");
-    let said = root.refused();
-    assert!(said[0].starts_with(
+    let output = root.refused();
+    assert!(output[0].starts_with(
         "previous-token-file = /etc/muster/previous (/etc/muster/muster.toml:2): there is no such"
     ));
     assert!(
-        said[1].starts_with(
+        output[1].starts_with(
             "the token in /etc/muster/k3s (k3s.token-file) is refused: the token starts with K10"
         )
     );
@@ -535,9 +535,9 @@ fn everything_that_can_be_set_is_shown_with_its_origin() {
     let golden = include_str!("../../../testdata/config/show.txt");
     assert_eq!(shown, golden, "agent/testdata/config/show.txt differs; what is shown now:\n{shown}");
     assert_eq!(loaded.shown.len(), Key::ALL.len() + 1);
-    let said = format!("{shown}{}{loaded:?}", serde_json::to_string(&loaded.shown).unwrap());
-    assert!(!said.contains("canary"), "{said}");
-    assert!(!said.contains("the-token-of-last-year"));
+    let output = format!("{shown}{}{loaded:?}", serde_json::to_string(&loaded.shown).unwrap());
+    assert!(!output.contains("canary"), "{output}");
+    assert!(!output.contains("the-token-of-last-year"));
     assert!(!loaded.shown.iter().any(|row| row.origin == "default"), "full.toml sets every key");
 }
 
@@ -571,14 +571,14 @@ proptest! {
             None if place == 14 => env.push(("MUSTER_TOKEN", token.as_str())),
             None => env.push(("MUSTER_TOKENS", token.as_str())),
         }
-        let said = match root.load(&env, &Flags::default()) {
+        let output = match root.load(&env, &Flags::default()) {
             Ok(loaded) => {
                 let keys = loaded.settings.cluster_keys();
                 format!("{loaded:?} {} {keys:?}", table(&loaded.shown))
             }
             Err(errors) => format!("{errors:?} {errors} {:?} {}", errors.why(), table(&errors.shown)),
         };
-        prop_assert!(!said.contains(&token), "{}", said);
+        prop_assert!(!output.contains(&token), "{}", output);
         let shown_env = format!("{:?}", Env::of(&env));
         prop_assert!(!shown_env.contains(&token));
     }
@@ -608,9 +608,9 @@ fn the_kernels_command_line_lies_over_files_and_beneath_the_environment() {
 fn a_secret_or_a_slip_on_the_kernels_command_line_is_refused() {
     let root = Root::with_token();
     root.put("/proc/cmdline", &format!("muster.token={TOKEN} muster.sevrers=3\n"));
-    let said = root.refused().join("\n");
-    assert!(said.contains("kernel parameter muster.token: a secret does not belong there"), "{said}");
-    assert!(said.contains("did you mean `servers`?") && !said.contains(TOKEN), "{said}");
+    let output = root.refused().join("\n");
+    assert!(output.contains("kernel parameter muster.token: a secret does not belong there"), "{output}");
+    assert!(output.contains("did you mean `servers`?") && !output.contains(TOKEN), "{output}");
     // Once fetched, the file from the command line's URL is read like any other.
     root.put("/proc/cmdline", "muster.token-url=http://10.0.0.1/token muster.seeds=10.0.0.1\n");
     assert!(
@@ -686,11 +686,12 @@ fn files_that_others_own_or_can_change_are_refused_with_the_command_that_mends_t
     if nix::unistd::geteuid().is_root() {
         for path in ["/etc/muster/conf.d/1.toml", "/etc/muster/token", "/etc/muster/conf.d"] {
             std::os::unix::fs::chown(root.path(path), Some(4_000_000), None).unwrap();
-            let said = root.refused();
+            let output = root.refused();
             assert!(
-                said.len() == 1
-                    && said[0].contains(&format!("{path} && chmod")) | said[0].contains("chown root:root"),
-                "{said:?}"
+                output.len() == 1
+                    && output[0].contains(&format!("{path} && chmod"))
+                        | output[0].contains("chown root:root"),
+                "{output:?}"
             );
             std::os::unix::fs::chown(root.path(path), Some(0), None).unwrap();
         }
@@ -777,8 +778,8 @@ fn files_are_read_however_they_were_saved() {
         ]
     );
     write("/etc/muster/muster.toml", &b"# a\n".repeat(300_000));
-    let said = root.refused();
-    assert!(said[0].ends_with("it is longer than 1048576 bytes. Is this the right file?"), "{said:?}");
+    let output = root.refused();
+    assert!(output[0].ends_with("it is longer than 1048576 bytes. Is this the right file?"), "{output:?}");
 }
 
 #[test]
@@ -955,8 +956,8 @@ fn the_keys_that_a_later_table_drops_are_named() {
     let loaded = root.loaded();
     assert_eq!(loaded.settings.k3s.server_config.len(), 1);
     assert_eq!(loaded.why(), []);
-    let [said] = loaded.dropped.as_slice() else { panic!("{:?}", loaded.dropped) };
-    assert!(said.contains("10.toml") && said.contains("no effect: node-label."), "{said}");
+    let [output] = loaded.dropped.as_slice() else { panic!("{:?}", loaded.dropped) };
+    assert!(output.contains("10.toml") && output.contains("no effect: node-label."), "{output}");
     root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\nnode-label = []\n");
     assert!(root.loaded().dropped.is_empty());
 }

@@ -671,11 +671,14 @@ mod tests {
             Ok((six, None))
         );
         let all = addresses(&HOST);
-        let said = choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, both)
+        let message = choose(AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] }, both)
             .unwrap()
             .to_string();
-        assert!(said.starts_with("10.0.0.5 and fd00::5 on eth0: a private address, the default"), "{said}");
-        assert!(!said.contains("passed over fd00::5"), "{said}");
+        assert!(
+            message.starts_with("10.0.0.5 and fd00::5 on eth0: a private address, the default"),
+            "{message}"
+        );
+        assert!(!message.contains("passed over fd00::5"), "{message}");
     }
 
     #[test]
@@ -776,10 +779,10 @@ mod tests {
         let all = addresses(&NAT);
         let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[] };
         let names = PeerHints { names: vec!["k1".into(), "k2".into()], ..PeerHints::default() };
-        let said = undecided(&names, facts, AddressSettings::default()).unwrap().to_string();
-        assert!(said.contains("eth0 and eth1") && said.contains("k1, k2"), "{said}");
+        let message = undecided(&names, facts, AddressSettings::default()).unwrap().to_string();
+        assert!(message.contains("eth0 and eth1") && message.contains("k1, k2"), "{message}");
         let one_card = addresses(&NAT[..1]);
-        let (told, kept) = (Some("eth1"), [ip("10.0.2.15")]);
+        let (configured, kept) = (Some("eth1"), [ip("10.0.2.15")]);
         for (what, facts, settings) in [
             ("one card", AddressFacts { addresses: &one_card, ..facts }, AddressSettings::default()),
             (
@@ -790,7 +793,7 @@ mod tests {
             (
                 "the interface is set",
                 facts,
-                AddressSettings { interface: told, ..AddressSettings::default() },
+                AddressSettings { interface: configured, ..AddressSettings::default() },
             ),
             ("a member", facts, AddressSettings { kept: &kept, ..AddressSettings::default() }),
         ] {
@@ -807,7 +810,8 @@ mod tests {
             late(&near, facts, AddressSettings::default()) && !late(&far, facts, AddressSettings::default())
         );
         assert!(
-            late(&far, facts, member) && !late(&near, facts, AddressSettings { interface: told, ..member })
+            late(&far, facts, member)
+                && !late(&near, facts, AddressSettings { interface: configured, ..member })
         );
         let both = addresses(&CLOUD);
         assert!(!late(&near, AddressFacts { addresses: &both, ..facts }, member));

@@ -139,10 +139,10 @@ mod tests {
         let live = addresses([2, 3]);
         assert!(!paths.update(&live, &[seen("10.0.0.2", Some(1_500))]));
         assert!(paths.update(&live, &[seen("10.0.0.2", Some(1_420)), seen("10.0.0.3", Some(1_400))]));
-        let said: Vec<Why> = paths.warnings().collect();
-        assert_eq!((said.len(), &*said[0].rule), (2, "host.peer.mtu"));
+        let reasons: Vec<Why> = paths.warnings().collect();
+        assert_eq!((reasons.len(), &*reasons[0].rule), (2, "host.peer.mtu"));
         assert_eq!(
-            said[0].detail,
+            reasons[0].detail,
             "the way to 10.0.0.2 carries packets of 1420 bytes, and the interface sends 1500"
         );
         assert!(

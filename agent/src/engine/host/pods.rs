@@ -83,18 +83,18 @@ mod tests {
             "198.51.100.7" => Some("eth0".to_owned()),
             _ => None,
         };
-        let said = |used: Option<&str>, settings: &K3sSettings| {
+        let warning_for = |used: Option<&str>, settings: &K3sSettings| {
             let annotations = used.map(|used| (FLANNEL_ADDRESSES[0].to_owned(), used.to_owned()));
             let annotations = annotations.into_iter().collect();
             elsewhere(&annotations, address, settings, interface).map(|why| why.detail.into_owned())
         };
-        let detail = said(Some("198.51.100.7"), &settings()).expect("a reason");
+        let detail = warning_for(Some("198.51.100.7"), &settings()).expect("a reason");
         assert!(detail.contains("eth0 (198.51.100.7)") && detail.contains("eth1 (10.77.0.1)"), "{detail}");
         for fine in [None, Some("10.77.0.1"), Some("10.77.0.9"), Some("203.0.113.1"), Some("nonsense")] {
-            assert_eq!(said(fine, &settings()), None, "{fine:?}");
+            assert_eq!(warning_for(fine, &settings()), None, "{fine:?}");
         }
         let mut own = settings();
         own.server_config.insert("flannel-iface".into(), "eth0".into());
-        assert_eq!(said(Some("198.51.100.7"), &own), None, "an operator's choice");
+        assert_eq!(warning_for(Some("198.51.100.7"), &own), None, "an operator's choice");
     }
 }

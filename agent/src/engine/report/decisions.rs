@@ -178,8 +178,8 @@ mod tests {
         let mut decisions = Decisions::new(state.path());
         let line = |rule: &str| Decision::new(Kind::Remedy, "node1", rule, "x");
         assert!(!decisions.note(&line("one")));
-        let said = decisions.why().expect("a reason").detail;
-        assert!(said.contains("No space left"), "{said}");
+        let message = decisions.why().expect("a reason").detail;
+        assert!(message.contains("No space left"), "{message}");
         assert!(!decisions.note(&line("two")));
         let why = decisions.why().expect("a reason");
         assert_eq!(why.rule, "decision-log-unwritable");

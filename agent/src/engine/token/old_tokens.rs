@@ -223,11 +223,11 @@ mod tests {
 
         // A new member learns the key from a server, and passes it on when that server is gone.
         let new_disk = tempfile::tempdir().unwrap();
-        let mut told = server("node2", 2);
-        told.token.past = last.sealed_keys(Role::Server);
-        assert_eq!((told.token.past.len(), last.sealed_keys(Role::Agent).len()), (1, 0));
+        let mut peer_claim = server("node2", 2);
+        peer_claim.token.past = last.sealed_keys(Role::Server);
+        assert_eq!((peer_claim.token.past.len(), last.sealed_keys(Role::Agent).len()), (1, 0));
         let mut newcomer = begin(new_disk.path(), NEW, &[]);
-        assert_eq!(retired(newcomer.update(&record(3), &view(&[told]), false)), Some(vec![OLD]));
+        assert_eq!(retired(newcomer.update(&record(3), &view(&[peer_claim]), false)), Some(vec![OLD]));
         assert_eq!(newcomer.sealed_keys(Role::Server), last.sealed_keys(Role::Server));
     }
 

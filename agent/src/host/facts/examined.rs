@@ -193,8 +193,8 @@ mod tests {
             (Examined { clock: Known::Yes(unsynchronised), ..examined() }, None),
             (Examined { disk_free_mib: Known::unknown("it", "blinded"), ..examined() }, None),
         ] {
-            let said = shortcomings(&seen, &limits);
-            assert_eq!(said.first().map(|why| &*why.rule), rule);
+            let messages = shortcomings(&seen, &limits);
+            assert_eq!(messages.first().map(|why| &*why.rule), rule);
             assert_eq!(fitness(&seen, &limits), Some(if rule.is_some() { 0 } else { 3 }), "{seen:?}");
         }
         // The operator sets the limit. With another limit, the same disk has a middle class.

@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn refusals_of_modprobe_are_explained() {
-        for (said, word) in [
+        for (stderr_text, word) in [
             ("modprobe: ERROR: could not insert 'br_netfilter': Key was rejected by service", "signed"),
             ("modprobe: ERROR: could not insert 'wireguard': Required key not available", "signed"),
             ("modprobe: ERROR: could not insert 'overlay': Operation not permitted", "modules_disabled"),
@@ -160,7 +160,7 @@ mod tests {
             ("modprobe: can't change directory to '6.6.31-0-virt': No such file or directory", "reboot"),
             ("modprobe: ERROR: could not insert 'x': Unknown symbol in module", "reboot"),
         ] {
-            assert!(refusal(said).is_some_and(|meaning| meaning.contains(word)), "{said}");
+            assert!(refusal(stderr_text).is_some_and(|meaning| meaning.contains(word)), "{stderr_text}");
         }
         assert_eq!(refusal("modprobe: ERROR: out of memory"), None);
     }

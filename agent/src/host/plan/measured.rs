@@ -300,8 +300,8 @@ mod tests {
             (seen("/a.crt", -400, -35), HostVerdict::Missing, "/a.crt expired 34 days ago"),
             (seen("/a.crt", 1, 300), HostVerdict::Missing, "/a.crt is not valid yet"),
         ] {
-            let said = judged(&[ca.clone(), leaf]);
-            assert!(said.0 == verdict && said.1.starts_with(words), "{said:?}");
+            let message = judged(&[ca.clone(), leaf]);
+            assert!(message.0 == verdict && message.1.starts_with(words), "{message:?}");
         }
         assert!(certificates(&Known::Absent, &Known::Yes(now)).is_none());
         let unread = certificates(&Known::unknown("a.crt", "nonsense"), &Known::Yes(now)).unwrap();
@@ -315,9 +315,9 @@ mod tests {
                 .map(|judged| (judged.verdict, judged.detail))
         };
         let counts = Some((3, 3));
-        let said = "3 wanted, of which 1 may fail; 3 votes are needed to create the cluster".to_owned();
-        assert_eq!(judged(counts, None), Some((HostVerdict::Ok, said.clone())));
-        assert_eq!(judged(counts, Some(0)), Some((HostVerdict::Ok, said)), "an agent knows of none");
+        let message = "3 wanted, of which 1 may fail; 3 votes are needed to create the cluster".to_owned();
+        assert_eq!(judged(counts, None), Some((HostVerdict::Ok, message.clone())));
+        assert_eq!(judged(counts, Some(0)), Some((HostVerdict::Ok, message)), "an agent knows of none");
         assert_eq!(
             judged(counts, Some(5)),
             Some((HostVerdict::Ok, "5 voters, of which 2 may fail".to_owned()))

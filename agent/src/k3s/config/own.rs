@@ -350,28 +350,31 @@ pub(crate) mod tests {
     #[test]
     fn what_a_person_wrote_for_k3s_works_and_what_muster_decides_is_named() {
         let (_root, paths) = host(WRITTEN);
-        let mut told = settings();
-        told.server_config.insert("kubelet-arg+".into(), json!("v=2"));
-        told.server_config.insert("etcd-snapshot-retention".into(), json!(3));
-        let (all, notes) = with_users_keys(&told, &paths);
+        let mut configured = settings();
+        configured.server_config.insert("kubelet-arg+".into(), json!("v=2"));
+        configured.server_config.insert("etcd-snapshot-retention".into(), json!(3));
+        let (all, notes) = with_users_keys(&configured, &paths);
         assert_eq!(all.tls_san, ["k3s.example.org"]);
         assert_eq!(all.server_config["kubelet-arg+"], json!(["max-pods=250", "v=2"]));
         assert_eq!(all.server_config["etcd-snapshot-retention"], json!(3), "muster.toml holds");
         assert_eq!(all.server_config["node-taint"], json!(["CriticalAddonsOnly=true:NoExecute"]));
         let agent: Vec<&str> = all.agent_config.keys().map(String::as_str).collect();
         assert_eq!(agent, ["kubelet-arg", "node-taint"], "an agent dies on a server's keys");
-        let said = rules(&notes);
-        assert!(said.contains("sets write-kubeconfig-mode") && said.contains("use k3s.token-file"), "{said}");
-        assert!(!said.contains("hunter2"), "{said}");
+        let reported = rules(&notes);
+        assert!(
+            reported.contains("sets write-kubeconfig-mode") && reported.contains("use k3s.token-file"),
+            "{reported}"
+        );
+        assert!(!reported.contains("hunter2"), "{reported}");
     }
 
     #[test]
     fn a_list_in_both_places_is_one_list() {
         let (_root, paths) =
             host("kubelet-arg: [\"feature-gates=A=true\", \"max-pods=250\", \"fail-cgroupv1=false\"]\n");
-        let mut told = settings();
-        told.server_config.insert("kubelet-arg".into(), json!(["max-pods=99"]));
-        let all = with_users_keys(&told, &paths).0;
+        let mut configured = settings();
+        configured.server_config.insert("kubelet-arg".into(), json!(["max-pods=99"]));
+        let all = with_users_keys(&configured, &paths).0;
         assert_eq!(
             all.server_config["kubelet-arg"],
             json!(["feature-gates=A=true", "fail-cgroupv1=false", "max-pods=99"])
@@ -386,8 +389,8 @@ pub(crate) mod tests {
         keep(&paths.config()).unwrap();
         let ours = format!("{MARK}\nnode-name: node1\nnode-ip: 10.0.0.11\n");
         fs::write_atomic(&paths.config(), ours.as_bytes(), 0o600).unwrap();
-        let said = rules(&with_users_keys(&settings(), &paths).1);
-        assert!(said.contains("sets node-name") && !said.contains("sets node-ip"), "{said}");
+        let reported = rules(&with_users_keys(&settings(), &paths).1);
+        assert!(reported.contains("sets node-name") && !reported.contains("sets node-ip"), "{reported}");
     }
 
     #[test]
@@ -425,22 +428,22 @@ pub(crate) mod tests {
     fn a_drop_in_that_replaces_a_list_is_named_with_what_is_lost() {
         let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\ntls-san: [10.0.0.1, 10.0.0.100]\n"));
         let ours = K3sSettings { disable: vec!["traefik".into()], ..settings() };
-        let said = |text: &str| {
+        let reported = |text: &str| {
             write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", text);
             rules(&with_users_keys(&ours, &paths).1)
         };
-        let lost = said("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
+        let lost = reported("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
         assert!(lost.contains("ignores 10.0.0.100\n") && lost.contains("ignores traefik\n"), "{lost}");
-        assert_eq!(said("tls-san+: [k3s.example.org]\ndisable: [servicelb, traefik]\n"), "");
+        assert_eq!(reported("tls-san+: [k3s.example.org]\ndisable: [servicelb, traefik]\n"), "");
     }
 
     #[test]
     fn a_network_in_two_places_is_reported_with_both_values() {
         let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\n");
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "service-cidr: 10.53.0.0/16\n");
-        let said = rules(&with_users_keys(&settings(), &paths).1);
+        let reported = rules(&with_users_keys(&settings(), &paths).1);
         for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
-            assert!(said.contains(value), "{said}");
+            assert!(reported.contains(value), "{reported}");
         }
     }
 

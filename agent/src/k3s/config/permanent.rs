@@ -254,15 +254,15 @@ mod tests {
     fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
         let (_root, paths) = host(FOUNDED);
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
-        let mut told = changed();
-        assert_eq!(kept.hold(&mut told), None, "nothing is known before the cluster serves");
+        let mut configured = changed();
+        assert_eq!(kept.hold(&mut configured), None, "nothing is known before the cluster serves");
         assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
         assert!(kept.save(&paths.state_dir));
         // Later edits of the file change nothing.
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!again.keep(&paths, &[]) && again == kept);
-        let why = again.hold(&mut told).unwrap().why();
+        let why = again.hold(&mut configured).unwrap().why();
         let all = |k3s: &K3sSettings| {
             (
                 k3s.cluster_cidr.clone(),
@@ -271,7 +271,7 @@ mod tests {
                 k3s.cluster_dns.clone(),
             )
         };
-        assert_eq!(all(&told), all(&settings()));
+        assert_eq!(all(&configured), all(&settings()));
         assert!(why.next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""), "{why:?}");
         assert_eq!(again.hold(&mut settings()), None);
         // The values do not apply to another cluster.

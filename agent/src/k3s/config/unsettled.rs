@@ -237,8 +237,8 @@ mod tests {
             "etc/rancher/k3s/config.yaml.d/10.yaml",
             "token: hunter2\nserver: https://10.0.0.1:6443\n",
         );
-        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
-        assert!(told.next.starts_with("remove server, token from"), "{told:?}");
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(warning.next.starts_with("remove server, token from"), "{warning:?}");
     }
 
     #[test]
@@ -247,18 +247,21 @@ mod tests {
         let text =
             "K3S_DATASTORE_ENDPOINT='postgres://k3s:hunter2@db:5432/k3s' # ours\nK3S_DATA_DIR=/srv/k3s\n";
         write(&paths, "etc/default/k3s", text);
-        let told = reason(None, &settings(), &paths, &|_| false).unwrap();
-        assert!(told.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{told:?}");
-        assert!(told.next.contains("database = \"k3s\""), "{told:?}");
-        assert!(!format!("{told:?}").contains("hunter2"));
+        let warning = reason(None, &settings(), &paths, &|_| false).unwrap();
+        assert!(warning.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{warning:?}");
+        assert!(warning.next.contains("database = \"k3s\""), "{warning:?}");
+        assert!(!format!("{warning:?}").contains("hunter2"));
     }
 
     #[test]
     fn a_server_to_join_stops_a_founding_unless_it_is_of_this_group() {
         let (_root, paths) = host("server: https://10.9.9.9:6443\ndebug: true\n");
         let why = || reason(None, &settings(), &paths, &|host| host == "10.0.0.1");
-        let told = why().unwrap();
-        assert!(told.next.contains("take server out of") && told.next.contains("config.yaml"), "{told:?}");
+        let warning = why().unwrap();
+        assert!(
+            warning.next.contains("take server out of") && warning.next.contains("config.yaml"),
+            "{warning:?}"
+        );
         write(&paths, "etc/rancher/k3s/config.yaml", "server: https://10.0.0.1:6443\n");
         assert_eq!(why(), None, "as k3s's own guide has it for the second server");
         write(&paths, "etc/default/k3s", "K3S_URL=\"https://k3s.example.org:6443\"\n");
@@ -270,9 +273,12 @@ mod tests {
         let (_root, paths) = host("debug: true\n");
         let drop_in = "etc/rancher/k3s/config.yaml.d/10-node.yaml";
         write(&paths, drop_in, "node-name: k3s-m1\nkubelet-arg+: [max-pods=200]\n");
-        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
-        assert!(told.next.contains("move node-name from") && !told.next.contains("kubelet-arg"), "{told:?}");
-        assert!(!told.next.contains("for life"), "{told:?}");
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(
+            warning.next.contains("move node-name from") && !warning.next.contains("kubelet-arg"),
+            "{warning:?}"
+        );
+        assert!(!warning.next.contains("for life"), "{warning:?}");
         write(&paths, drop_in, "kubelet-arg+: [max-pods=200]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", "node-name: k3s-m1\n");
         assert_eq!(reason(None, &settings(), &paths, &|_| true), None);
@@ -284,12 +290,12 @@ mod tests {
         let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--cluster-init' \\\n\t'--cluster-cidr=10.52.0.0/16' \\\n\
                     \t'--kubelet-arg' \\\n\t'max-pods=200' \\\n\t'--token' \\\n\t'hunter2' \\\n";
         write(&paths, "etc/systemd/system/k3s.service", unit);
-        let told = reason(None, &settings(), &paths, &|_| true).unwrap();
-        assert!(told.next.contains("k3s = { cluster-cidr = \"10.52.0.0/16\" }"), "{told:?}");
-        assert!(told.next.contains("move kubelet-arg from"), "{told:?}");
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(warning.next.contains("k3s = { cluster-cidr = \"10.52.0.0/16\" }"), "{warning:?}");
+        assert!(warning.next.contains("move kubelet-arg from"), "{warning:?}");
         assert!(
-            !format!("{told:?}").contains("hunter2") && !told.detail.contains("cluster-init"),
-            "{told:?}"
+            !format!("{warning:?}").contains("hunter2") && !warning.detail.contains("cluster-init"),
+            "{warning:?}"
         );
         let obeyed = K3sSettings { cluster_cidr: "10.52.0.0/16".into(), ..settings() };
         write(&paths, "etc/rancher/k3s/config.yaml", "kubelet-arg: [max-pods=200]\n");

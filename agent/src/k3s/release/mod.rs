@@ -384,8 +384,8 @@ mod tests {
         );
         let listed = K3sSettings { checksums: Some(BinarySource::Path("/sums".into())), ..known.clone() };
         assert_eq!(of(&listed, &mirror), Ok(None), "a build of one's own");
-        let told = K3sSettings { sha256: Some(sum.clone()), ..known };
-        assert_eq!(of(&told, &BinarySource::Url("http://mirror".into())), Ok(Some(sum.clone())));
+        let with_sum = K3sSettings { sha256: Some(sum.clone()), ..known };
+        assert_eq!(of(&with_sum, &BinarySource::Url("http://mirror".into())), Ok(Some(sum.clone())));
         let other = K3sSettings { sources: vec![mirror.clone()], ..settings(None) };
         assert_eq!(self_verified(&other), ["https://mirror"]);
         assert_eq!(self_verified(&K3sSettings { sha256: Some(sum), ..other }), Vec::<String>::new());

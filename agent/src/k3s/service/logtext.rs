@@ -232,21 +232,21 @@ mod tests {
 
     #[test]
     fn a_database_without_the_shared_keys_is_not_blamed_on_the_token() {
-        let said = |error: &str| {
+        let hazard_of = |error: &str| {
             let line = format!(
                 "level=fatal msg=\"Error: preparing server: failed to bootstrap cluster data: {error}\""
             );
             read(&line)[0].why()
         };
         let empty = "failed to reconcile with local datastore: no bootstrap data found in datastore - check server token value and verify datastore integrity";
-        let why = said(empty);
+        let why = hazard_of(empty);
         assert_eq!(why.rule, "k3s-no-bootstrap-data");
         assert!(why.detail.contains("The token is not the cause") && !why.next.contains("token"), "{why:?}");
         assert_eq!(
-            said("bootstrap data already found and encrypted with different token").rule,
+            hazard_of("bootstrap data already found and encrypted with different token").rule,
             "k3s-other-token"
         );
-        assert_eq!(said("no bootstrap data found").rule, "k3s-bootstrap-data-taken");
+        assert_eq!(hazard_of("no bootstrap data found").rule, "k3s-bootstrap-data-taken");
     }
 
     #[test]
@@ -261,8 +261,8 @@ mod tests {
         let learner = "Waiting for other members to finish joining etcd cluster: etcdserver: too many learner members in cluster";
         let tail = format!("{learner}\nnothing\netcdserver: unhealthy cluster\n{learner}\n");
         let findings = read(&tail);
-        let told: Vec<(u8, usize)> = findings.iter().map(|f| (f.hazard.number, f.times)).collect();
-        assert_eq!(told, [(2, 1), (1, 2)]);
+        let counts: Vec<(u8, usize)> = findings.iter().map(|f| (f.hazard.number, f.times)).collect();
+        assert_eq!(counts, [(2, 1), (1, 2)]);
         assert_eq!(findings[1].why().rule, "k3s-another-learner");
     }
 

@@ -68,7 +68,7 @@ fn words(html: &str) -> String {
 }
 
 /// Asserts that the text has all of these parts, in this order.
-fn says(text: &str, wanted: &[&str]) {
+fn assert_contains(text: &str, wanted: &[&str]) {
     let mut rest = text;
     for one in wanted {
         rest = rest.split_once(one).unwrap_or_else(|| panic!("{one:?} is not, or not there, in {text}")).1;
@@ -79,7 +79,7 @@ fn says(text: &str, wanted: &[&str]) {
 fn it_answers_what_an_operator_asks_in_that_order() {
     let decisions = [decision(3_700, "old", "too long ago"), decision(90, "node3", "votes again")];
     let text = words(&shown(&well(4), &decisions));
-    says(
+    assert_contains(
         &text,
         &[
             "Healthy",
@@ -103,7 +103,7 @@ fn what_is_wrong_comes_with_what_to_do() {
     let mut status = well(4);
     status.peers[0].live = false;
     status.peers[0].silent_seconds = Some(75);
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &[
             "Muster is at work",
@@ -117,7 +117,7 @@ fn what_is_wrong_comes_with_what_to_do() {
     );
     // The loop of an agent may hang, and its page is still served.
     status.written_unix = NOW - 100;
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &["Needs you", "Muster on node1 hangs: it last knew something 100 s ago"],
     );
@@ -138,7 +138,7 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
     };
     status.vitals.datastore = Some(datastore.clone());
     let text = words(&shown(&status, &[]));
-    says(
+    assert_contains(
         &text,
         &[
             "Healthy 2 of 2 servers serve, 2 agents, all Ready",
@@ -152,26 +152,26 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
 
     (datastore.answers, datastore.release) = (Some(false), None);
     status.vitals.datastore = Some(datastore.clone());
-    says(&words(&shown(&status, &[])), &["The database Does not answer", "Kind PostgreSQL Host"]);
+    assert_contains(&words(&shown(&status, &[])), &["The database Does not answer", "Kind PostgreSQL Host"]);
     (datastore.answers, datastore.backed_up_unix) = (Some(true), None);
     status.vitals.datastore = Some(datastore.clone());
-    says(&words(&shown(&status, &[])), &["Name k3s Backed up nobody noted it"]);
+    assert_contains(&words(&shown(&status, &[])), &["Name k3s Backed up nobody noted it"]);
     (datastore.answers, datastore.address) = (None, "mysql://10.0.0.9:3306/k3s".to_owned());
     status.vitals.datastore = Some(datastore);
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &["The database Not known here", "Kind MySQL or MariaDB Host 10.0.0.9:3306"],
     );
 
     // There is no list of members here, but a silent server is still reported as missing.
     (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(75));
-    says(&words(&shown(&status, &[])), &["node2 has not answered for 75 s", "Who serves 1 of 2"]);
+    assert_contains(&words(&shown(&status, &[])), &["node2 has not answered for 75 s", "Who serves 1 of 2"]);
 }
 
 #[test]
 fn what_is_not_known_is_shown_as_not_known() {
     let status = stuck("lab", "node1", vec![Why::named("a-rule", "a cause", "do this")], NOW);
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &[
             "Needs you node1 waits until you act: a cause",
@@ -189,7 +189,7 @@ fn what_is_not_known_is_shown_as_not_known() {
     );
     let mut status = well(4);
     (status.k3s.voter, status.peers[2].ready, status.peers[0].voter) = (None, None, None);
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &[
             "node4 agent serving; whether it is Ready is not known",
@@ -234,7 +234,7 @@ fn many_machines_are_squares_and_the_exceptions_have_names() {
     let html = shown(&status, &[]);
     assert!(html.len() < 1 << 20, "{} bytes", html.len());
     let text = words(&html);
-    says(
+    assert_contains(
         &text,
         &["3 servers, 297 agents", "299 healthy", "1 silent", "Zone a", "Exceptions node252 agent in zone"],
     );
@@ -243,7 +243,7 @@ fn many_machines_are_squares_and_the_exceptions_have_names() {
     for peer in status.peers.iter_mut().skip(2).filter(|peer| peer.zone == "c") {
         (peer.live, peer.silent_seconds) = (false, Some(400));
     }
-    says(
+    assert_contains(
         &words(&shown(&status, &[])),
         &[
             "100 machines have not answered, node252 for 8 min 20 s",
@@ -261,7 +261,7 @@ fn who_was_replaced_or_left_is_not_in_the_picture() {
     // One of this name is back, one was replaced, one left.
     status.peers.extend([gone(4, ""), gone(7, ""), gone(8, "leaving")]);
     let text = words(&shown(&status, &[]));
-    says(&text, &["Healthy", "Machines 3 servers, 2 agents"]);
+    assert_contains(&text, &["Healthy", "Machines 3 servers, 2 agents"]);
     assert!(!text.contains("node7") && !text.contains("node8"), "{text}");
 }
 

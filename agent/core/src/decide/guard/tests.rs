@@ -108,8 +108,12 @@ fn the_ledger_says_which_steps_may_be_done() {
     };
     for (act, allowed) in rows {
         for (state, data) in states() {
-            let said = holds(&act, &with(data), &known);
-            assert_eq!(said.is_ok(), allowed.split(' ').any(|one| one == state), "{act:?} {state}: {said:?}");
+            let outcome = holds(&act, &with(data), &known);
+            assert_eq!(
+                outcome.is_ok(),
+                allowed.split(' ').any(|one| one == state),
+                "{act:?} {state}: {outcome:?}"
+            );
         }
     }
 }
@@ -160,8 +164,8 @@ fn without_an_answer_nothing_is_done_that_asks() {
     for (act, data) in rows {
         assert!(!asks(&act).is_empty(), "{act:?}");
         let heals = GuardFacts { heals: true, ..facts() };
-        let said = holds(&act, &with(data), &heals);
-        assert!(matches!(said, Err(Refusal::Unknown(_))), "{act:?}: {said:?}");
+        let outcome = holds(&act, &with(data), &heals);
+        assert!(matches!(outcome, Err(Refusal::Unknown(_))), "{act:?}: {outcome:?}");
     }
 }
 
@@ -189,9 +193,9 @@ fn a_server_restarts_while_the_others_are_enough() {
         ("they end now", unread(), soon(), true),
     ] {
         let facts = GuardFacts { quorum, leaf_ends, ..facts() };
-        let said =
+        let outcome =
             holds(&Act::Restart { role: Role::Server, next: false }, &with(member(Role::Server)), &facts);
-        assert_eq!(said.is_ok(), may, "{what}: {said:?}");
+        assert_eq!(outcome.is_ok(), may, "{what}: {outcome:?}");
     }
 }
 
@@ -199,8 +203,8 @@ fn a_server_restarts_while_the_others_are_enough() {
 fn a_server_that_has_been_without_a_node_for_long_waits_for_nobody() {
     let restart = Act::Restart { role: Role::Server, next: false };
     let two = |nodeless| GuardFacts { quorum: quorum(&[1, 2, 3], &[1, 2]), nodeless, ..facts() };
-    let says = |nodeless| holds(&restart, &with(member(Role::Server)), &two(nodeless)).is_ok();
-    assert_eq!((says(NODELESS_ALONE), says(NODELESS_ALONE / 2)), (true, false));
+    let is_allowed = |nodeless| holds(&restart, &with(member(Role::Server)), &two(nodeless)).is_ok();
+    assert_eq!((is_allowed(NODELESS_ALONE), is_allowed(NODELESS_ALONE / 2)), (true, false));
 }
 
 #[test]
@@ -264,8 +268,8 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
     ];
     for (what, act, quorum, node, may) in rows {
         let facts = GuardFacts { quorum, node, ..facts() };
-        let said = holds(&act, &with(member(Role::Server)), &facts);
-        assert_eq!(said.is_ok(), may, "{what}: {said:?}");
+        let outcome = holds(&act, &with(member(Role::Server)), &facts);
+        assert_eq!(outcome.is_ok(), may, "{what}: {outcome:?}");
     }
 }
 

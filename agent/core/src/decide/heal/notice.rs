@@ -46,23 +46,23 @@ mod tests {
     #[test]
     fn a_false_alarm_to_all_machines_moves_none_of_them() {
         let born = std::sync::Arc::new(certificate(1));
-        let group = |all: u8, told: u8| -> BTreeMap<NodeId, Peer> {
+        let group = |all: u8, notified: u8| -> BTreeMap<NodeId, Peer> {
             let one = |n: u8| {
                 let mut peer = peer(n, [10, 0, 0, n].into(), true);
                 peer.claim_mut().certificate = Some(std::sync::Arc::clone(&born));
-                peer.claim_mut().ending = n < 1 + told;
+                peer.claim_mut().ending = n < 1 + notified;
                 (peer.claim.owner.clone(), peer)
             };
             (1..all).map(one).collect()
         };
-        let says = |all: u8, told: u8, lasts: u64| {
+        let outcome = |all: u8, notified: u8, lasts: u64| {
             let lasts = Duration::from_secs(lasts);
-            let follows = follow("spot", lasts, &born.cluster_id, &group(all, told - 1));
+            let follows = follow("spot", lasts, &born.cluster_id, &group(all, notified - 1));
             follows.map_err(|why| why.rule.to_string())
         };
         let (doubted, waits) = (Err("notices-doubted".to_owned()), Err("leaving-waits".to_owned()));
         // Columns: machines, machines with a notice, seconds.
-        for (all, told, lasts, wanted) in [
+        for (all, notified, lasts, wanted) in [
             (1, 1, 12, Ok(())),
             (3, 1, 12, Ok(())),
             (3, 2, 12, Ok(())),
@@ -73,7 +73,7 @@ mod tests {
             (20, 10, 12, Ok(())),
             (20, 11, 12, doubted),
         ] {
-            assert_eq!(says(all, told, lasts), wanted, "{told} of {all} for {lasts} s");
+            assert_eq!(outcome(all, notified, lasts), wanted, "{notified} of {all} for {lasts} s");
         }
         // Dead machines and machines of other clusters are not counted.
         let mut peers = group(4, 1);

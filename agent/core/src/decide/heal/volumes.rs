@@ -91,7 +91,7 @@ mod tests {
         NodeSeen { ready, server: false, identity: None, held, ..node(n) }
     }
 
-    fn says(node: NodeSeen, change: impl FnOnce(&mut HealSeen)) -> Option<String> {
+    fn outcome(node: NodeSeen, change: impl FnOnce(&mut HealSeen)) -> Option<String> {
         let (mut seen, _) = certified(&settings(&[]));
         let heal = heal_of(&mut seen);
         heal.nodes = Known::Yes(vec![node]);
@@ -109,16 +109,16 @@ mod tests {
         };
         let nothing = |_: &mut HealSeen| {};
         let frees = Some("free-volumes".to_owned());
-        assert_eq!(says(silent(7, volumes), nothing), None, "silent, and nobody says more");
-        assert_eq!(says(silent(7, destroyed), nothing), frees, "a person says so");
-        assert_eq!(says(silent(7, volumes), ended), frees, "its cloud says so");
-        assert_eq!(says(silent(7, Held { freed: true, ..destroyed }), nothing), None, "done");
+        assert_eq!(outcome(silent(7, volumes), nothing), None, "silent, and nobody says more");
+        assert_eq!(outcome(silent(7, destroyed), nothing), frees, "a person says so");
+        assert_eq!(outcome(silent(7, volumes), ended), frees, "its cloud says so");
+        assert_eq!(outcome(silent(7, Held { freed: true, ..destroyed }), nothing), None, "done");
         let speaks = |ready| NodeSeen { ready: Known::Yes(ready), ..silent(7, destroyed) };
-        assert_eq!(says(speaks(NodeReady::NotReady), ended), None, "its kubelet speaks");
-        assert_eq!(says(speaks(NodeReady::Ready), nothing).as_deref(), Some("readmit"), "it is back");
+        assert_eq!(outcome(speaks(NodeReady::NotReady), ended), None, "its kubelet speaks");
+        assert_eq!(outcome(speaks(NodeReady::Ready), nothing).as_deref(), Some("readmit"), "it is back");
         let unread = NodeSeen { ready: Known::unknown("the Node", "no answer"), ..silent(7, destroyed) };
-        assert_eq!(says(unread, ended), None, "unknown is no silence");
+        assert_eq!(outcome(unread, ended), None, "unknown is no silence");
         let lives = NodeSeen { name: "node2".into(), ..silent(7, destroyed) };
-        assert_eq!(says(lives, nothing), None, "its agent speaks");
+        assert_eq!(outcome(lives, nothing), None, "its agent speaks");
     }
 }

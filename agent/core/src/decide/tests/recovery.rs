@@ -143,7 +143,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
         record(&mut seen).recovery = known;
         // This also takes precedence over parking.
         seen.host.blocks_all = vec![unmet("route")];
-        says(&mut seen, 2, recovery(2, 2), &ours);
+        announces(&mut seen, 2, recovery(2, 2), &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), "recovery-heard", "{data:?}");
         let next = plan.commit.unwrap();
@@ -157,7 +157,7 @@ fn who_hears_of_a_decision_keeps_it_and_servers_of_the_time_before_give_up() {
 }
 
 /// Makes a server without a vote announce a decision.
-fn says(seen: &mut Observed, by: u8, decision: Recovery, ours: &Settings) {
+fn announces(seen: &mut Observed, by: u8, decision: Recovery, ours: &Settings) {
     let claim = Claim {
         recovery: Some(decision),
         voter: Some(false),
@@ -182,48 +182,52 @@ fn one_holder_of_the_token_invents_no_recovery() {
     let ours = settings(&[]);
     type Case<'a> = (&'a str, &'a str, &'a dyn Fn(&mut Observed));
     let cases: &[Case<'_>] = &[
-        ("recovery-unproven", "a stranger names itself", &|seen| says(seen, 4, recovery(1, 4), &ours)),
-        ("recovery-unproven", "a stranger names a voter", &|seen| says(seen, 4, recovery(1, 3), &ours)),
-        ("recovery-unproven", "a stranger names this server", &|seen| says(seen, 4, recovery(1, 1), &ours)),
+        ("recovery-unproven", "a stranger names itself", &|seen| announces(seen, 4, recovery(1, 4), &ours)),
+        ("recovery-unproven", "a stranger names a voter", &|seen| announces(seen, 4, recovery(1, 3), &ours)),
+        ("recovery-unproven", "a stranger names this server", &|seen| {
+            announces(seen, 4, recovery(1, 1), &ours)
+        }),
         ("recovery-unproven", "a stranger signs in its own name", &|seen| {
             let decision = signed(seen, false);
-            says(seen, 4, decision, &ours);
+            announces(seen, 4, decision, &ours);
         }),
         ("recovery-unproven", "a voter's signature under another number", &|seen| {
             let decision = Recovery { number: 7, ..signed(seen, true) };
-            says(seen, 4, decision, &ours);
+            announces(seen, 4, decision, &ours);
         }),
-        ("quorum-lost", "a number that nobody reaches", &|seen| says(seen, 2, recovery(1 << 40, 2), &ours)),
+        ("quorum-lost", "a number that nobody reaches", &|seen| {
+            announces(seen, 2, recovery(1 << 40, 2), &ours)
+        }),
         ("recovery-heard", "a voter signed it, and somebody passes it on", &|seen| {
             let decision = signed(seen, true);
-            says(seen, 4, decision, &ours);
+            announces(seen, 4, decision, &ours);
         }),
         // An agent that does not sign yet.
-        ("recovery-heard", "a voter says it itself", &|seen| says(seen, 2, recovery(1, 2), &ours)),
+        ("recovery-heard", "a voter says it itself", &|seen| announces(seen, 2, recovery(1, 2), &ours)),
         ("recovery-unproven", "a voter said it itself, and is silent", &|seen| {
-            says(seen, 2, recovery(1, 2), &ours);
+            announces(seen, 2, recovery(1, 2), &ours);
             view(seen).peers.get_mut(&id(2)).unwrap().live = false;
         }),
         // The power failed before its machine was recorded as a voter.
         ("recovery-heard", "a first server that etcd lists, and nobody noted", &|seen| {
             record(seen).peers = [met(2, false), met(3, true)].into();
             Arc::make_mut(record(seen).certificate.as_mut().unwrap()).first_servers = vec![id(2), id(3)];
-            says(seen, 2, recovery(1, 2), &ours);
+            announces(seen, 2, recovery(1, 2), &ours);
         }),
         ("recovery-unproven", "a first server whose name another machine votes under", &|seen| {
             let (new, kept) = met(4, true);
             record(seen).peers = [met(2, false), (new, Remembered { name: "node2".into(), ..kept })].into();
             Arc::make_mut(record(seen).certificate.as_mut().unwrap()).first_servers = vec![id(2), id(3)];
-            says(seen, 2, recovery(1, 2), &ours);
+            announces(seen, 2, recovery(1, 2), &ours);
         }),
         // The ledger of an agent that did not record the voters' identities.
         ("recovery-heard", "an old ledger met it under a voter's name", &|seen| {
             record(seen).peers = [met(2, false), met(4, false)].into();
-            says(seen, 2, recovery(1, 2), &ours);
+            announces(seen, 2, recovery(1, 2), &ours);
         }),
         ("recovery-unproven", "an old ledger knows no voter of that name", &|seen| {
             record(seen).peers = [met(2, false), met(4, false)].into();
-            says(seen, 4, recovery(1, 4), &ours);
+            announces(seen, 4, recovery(1, 4), &ours);
         }),
     ];
     for (wanted, about, change) in cases {
@@ -255,7 +259,7 @@ fn a_server_whose_etcd_has_a_quorum_keeps_its_data_whoever_signed() {
     ] {
         let mut seen = stranded(&ours);
         (seen.k3s.voter, seen.k3s.members) = (voter.clone(), list(&members));
-        says(&mut seen, 2, Recovery { keeps, ..recovery(1, 2) }, &ours);
+        announces(&mut seen, 2, Recovery { keeps, ..recovery(1, 2) }, &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{voter:?} {keeps}: {:?}", plan.why);
         let discards = plan.commit.is_some_and(|next| matches!(next.data, Data::Discarding { .. }));
@@ -278,7 +282,7 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
         seen.k3s.trouble =
             vec![crate::k3s::Trouble::Logged(Rule::named(rule_of_k3s).unwrap().0, "said by k3s".into())];
         seen.watch.voted = voted;
-        says(&mut seen, 2, recovery(1, 2), &ours);
+        announces(&mut seen, 2, recovery(1, 2), &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{rule_of_k3s} {voted}: {:?}", plan.why);
         let next = plan.commit.map(|next| (matches!(next.data, Data::Discarding { .. }), next.kept_against));
@@ -293,7 +297,7 @@ fn data_that_were_kept_against_a_recovery_outlast_a_restart_of_k3s() {
     let ours = settings(&[]);
     let mut seen = stranded(&ours);
     seen.k3s.voter = Known::Yes(true);
-    says(&mut seen, 2, recovery(1, 2), &ours);
+    announces(&mut seen, 2, recovery(1, 2), &ours);
     let next = *decide(&seen, &ours).commit.expect("it is written down");
     assert_eq!((next.kept_against, &next.data), (Some(1), &seen.record.data));
     *record(&mut seen) = next;
@@ -309,7 +313,7 @@ fn data_that_were_kept_against_a_recovery_outlast_a_restart_of_k3s() {
     own.keeps = true;
     record(&mut seen).recovery = Some(own);
     seen.k3s.voter = Known::Yes(false);
-    says(&mut seen, 2, recovery(3, 2), &ours);
+    announces(&mut seen, 2, recovery(3, 2), &ours);
     assert_eq!(rule(&decide(&seen, &ours)), "recovery-heard");
 }
 
@@ -344,7 +348,7 @@ fn an_operator_goes_back_to_a_backup_although_the_cluster_has_a_quorum() {
         decision.survivor = key.id().clone();
         recovery_signature::sign(&mut decision, &seen.record.cluster, &key);
         record(&mut seen).peers.insert(key.id().clone(), met(9, voter).1);
-        says(&mut seen, 3, decision, &ours);
+        announces(&mut seen, 3, decision, &ours);
         seen.k3s.voter = Known::Yes(true);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{:?}", plan.why);
@@ -372,7 +376,7 @@ fn an_operator_keeps_the_cluster_that_serves_against_a_recovery_elsewhere() {
     let ours = settings(&[]);
     let mut seen = stranded(&ours);
     seen.k3s.voter = Known::Yes(true);
-    says(&mut seen, 2, recovery(1, 2), &ours);
+    announces(&mut seen, 2, recovery(1, 2), &ours);
     heal_of(&mut seen).requests.recover = Some(request());
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "cluster-kept", "{:?}", plan.why);
@@ -402,7 +406,7 @@ fn a_survivor_whose_recovery_is_void_is_a_member_again_unless_it_has_begun_to_re
         let mut seen = stranded(&ours);
         record(&mut seen).recovery = Some(recovery(1, 1));
         record(&mut seen).data = recovering(1, attempt, step);
-        says(&mut seen, 2, Recovery { keeps: true, ..recovery(2, 2) }, &ours);
+        announces(&mut seen, 2, Recovery { keeps: true, ..recovery(2, 2) }, &ours);
         let wanted = if returns { member(Role::Server) } else { seen.record.data.clone() };
         assert_eq!(decide(&seen, &ours).commit.unwrap().data, wanted);
     }
@@ -420,7 +424,7 @@ fn who_holds_no_data_follows_the_servers_that_vote() {
     ] {
         let mut seen = stranded(&ours);
         record(&mut seen).data = Data::None;
-        says(&mut seen, 4, recovery(1, 9), &ours);
+        announces(&mut seen, 4, recovery(1, 9), &ours);
         if let Some(server) = server {
             hears(&mut seen, server, &ours);
         }
@@ -463,7 +467,7 @@ fn a_decision_that_is_known_or_of_another_cluster_or_this_servers_own_changes_no
     ] {
         let mut seen = stranded(&ours);
         record(&mut seen).recovery = known;
-        says(&mut seen, 2, heard, &ours);
+        announces(&mut seen, 2, heard, &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), wanted, "{:?}", plan.why);
         let data = plan.commit.map(|next| next.data);
@@ -474,14 +478,14 @@ fn a_decision_that_is_known_or_of_another_cluster_or_this_servers_own_changes_no
     let mut seen = stranded(&ours);
     let decision = signed(&mut seen, true);
     record(&mut seen).recovery = Some(Recovery { signature: String::new(), ..decision.clone() });
-    says(&mut seen, 4, decision.clone(), &ours);
+    announces(&mut seen, 4, decision.clone(), &ours);
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.recovery, next.data), (Some(decision), member(Role::Server)));
     // A disk that was rolled back: an unknown decision has its own signature.
     let mut seen = stranded(&ours);
     let decision = signed(&mut seen, true);
     seen.node.id = decision.survivor.clone();
-    says(&mut seen, 4, decision, &ours);
+    announces(&mut seen, 4, decision, &ours);
     assert_eq!(rule(&decide(&seen, &ours)), "recovery-rolled-back");
 }
 
@@ -1090,7 +1094,7 @@ fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum
     for (change, wanted) in cases {
         let mut other = stranded(&ours);
         change(&mut other);
-        let said = crate::engine::build_claim(
+        let own_claim = crate::engine::build_claim(
             &other,
             &ours,
             &decide(&other, &ours),
@@ -1098,7 +1102,7 @@ fn a_server_that_cannot_vote_says_so_and_the_last_member_reports_the_lost_quorum
             Default::default(),
         );
         let mut seen = stranded(&ours);
-        let no_vote = said.no_vote;
+        let no_vote = own_claim.no_vote;
         let address = if other.node.address == address(1) { address(2) } else { other.node.address };
         hears(&mut seen, Claim { voter: None, no_vote, address, ..server(2, &certificate(1), &ours) }, &ours);
         let plan = decide(&seen, &ours);

@@ -13,14 +13,14 @@ const BROKEN: usize = 6;
 
 /// Returns a version without running anything, and records the paths that it was called with.
 #[derive(Default)]
-struct Says(Mutex<Vec<PathBuf>>, &'static str);
+struct FixedVersion(Mutex<Vec<PathBuf>>, &'static str);
 
-fn says(line: &'static str) -> Says {
-    Says(Mutex::default(), line)
+fn version_line_is(line: &'static str) -> FixedVersion {
+    FixedVersion(Mutex::default(), line)
 }
 
 #[async_trait]
-impl AskVersion for Says {
+impl AskVersion for FixedVersion {
     async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
         self.0.lock().unwrap().push(path.to_owned());
         Ok(self.1.to_owned())
@@ -78,13 +78,13 @@ impl Host {
         directory
     }
 
-    async fn install(&self, ask: &Says) -> Result<Installed, InstallError> {
+    async fn install(&self, ask: &FixedVersion) -> Result<Installed, InstallError> {
         self.install_with(ask, &watch::Sender::new(Progress::default())).await
     }
 
     async fn install_with(
         &self,
-        ask: &Says,
+        ask: &FixedVersion,
         progress: &watch::Sender<Progress>,
     ) -> Result<Installed, InstallError> {
         let (target, lock) = (self.target(), self.lock());
@@ -113,7 +113,7 @@ async fn a_directory_serves_and_the_second_time_nothing_is_written() {
     let mut host = Host::new(Vec::new());
     let binary = elf(62, 600_000);
     host.source("opt", &binary, &format!("{}  k3s\n", sum(&binary)));
-    let (ask, progress) = (says(RIGHT), watch::Sender::new(Progress::default()));
+    let (ask, progress) = (version_line_is(RIGHT), watch::Sender::new(Progress::default()));
     let done = host.install_with(&ask, &progress).await.unwrap();
     assert!(matches!(&done, Installed::Done { source, .. } if source.ends_with("opt/k3s")), "{done:?}");
     let total = binary.len() as u64;
@@ -126,7 +126,7 @@ async fn a_directory_serves_and_the_second_time_nothing_is_written() {
     assert!(ask.0.lock().unwrap()[0].display().to_string().ends_with(".part"));
     // It is relabelled at its final path.
     assert_eq!(ask.0.lock().unwrap().last(), Some(&host.target()));
-    assert!(matches!(host.install(&says(RIGHT)).await.unwrap(), Installed::AlreadySo { .. }));
+    assert!(matches!(host.install(&version_line_is(RIGHT)).await.unwrap(), Installed::AlreadySo { .. }));
 }
 
 #[tokio::test]
@@ -134,9 +134,9 @@ async fn a_source_that_still_has_the_old_release_does_not_hide_the_new_one() {
     let mut host = Host::new(Vec::new());
     let (old, new) = (elf(62, 10), elf(62, 20));
     host.source("baked", &old, &format!("{}  k3s\n", sum(&old)));
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     host.settings.version = "v1.34.2+k3s1".into();
-    let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("wanted v1.34.2+k3s1"), "{error}");
     assert_eq!(host.installed().unwrap(), old, "what was installed stays");
     host.source("mirror", &new, &format!("{}  k3s\n", sum(&new)));
@@ -172,12 +172,12 @@ async fn while_nobody_names_a_release_the_one_on_this_machine_is_taken() {
     host.source("baked", &binary, &format!("{}  k3s\n", sum(&binary)));
     (host.settings.version, host.settings.version_named) = ("v1.36.3+k3s1".into(), false);
     for _ in 0..2 {
-        assert_eq!(host.install(&says(RIGHT)).await.unwrap().version(), VERSION);
+        assert_eq!(host.install(&version_line_is(RIGHT)).await.unwrap().version(), VERSION);
     }
-    let error = host.install(&says("no k3s at all")).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is("no k3s at all")).await.unwrap_err().to_string();
     assert!(error.contains("wanted v1.36.3+k3s1"), "{error}");
     host.settings.version_named = true;
-    assert!(host.install(&says(RIGHT)).await.is_err(), "a release that is named is obeyed");
+    assert!(host.install(&version_line_is(RIGHT)).await.is_err(), "a release that is named is obeyed");
 }
 
 #[tokio::test]
@@ -185,9 +185,9 @@ async fn a_directory_without_its_checksum_file_says_how_to_make_it() {
     let mut host = Host::new(Vec::new());
     let directory = host.source("opt", &elf(62, 10), "");
     fs::remove(&directory.join("sha256sum-amd64.txt")).unwrap();
-    let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
-    let way = format!("Run: cd {} && sha256sum k3s > sha256sum-amd64.txt", directory.display());
-    assert!(error.contains(&way), "{error}");
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
+    let advice = format!("Run: cd {} && sha256sum k3s > sha256sum-amd64.txt", directory.display());
+    assert!(error.contains(&advice), "{error}");
 }
 
 #[tokio::test]
@@ -203,7 +203,7 @@ async fn every_bad_source_is_named_and_what_was_installed_stays() {
     fs::remove(&gone.join("k3s")).unwrap();
     host.settings.sources.push(BinarySource::Path(host.root.path().join("nowhere")));
     host.settings.sources.push(BinarySource::Url("ftp://mirror".into()));
-    let error = host.install(&says(RIGHT)).await.unwrap_err();
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err();
     let InstallError::Sources { attempts, .. } = &error else { panic!("{error}") };
     let kinds: Vec<&str> = attempts
         .iter()
@@ -227,7 +227,7 @@ async fn every_bad_source_is_named_and_what_was_installed_stays() {
     assert_eq!(host.names(), ["k3s"], "no part file of wrong bytes, no links");
     // The next source is tried.
     host.source("good", &good, &format!("{}  k3s\n", sum(&good)));
-    assert!(matches!(host.install(&says(RIGHT)).await, Ok(Installed::Done { .. })));
+    assert!(matches!(host.install(&version_line_is(RIGHT)).await, Ok(Installed::Done { .. })));
 }
 
 #[tokio::test]
@@ -235,7 +235,7 @@ async fn another_release_is_refused_although_its_sum_is_right() {
     let mut host = Host::new(Vec::new());
     let binary = elf(62, 10);
     host.source("opt", &binary, &format!("{}  k3s\n", sum(&binary)));
-    let error = host.install(&says("k3s version v1.32.0+k3s1 (x)")).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is("k3s version v1.32.0+k3s1 (x)")).await.unwrap_err().to_string();
     assert!(error.contains("says it is v1.32.0+k3s1, wanted v1.33.1+k3s1"), "{error}");
     assert_eq!(host.names(), Vec::<String>::new());
 }
@@ -247,7 +247,7 @@ async fn names_that_are_taken_are_left_alone() {
     host.source("opt", &binary, &format!("{}  k3s\n", sum(&binary)));
     fs::create_directory(&host.bin(), 0o755).unwrap();
     write_atomic(&host.bin().join("kubectl"), b"the operator's own", 0o755).unwrap();
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     assert_eq!(fs::read_text(&host.bin().join("kubectl")).unwrap().as_deref(), Some("the operator's own"));
     assert_eq!(std::fs::read_link(host.bin().join("ctr")).unwrap(), host.target());
 }
@@ -261,13 +261,13 @@ async fn two_installations_at_once_do_not_write_the_same_file() {
     // Everybody may open that directory, and so lock it.
     let anybody = File::open(host.bin()).unwrap();
     anybody.try_lock().unwrap();
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     let other = File::open(host.lock()).unwrap();
     assert_eq!(other.metadata().unwrap().permissions().mode() & 0o7777, 0o600);
     other.try_lock().unwrap();
-    assert!(matches!(host.install(&says(RIGHT)).await, Err(InstallError::Busy { .. })));
+    assert!(matches!(host.install(&version_line_is(RIGHT)).await, Err(InstallError::Busy { .. })));
     drop(other);
-    assert!(host.install(&says(RIGHT)).await.is_ok());
+    assert!(host.install(&version_line_is(RIGHT)).await.is_ok());
 }
 
 /// A mirror that serves one binary with ranges and cuts each of the first `cuts` transfers after `step`
@@ -307,7 +307,7 @@ async fn a_broken_download_goes_on_where_it_stopped() {
     let binary = elf(62, 300_000);
     let server = mirror(binary.clone(), 2, 100_000).await;
     let host = with_mirror(&server, &binary);
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     assert_eq!(host.installed().unwrap(), binary);
     let seen = server.seen.lock().unwrap().clone();
     let ranges: Vec<Option<&str>> = seen.iter().map(|seen| seen.header("range")).collect();
@@ -321,7 +321,7 @@ async fn what_came_before_a_crash_is_not_fetched_again() {
     // The connection is cut more often than one attempt resumes, and then stays down.
     let server = mirror(binary.clone(), usize::MAX, 10_000).await;
     let host = with_mirror(&server, &binary);
-    let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("cannot read http://"), "{error}");
     assert_eq!(host.installed(), None);
     let first = server.seen.lock().unwrap().len();
@@ -331,7 +331,7 @@ async fn what_came_before_a_crash_is_not_fetched_again() {
     // The same host, the same sum, another mirror.
     let url = BinarySource::Url(format!("http://{}/k3s", again.at));
     let host = Host { settings: K3sSettings { sources: vec![url], ..host.settings }, ..host };
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     assert_eq!(host.installed().unwrap(), binary);
     let range = again.seen.lock().unwrap()[0].header("range").map(str::to_owned);
     assert_eq!(range, Some(format!("bytes={}-", 10_000 * BROKEN)));
@@ -345,7 +345,7 @@ async fn a_whole_part_file_left_by_a_crash_is_verified_and_used() {
     fs::create_directory(&host.bin(), 0o755).unwrap();
     let part = part_path(&host.target(), &Sha256::parse(&sum(&binary)).unwrap());
     write_atomic(&part, &binary, 0o600).unwrap();
-    host.install(&says(RIGHT)).await.unwrap();
+    host.install(&version_line_is(RIGHT)).await.unwrap();
     assert_eq!(host.installed().unwrap(), binary);
     assert!(host.names().iter().all(|name| !name.ends_with(".part")));
 }
@@ -354,11 +354,11 @@ async fn a_whole_part_file_left_by_a_crash_is_verified_and_used() {
 async fn an_absent_release_and_a_dead_mirror_are_told_apart() {
     let server = Server::start(None, |_| reply(404, "Not Found")).await;
     let host = with_mirror(&server, b"x");
-    let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("is not there"), "{error}");
     let nowhere = BinarySource::Url(format!("http://127.0.0.1:{}/k3s", closed_port()));
     let host = Host { settings: K3sSettings { sources: vec![nowhere], ..host.settings }, ..host };
-    let error = host.install(&says(RIGHT)).await.unwrap_err().to_string();
+    let error = host.install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("nothing listens at"), "{error}");
     assert_eq!(host.names(), Vec::<String>::new());
 }
@@ -374,6 +374,6 @@ async fn a_binary_is_asked_for_its_version_by_running_it() {
 
 #[tokio::test]
 async fn no_source_at_all_says_what_to_set() {
-    let error = Host::new(Vec::new()).install(&says(RIGHT)).await.unwrap_err().to_string();
+    let error = Host::new(Vec::new()).install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("k3s.sources"), "{error}");
 }

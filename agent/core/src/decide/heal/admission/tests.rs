@@ -82,8 +82,8 @@ fn a_server_that_may_have_the_only_key_does_not_leave() {
     let mut differ = with_keys(["start-a", "start-b", "start-c"]);
     assert!(stays(&differ).is_some(), "the difference is too young to be reported");
     heal_of(&mut differ).since.keys_differ = Some(Duration::ZERO);
-    let said = stays(&differ).unwrap();
-    assert!(said.starts_with("leave-refused") && said.contains("muster secrets repair"), "{said}");
+    let refusal = stays(&differ).unwrap();
+    assert!(refusal.starts_with("leave-refused") && refusal.contains("muster secrets repair"), "{refusal}");
     heal_of(&mut differ).nodes = Known::unknown("the Nodes", "no answer");
     assert!(stays(&differ).unwrap().contains("the Nodes"));
 }
@@ -108,8 +108,12 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     let mut seen = leaving(3);
     let held = RebootHeld { cause: "a budget holds db-0".into(), at: seen.now, earlier: 0 };
     heal_of(&mut seen).held.insert("node1".into(), held);
-    let said = stays(&seen).unwrap();
-    assert!(said.starts_with("leave-refused") && said.contains("db-0") && said.contains("--ignore-budgets"));
+    let refusal = stays(&seen).unwrap();
+    assert!(
+        refusal.starts_with("leave-refused")
+            && refusal.contains("db-0")
+            && refusal.contains("--ignore-budgets")
+    );
     for goes_on in [LeaveRequest::by_person("workshop", true, 0), LeaveRequest::unattended("spot")] {
         let mut seen = seen.clone();
         heal_of(&mut seen).requests.leave = Some(goes_on);

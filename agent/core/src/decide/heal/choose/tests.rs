@@ -130,7 +130,7 @@ impl World {
     }
 
     /// The rule that applies, and the affected machine, if any.
-    fn says(&mut self, seconds: u64) -> (String, Option<String>) {
+    fn advice_after(&mut self, seconds: u64) -> (String, Option<String>) {
         let advice = self.at(seconds);
         match advice.remedy {
             Some((why, remedy)) => {
@@ -152,7 +152,7 @@ fn waits(rule: &str) -> (String, Option<String>) {
 
 #[test]
 fn nothing_is_done_about_a_cluster_that_is_as_it_should_be() {
-    assert_eq!(world(3, 2).says(1000), waits(""));
+    assert_eq!(world(3, 2).advice_after(1000), waits(""));
     assert_eq!(world(3, 2).at(1000), Advice::default());
 }
 
@@ -160,11 +160,11 @@ fn nothing_is_done_about_a_cluster_that_is_as_it_should_be() {
 fn a_dead_server_is_removed_after_the_grace_when_another_can_take_its_place() {
     let mut world = world(3, 1);
     world.dies(3);
-    assert_eq!(world.says(299), waits("server-silent"));
-    assert_eq!(world.says(300), acts("server-removed", 3));
+    assert_eq!(world.advice_after(299), waits("server-silent"));
+    assert_eq!(world.advice_after(300), acts("server-removed", 3));
     // Without a replacement, its member is kept.
     world.peers.remove(&id(4));
-    assert_eq!(world.says(3000), waits("no-spare"));
+    assert_eq!(world.advice_after(3000), waits("no-spare"));
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn a_pause_holds_every_change_of_the_servers_and_frees_a_drained_machine() {
         world.seen.since.uneven = Some(Duration::ZERO);
         assert!(world.at(300).remedy.is_some());
         world.seen.pause = pause();
-        assert_eq!(world.says(300), waits(rule));
+        assert_eq!(world.advice_after(300), waits(rule));
     }
     assert!(dead.at(10).why[0].next.contains("muster resume"));
     vacant.seen.drained = Some(name(3));
     vacant.nodes().push(NodeSeen { cordoned: true, ..node(3, false) });
-    assert_eq!(vacant.says(300), acts("cordon-left", 3));
+    assert_eq!(vacant.advice_after(300), acts("cordon-left", 3));
 }
 
 #[test]
@@ -219,16 +219,16 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     let mut one = world(3, 1);
     one.dies(3);
     one.seen.terminated.insert(address(3), "aws".into());
-    assert_eq!(one.says(8), acts("server-removed", 3));
+    assert_eq!(one.advice_after(8), acts("server-removed", 3));
     // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
     one.node(3).held.volumes = true;
-    assert_eq!(one.says(59), waits("volumes-freed"));
-    assert_eq!(one.says(60), acts("server-removed", 3));
+    assert_eq!(one.advice_after(59), waits("volumes-freed"));
+    assert_eq!(one.advice_after(60), acts("server-removed", 3));
     // An operator's report counts the same as a cloud's.
     one.seen.terminated.clear();
-    assert_eq!(one.says(60), waits("server-silent"));
+    assert_eq!(one.advice_after(60), waits("server-silent"));
     one.node(3).held = Held { destroyed: true, ..Held::default() };
-    assert_eq!(one.says(8), acts("server-removed", 3));
+    assert_eq!(one.advice_after(8), acts("server-removed", 3));
     // Another identity is live at its address, under the same name or another.
     let mut two = world(3, 0);
     two.dies(3);
@@ -236,7 +236,7 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     (newcomer.name, newcomer.address, newcomer.why) = (name(3), address(3), "name-held".into());
     newcomer.phase = Phase::Joining;
     two.hears(newcomer, true);
-    assert_eq!(two.says(8), acts("server-removed", 3));
+    assert_eq!(two.advice_after(8), acts("server-removed", 3));
     // The machine itself reports that it holds nothing: it lost its data, or its address changed.
     let mut three = world(3, 0);
     three.seen.reach.insert(address(3), Reach::Silent);
@@ -244,8 +244,8 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     let mut lost = claim(3, Role::Undecided);
     (lost.address, lost.why, lost.phase) = (address(33), "name-held".into(), Phase::Joining);
     three.hears(lost.clone(), true);
-    assert_eq!(three.says(7), waits("server-silent"), "claims and lists are seconds apart");
-    assert_eq!(three.says(8), acts("server-removed", 3));
+    assert_eq!(three.advice_after(7), waits("server-silent"), "claims and lists are seconds apart");
+    assert_eq!(three.advice_after(8), acts("server-removed", 3));
     let recovery = crate::types::Recovery {
         number: 1,
         cluster: certificate(1).cluster_id.clone(),
@@ -287,7 +287,7 @@ fn a_machine_that_left_before_it_was_marked_is_out_by_its_own_word() {
         world.hears(left(claim(3, Role::Undecided)), true);
         world
     };
-    assert_eq!(gave_up().says(8), acts("server-removed", 3));
+    assert_eq!(gave_up().advice_after(8), acts("server-removed", 3));
     let mut speaks = gave_up();
     speaks.node(3).ready = Known::Yes(NodeReady::NotReady);
     assert_eq!(speaks.at(10_000).remedy, None, "its kubelet may be new");
@@ -305,12 +305,12 @@ fn an_address_that_is_only_claimed_replaces_nobody() {
     world.dies(3);
     let liar = Claim { address: address(3), ..claim(9, Role::Agent) };
     world.hears(liar, true);
-    assert_eq!(world.says(8), acts("server-removed", 3), "it speaks from there");
+    assert_eq!(world.advice_after(8), acts("server-removed", 3), "it speaks from there");
     world.seen.mute.insert(address(3));
-    assert_eq!(world.says(299), waits("server-silent"), "nothing has come from there");
+    assert_eq!(world.advice_after(299), waits("server-silent"), "nothing has come from there");
     world.seen.mute.clear();
     world.peers.get_mut(&id(9)).unwrap().gossip_address = (address(9), 7846).into();
-    assert_eq!(world.says(299), waits("server-silent"), "the whole grace counts");
+    assert_eq!(world.advice_after(299), waits("server-silent"), "the whole grace counts");
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn a_role_of_a_newer_version_is_neither_a_server_nor_the_end_of_one() {
     assert_eq!(world.at(10_000).remedy, None);
     // It also does not count as a live voter for a removal.
     world.dies(2);
-    assert_eq!(world.says(10_000), waits("removal-refused"));
+    assert_eq!(world.advice_after(10_000), waits("removal-refused"));
 }
 
 #[test]
@@ -330,8 +330,8 @@ fn a_dead_member_without_a_node_is_removed_by_etcd_itself() {
     let mut world = world(3, 1);
     world.dies(3);
     world.nodes().retain(|node| node.name != name(3));
-    assert_eq!(world.says(299), waits("server-silent"));
-    assert_eq!(world.says(300), acts("member-without-node", 3));
+    assert_eq!(world.advice_after(299), waits("server-silent"));
+    assert_eq!(world.advice_after(300), acts("member-without-node", 3));
     assert!(
         matches!(world.at(300).remedy, Some((_, Remedy::RemoveMember { address: at, .. })) if at == address(3))
     );
@@ -346,11 +346,11 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     hangs.dies(3);
     hangs.node(3).deleting = true;
     hangs.seen.since.going.insert("uid3".into(), Duration::from_secs(250));
-    assert_eq!(hangs.says(309), waits("removing"));
-    assert_eq!(hangs.says(310), acts("member-without-node", 3));
+    assert_eq!(hangs.advice_after(309), waits("removing"));
+    assert_eq!(hangs.advice_after(310), acts("member-without-node", 3));
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
     hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
-    assert_eq!(hangs.says(299), waits("removing"), "it is not dead for long enough");
+    assert_eq!(hangs.advice_after(299), waits("removing"), "it is not dead for long enough");
     // The only voter stays until there is another one, or the wait for its Node's deletion would never end.
     let mut last = world(1, 1);
     last.node(1).deleting = true;
@@ -362,7 +362,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
         alone.node(n).deleting = true;
         alone.seen.since.going.insert(format!("uid{n}"), Duration::ZERO);
     }
-    assert_eq!(alone.says(10_000), waits("removal-refused"));
+    assert_eq!(alone.advice_after(10_000), waits("removal-refused"));
 }
 
 #[test]
@@ -370,7 +370,7 @@ fn a_node_without_k3s_label_is_its_members_all_the_same() {
     let mut dead = world(3, 1);
     dead.dies(3);
     dead.node(3).server = false;
-    assert_eq!(dead.says(300), acts("server-removed", 3));
+    assert_eq!(dead.advice_after(300), acts("server-removed", 3));
     assert!(matches!(dead.at(300).remedy, Some((_, Remedy::Remove { uid, .. })) if uid == "uid3"));
     // A report from its kubelet counts as a sign of life.
     dead.node(3).ready = Known::Yes(NodeReady::Ready);
@@ -391,7 +391,7 @@ fn a_machine_that_waits_for_its_name_is_believed_where_no_node_bears_a_mark() {
         world.hears(lost(why), true);
         world
     };
-    assert_eq!(wiped("name-held").says(8), acts("member-without-node", 3));
+    assert_eq!(wiped("name-held").advice_after(8), acts("member-without-node", 3));
     assert_eq!(wiped("asking-members").at(10_000).remedy, None, "it does not say so");
     let mut answers = wiped("name-held");
     answers.seen.reach.insert(address(3), Reach::Answers);
@@ -412,13 +412,13 @@ fn nothing_is_removed_without_a_majority_of_the_living() {
     for n in [3, 4, 5] {
         world.dies(n);
     }
-    assert_eq!(world.says(10_000), waits("removal-refused"));
+    assert_eq!(world.advice_after(10_000), waits("removal-refused"));
     let mut world = self::world(5, 3);
     world.target = 5;
     for n in [4, 5] {
         world.dies(n);
     }
-    assert_eq!(world.says(10_000), acts("server-removed", 4));
+    assert_eq!(world.advice_after(10_000), acts("server-removed", 4));
 }
 
 #[test]
@@ -428,23 +428,23 @@ fn who_is_to_come_needs_every_dead_member_out() {
     let mut world = world(4, 0);
     world.target = 5;
     world.dies(4);
-    assert_eq!(world.says(10_000), waits("no-spare"));
+    assert_eq!(world.advice_after(10_000), waits("no-spare"));
     let mut coming = claim(9, Role::Server);
     (coming.voter, coming.phase) = (Some(false), Phase::Joining);
     world.hears(coming, true);
-    assert_eq!(world.says(10_000), acts("server-removed", 4));
+    assert_eq!(world.advice_after(10_000), acts("server-removed", 4));
 }
 
 #[test]
 fn a_vacancy_goes_to_the_fittest_live_spare() {
     let mut world = world(2, 3);
     world.seen.since.uneven = Some(Duration::ZERO);
-    assert_eq!(world.says(1), waits("servers-missing"), "a moment may be a list that is late");
-    assert_eq!(world.says(10), acts("spare-promoted", 3), "equals: the lowest identity");
+    assert_eq!(world.advice_after(1), waits("servers-missing"), "a moment may be a list that is late");
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 3), "equals: the lowest identity");
     world.peers.get_mut(&id(5)).unwrap().claim_mut().fitness = Fitness { class: 3 };
-    assert_eq!(world.says(10), acts("spare-promoted", 5));
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 5));
     world.peers.get_mut(&id(4)).unwrap().claim_mut().wants = WantedRole::Server;
-    assert_eq!(world.says(10), acts("spare-promoted", 4), "a machine that is meant to be one first");
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 4), "a machine that is meant to be one first");
     for (n, change) in [
         (3, (|claim| claim.wants = WantedRole::Agent) as fn(&mut Claim)),
         (4, |claim| claim.eligible = false),
@@ -452,7 +452,7 @@ fn a_vacancy_goes_to_the_fittest_live_spare() {
     ] {
         change(world.peers.get_mut(&id(n)).unwrap().claim_mut());
     }
-    assert_eq!(world.says(10), waits("servers-missing"));
+    assert_eq!(world.advice_after(10), waits("servers-missing"));
 }
 
 #[test]
@@ -469,35 +469,35 @@ fn servers_are_spread_over_zones() {
         }
         world
     };
-    assert_eq!(zoned(2, 3, &[]).says(10), acts("spare-promoted", 3));
-    assert_eq!(zoned(2, 3, &[(4, "b")]).says(10), acts("spare-promoted", 4));
-    assert_eq!(zoned(2, 3, &[(2, "b"), (4, "b"), (5, "c")]).says(10), acts("spare-promoted", 5));
+    assert_eq!(zoned(2, 3, &[]).advice_after(10), acts("spare-promoted", 3));
+    assert_eq!(zoned(2, 3, &[(4, "b")]).advice_after(10), acts("spare-promoted", 4));
+    assert_eq!(zoned(2, 3, &[(2, "b"), (4, "b"), (5, "c")]).advice_after(10), acts("spare-promoted", 5));
     let mut unfit = zoned(2, 3, &[(4, "b")]);
     unfit.peers.get_mut(&id(4)).unwrap().claim_mut().fitness = Fitness { class: 0 };
-    assert_eq!(unfit.says(10), acts("spare-promoted", 3), "a zone does not make a slow disk good");
+    assert_eq!(unfit.advice_after(10), acts("spare-promoted", 3), "a zone does not make a slow disk good");
     // The fullest zone loses a server.
-    assert_eq!(zoned(4, 0, &[]).says(30), acts("surplus-demoted", 4));
-    assert_eq!(zoned(4, 0, &[(3, "b"), (4, "c")]).says(30), acts("surplus-demoted", 2));
+    assert_eq!(zoned(4, 0, &[]).advice_after(30), acts("surplus-demoted", 4));
+    assert_eq!(zoned(4, 0, &[(3, "b"), (4, "c")]).advice_after(30), acts("surplus-demoted", 2));
     // The Nodes are labelled when there is nothing else to do.
-    let mut told = zoned(3, 1, &[(4, "b")]);
+    let mut with_zone = zoned(3, 1, &[(4, "b")]);
     let done = [("tier".to_owned(), "work".to_owned())].into();
     let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: done };
-    told.seen.labelled = Some(vec![agent]);
-    assert_eq!(told.says(10), acts("labels-set", 4));
+    with_zone.seen.labelled = Some(vec![agent]);
+    assert_eq!(with_zone.advice_after(10), acts("labels-set", 4));
 }
 
 #[test]
 fn of_too_many_servers_one_without_a_node_goes_first() {
     let mut world = world(4, 0);
     world.seen.since.uneven = Some(Duration::ZERO);
-    assert_eq!(world.says(30), acts("surplus-demoted", 4));
+    assert_eq!(world.advice_after(30), acts("surplus-demoted", 4));
     world.nodes().retain(|node| node.name != name(2));
-    assert_eq!(world.says(29), waits("servers-surplus"));
-    assert_eq!(world.says(30), acts("surplus-demoted", 2));
+    assert_eq!(world.advice_after(29), waits("servers-surplus"));
+    assert_eq!(world.advice_after(30), acts("surplus-demoted", 2));
     // A silent server is not demoted, and no other server is demoted while it is silent.
     world.peers.get_mut(&id(2)).unwrap().live = false;
-    assert_ne!(world.says(30), acts("surplus-demoted", 2));
-    assert_ne!(world.says(30), acts("surplus-demoted", 4));
+    assert_ne!(world.advice_after(30), acts("surplus-demoted", 2));
+    assert_ne!(world.advice_after(30), acts("surplus-demoted", 4));
 }
 
 #[test]
@@ -508,24 +508,24 @@ fn one_change_at_a_time() {
     let mut joining = claim(9, Role::Server);
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
-    assert_eq!(one.says(100), waits("server-joining"));
+    assert_eq!(one.advice_after(100), waits("server-joining"));
     // It keeps its place only for a limited time, and not while it is parked.
     one.seen.since.on_way.insert(name(9), Duration::ZERO);
-    assert_eq!(one.says(200), acts("spare-promoted", 3));
+    assert_eq!(one.advice_after(200), acts("spare-promoted", 3));
     one.seen.since.on_way.clear();
     // If it goes silent, it has as long to return as a member.
     one.hears(joining.clone(), false);
     one.seen.since.silent.insert(id(9), Duration::from_secs(100));
-    assert_eq!(one.says(399), waits("server-joining"));
-    assert_eq!(one.says(400), acts("spare-promoted", 3));
+    assert_eq!(one.advice_after(399), waits("server-joining"));
+    assert_eq!(one.advice_after(400), acts("spare-promoted", 3));
     one.seen.since.silent.clear();
     let mut leaver = joining.clone();
     (leaver.role, leaver.why) = (Role::Server, "leaving".into());
     one.hears(leaver, true);
-    assert_eq!(one.says(100), acts("spare-promoted", 3), "who leaves is on no way");
+    assert_eq!(one.advice_after(100), acts("spare-promoted", 3), "who leaves is on no way");
     joining.phase = Phase::Parked;
     one.hears(joining, true);
-    assert_eq!(one.says(100), acts("spare-promoted", 3));
+    assert_eq!(one.advice_after(100), acts("spare-promoted", 3));
     // A learner.
     let mut two = world(3, 1);
     two.dies(3);
@@ -535,7 +535,7 @@ fn one_change_at_a_time() {
         address: Some(address(4)),
         datastore: Datastore::Etcd,
     });
-    assert_eq!(two.says(10_000), waits("heal-waits-for-learner"));
+    assert_eq!(two.advice_after(10_000), waits("heal-waits-for-learner"));
     // A learner that was added but never started. Only etcd's leader can remove it.
     let mut unstarted = world(2, 1);
     unstarted.members.push(MemberSeen {
@@ -545,21 +545,21 @@ fn one_change_at_a_time() {
         datastore: Datastore::Etcd,
     });
     unstarted.seen.reach.insert(address(9), Reach::Silent);
-    assert_eq!(unstarted.says(10_000), waits("heal-waits-for-learner"));
+    assert_eq!(unstarted.advice_after(10_000), waits("heal-waits-for-learner"));
     // A drain.
     let mut three = world(3, 1);
     three.dies(3);
     three.seen.draining = Some(name(4));
-    assert_eq!(three.says(10_000), waits("draining"));
+    assert_eq!(three.advice_after(10_000), waits("draining"));
     // A Node that is already being deleted.
     let mut four = world(3, 1);
     four.dies(3);
     four.node(3).deleting = true;
-    assert_eq!(four.says(359), waits("removing"), "a minute beyond the grace");
+    assert_eq!(four.advice_after(359), waits("removing"), "a minute beyond the grace");
     // A live server counts as leaving by its own claim, however long that takes.
     let mut five = world(3, 1);
     five.node(3).deleting = true;
-    assert_eq!(five.says(10_000), waits("removing"));
+    assert_eq!(five.advice_after(10_000), waits("removing"));
 }
 
 #[test]
@@ -584,20 +584,20 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
     };
     // It votes, but its Node does not become Ready.
     let mut votes = ordered(true);
-    assert_eq!(votes.says(199), waits("promoting"));
-    assert_eq!(votes.says(200), acts("spare-failed", 3));
+    assert_eq!(votes.advice_after(199), waits("promoting"));
+    assert_eq!(votes.advice_after(200), acts("spare-failed", 3));
     // The healer waits for a slow learner. etcd's leader removes one that makes no progress.
     let mut learns = ordered(false);
-    assert_eq!(learns.says(200), waits("promoting"));
+    assert_eq!(learns.advice_after(200), waits("promoting"));
     // It died as a learner, or between its vote and its Node's readiness, and the grace period has passed.
     for mut dead in [ordered(true), ordered(false)] {
         dead.seen.since.on_way.insert(name(3), Duration::from_secs(250));
         dead.dies(3);
-        assert_eq!(dead.says(299), waits("promoting"));
-        assert_eq!(dead.says(300), acts("spare-failed", 3));
+        assert_eq!(dead.advice_after(299), waits("promoting"));
+        assert_eq!(dead.advice_after(300), acts("spare-failed", 3));
         dead.node(3).order = None;
         dead.node(3).cordoned = false;
-        assert_eq!(dead.says(300), acts("server-removed", 3));
+        assert_eq!(dead.advice_after(300), acts("server-removed", 3));
     }
 }
 
@@ -609,8 +609,8 @@ fn an_order_is_followed_to_its_end() {
     (ordered.order, ordered.cordoned) = (Some(Order::Server), true);
     world.nodes().push(ordered);
     world.seen.since.on_way.insert(name(3), Duration::ZERO);
-    assert_eq!(world.says(199), waits("promoting"));
-    assert_eq!(world.says(200), acts("spare-failed", 3));
+    assert_eq!(world.advice_after(199), waits("promoting"));
+    assert_eq!(world.advice_after(200), acts("spare-failed", 3));
     world.members.push(MemberSeen {
         node: name(3),
         learner: false,
@@ -618,30 +618,30 @@ fn an_order_is_followed_to_its_end() {
         datastore: Datastore::Etcd,
     });
     world.hears(claim(3, Role::Server), true);
-    assert_eq!(world.says(200), acts("order-done", 3));
+    assert_eq!(world.advice_after(200), acts("order-done", 3));
     world.node(3).order = None;
-    assert_eq!(world.says(201), acts("cordon-left", 3), "a healer died in between");
+    assert_eq!(world.advice_after(201), acts("cordon-left", 3), "a healer died in between");
     world.seen.drained = Some(name(3));
-    assert_eq!(world.says(201), acts("cordon-left", 3), "drained, and not needed any more");
+    assert_eq!(world.advice_after(201), acts("cordon-left", 3), "drained, and not needed any more");
     // A machine that was just drained and is still needed gets the order next, and is not uncordoned.
     world.members.pop();
     world.hears(claim(3, Role::Agent), true);
-    assert_eq!(world.says(201), acts("spare-promoted", 3));
+    assert_eq!(world.advice_after(201), acts("spare-promoted", 3));
 }
 
 #[test]
 fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     let mut world = world(4, 0);
     world.seen.since.uneven = Some(Duration::ZERO);
-    assert_eq!(world.says(29), waits("servers-surplus"));
-    assert_eq!(world.says(30), acts("surplus-demoted", 4), "equals: the highest identity");
+    assert_eq!(world.advice_after(29), waits("servers-surplus"));
+    assert_eq!(world.advice_after(30), acts("surplus-demoted", 4), "equals: the highest identity");
     world.peers.get_mut(&id(2)).unwrap().claim_mut().fitness = Fitness { class: 1 };
-    assert_eq!(world.says(30), acts("surplus-demoted", 2));
+    assert_eq!(world.advice_after(30), acts("surplus-demoted", 2));
     world.node(3).ready = Known::Yes(NodeReady::NotReady);
-    assert_eq!(world.says(30), waits("servers-surplus"), "one is not well");
+    assert_eq!(world.advice_after(30), waits("servers-surplus"), "one is not well");
     world.node(3).ready = Known::Yes(NodeReady::Ready);
     world.dies(4);
-    assert_eq!(world.says(300), acts("server-removed", 4), "the dead one first, without a spare");
+    assert_eq!(world.advice_after(300), acts("server-removed", 4), "the dead one first, without a spare");
 }
 
 #[test]
@@ -649,8 +649,8 @@ fn a_server_that_votes_elsewhere_stops_all_healing() {
     let mut world = world(3, 1);
     world.dies(3);
     world.hears(claim(8, Role::Server), true);
-    assert_eq!(world.says(29), waits("members-differ"));
-    assert_eq!(world.says(10_000), waits("members-split"));
+    assert_eq!(world.advice_after(29), waits("members-differ"));
+    assert_eq!(world.advice_after(10_000), waits("members-split"));
 }
 
 #[test]
@@ -658,9 +658,9 @@ fn labels_are_set_when_there_is_nothing_else_to_do() {
     let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: BTreeMap::new() };
     let mut world = world(3, 1);
     world.seen.labelled = Some(vec![agent]);
-    assert_eq!(world.says(10), acts("labels-set", 4));
+    assert_eq!(world.advice_after(10), acts("labels-set", 4));
     world.dies(3);
-    assert_eq!(world.says(10), waits("server-silent"));
+    assert_eq!(world.advice_after(10), waits("server-silent"));
 }
 
 #[test]

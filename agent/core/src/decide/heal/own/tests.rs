@@ -41,8 +41,8 @@ fn certificates_are_renewed_one_server_at_a_time() {
     // A server whose restart did not help reports that, and does not keep the turn from the others.
     let mut vain = seen.clone();
     heal_of(&mut vain).restart.restarted = Some(vain.now - std::time::Duration::from_secs(1));
-    let said = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
-    assert!(said.next.contains("less than a day ago"), "{said:?}");
+    let reason = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
+    assert!(reason.next.contains("less than a day ago"), "{reason:?}");
     assert!(!heal::wants_turn(&vain) && heal::wants_turn(&seen));
     assert!(decide(&seen, &ours).why.iter().any(|why| why.rule == "certificate-renewal"));
     heal_of(&mut seen).turn = mine(&seen);
@@ -148,17 +148,17 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
     let (mut seen, born) = certified(&ours);
     record(&mut seen).data = Data::Joining { role: Role::Agent, cluster: born.cluster_id.clone() };
     seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
-    let said = |seen: &Observed| {
+    let reason = |seen: &Observed| {
         let plan = decide(seen, &ours);
         let claim = crate::engine::build_claim(seen, &ours, &plan, &seen.record, Default::default());
         (claim.asks(), claim.why.to_string(), plan.why[0].rule.to_string())
     };
-    assert_eq!(said(&seen).0, None);
+    assert_eq!(reason(&seen).0, None);
     let harmless = crate::k3s::Trouble::Logged(Rule::K3sSlowDisk, String::new());
     let held = crate::k3s::Trouble::Logged(Rule::K3sNodePassword, "node password rejected".into());
     for trouble in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
         seen.k3s.trouble = trouble;
-        let (asks, old, shown) = said(&seen);
+        let (asks, old, shown) = reason(&seen);
         // An agent of version 0.1.0 reads only the second value.
         assert_eq!((asks, old.as_str()), (Some(Ask::Name), "name-held"));
         assert_eq!(shown, seen.k3s.trouble[0].rule(), "people see the same as before");
@@ -203,8 +203,8 @@ fn an_agent_names_the_lost_quorum_that_the_servers_tell_it_of() {
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
     seen.k3s.ready = Known::unknown("this node's Node", "no answer");
     assert_eq!(rule(&decide(&seen, &ours)), "k3s-starting", "the servers serve");
-    let told = view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut();
-    (told.voter, told.api, told.why) = (Some(false), Some(false), "quorum-lost".into());
+    let peer_claim = view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut();
+    (peer_claim.voter, peer_claim.api, peer_claim.why) = (Some(false), Some(false), "quorum-lost".into());
     view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
     heal_of(&mut seen).since.silent = [(id(3), seen.now - Duration::from_secs(7))].into();
     let why = decide(&seen, &ours).why.swap_remove(0);
@@ -691,15 +691,15 @@ fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
     seen.k3s.voter = Known::Yes(false);
     view(&mut seen).peers.remove(&id(3));
     view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
-    let mut says = |silent, stalled, now| {
+    let mut outcome = |silent, stalled, now| {
         let at = std::time::Duration::from_secs;
         heal_of(&mut seen).since.silent.insert(id(2), at(silent));
         (seen.watch.stalled_since, seen.now) = (Some(at(stalled)), at(now));
         rule(&decide(&seen, &ours)) == "quorum-lost"
     };
-    assert!(says(1_005, 1_000, 1_060));
-    assert!(!says(1_005, 1_000, 1_030), "it may only be starting");
-    assert!(!says(500, 1_000, 1_060), "it has voted without that server");
+    assert!(outcome(1_005, 1_000, 1_060));
+    assert!(!outcome(1_005, 1_000, 1_030), "it may only be starting");
+    assert!(!outcome(500, 1_000, 1_060), "it has voted without that server");
 }
 
 #[test]
@@ -720,13 +720,13 @@ fn two_clusters_under_one_certificate_freeze_both_sides() {
     assert!(freezes(&plan), "{plan:?}");
     // The other side may still list this server, so it learns of the split from this server's claim.
     let mut other = seen.clone();
-    let told = Claim { why: "members-split".into(), ..server(3, &born, &ours) };
-    hears(&mut other, told.clone(), &ours);
+    let peer_claim = Claim { why: "members-split".into(), ..server(3, &born, &ours) };
+    hears(&mut other, peer_claim.clone(), &ours);
     let plan = decide(&other, &ours);
     assert_eq!(rule(&plan), "members-split-told");
     assert!(freezes(&plan), "{plan:?}");
     // A second-hand report is not passed on, and ends when its source does.
-    hears(&mut other, Claim { why: "members-split-told".into(), counter: 9, ..told }, &ours);
+    hears(&mut other, Claim { why: "members-split-told".into(), counter: 9, ..peer_claim }, &ours);
     assert_eq!(rule(&decide(&other, &ours)), "serving");
 }
 

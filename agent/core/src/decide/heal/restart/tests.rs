@@ -422,13 +422,14 @@ fn a_watched_server_that_missed_a_restore_says_so() {
     (seen.k3s.ready, seen.k3s.voter, seen.k3s.api) = Default::default();
     seen.watch.stalled_since = Some(seen.now);
     seen.now += Duration::from_secs(120);
-    let says = |seen: &Observed| decide(seen, &settings(&[])).why[0].next.contains("its data is out of date");
-    assert!(!says(&seen), "there was no restore");
+    let is_outdated =
+        |seen: &Observed| decide(seen, &settings(&[])).why[0].next.contains("its data is out of date");
+    assert!(!is_outdated(&seen), "there was no restore");
     let restore = recovery_of(&seen, 2);
     peer(&mut seen, 2).recovery = Some(crate::types::Recovery { restores: Some("backup".into()), ..restore });
-    assert!(says(&seen));
+    assert!(is_outdated(&seen));
     seen.watch.stalled_since = Some(seen.now);
-    assert!(!says(&seen), "it may only be restarting");
+    assert!(!is_outdated(&seen), "it may only be restarting");
 }
 
 fn recovery_of(seen: &Observed, survivor: u8) -> crate::types::Recovery {
