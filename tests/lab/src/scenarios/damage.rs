@@ -38,14 +38,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the only server has a damaged etcd: no data moves, and it names the backup and the command that restores it",
         only_server,
     ),
-    Scenario::new("damage-each-empty", "a server and an agent boot with each kind of file empty, in turn", |ctx| each_kind(ctx, Harm::Empty)).long(),
-    Scenario::new("damage-each-cut", "the same, with files that are cut short", |ctx| each_kind(ctx, Harm::CutShort)).after("damage-each-empty").long(),
-    Scenario::new("damage-each-overwritten", "the same, with files that are overwritten", |ctx| each_kind(ctx, Harm::Overwritten)).after("damage-each-cut").long(),
+    Scenario::new("damage-each-empty", "a server and an agent boot with each kind of file empty, in turn", |ctx| each_kind(ctx, Harm::Empty)).real_only(OWN_FILES).long(),
+    Scenario::new("damage-each-cut", "the same, with files that are cut short", |ctx| each_kind(ctx, Harm::CutShort)).after("damage-each-empty").real_only(OWN_FILES).long(),
+    Scenario::new("damage-each-overwritten", "the same, with files that are overwritten", |ctx| each_kind(ctx, Harm::Overwritten)).after("damage-each-cut").real_only(OWN_FILES).long(),
     Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it; then a program is damaged while it serves", hang).long(),
     Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both, while the add-ons have no images", replaced).long(),
     Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
 
+const OWN_FILES: &str = "the stand-in does not keep and read each kind of file as k3s does";
 const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev/null; true";
 
 /// Three servers and an agent. With the add-ons, each host has a local volume with a line in it.
