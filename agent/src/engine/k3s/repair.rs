@@ -132,7 +132,9 @@ impl K3s {
         }
     }
 
-    pub(super) fn damage(&self, now: Duration) -> DamageSeen {
+    pub(super) fn damage(&self, now: Duration, record: &Record) -> DamageSeen {
+        // A removed server has no role while its next one is chosen.
+        let has_had_data = record.role().is_some() || record.discarded > 0;
         let now_unix = clock::wall_seconds();
         let repairs = past(&self.paths.state_dir, now_unix);
         let is_recent = |one: &&Repair| (now_unix - one.unix).abs() < HOUR && one.boot == boot();
@@ -149,7 +151,9 @@ impl K3s {
             times_damaged: times_damaged(&repairs),
             times_repaired: occasions(&repairs),
             only_reports: self.only_reports,
-            is_read_only: self.checked.is_some() && data.is_ok_and(|data| is_read_only(&data)),
+            is_read_only: has_had_data
+                && self.missing_mount.is_none()
+                && data.is_ok_and(|data| is_read_only(&data)),
             ..found
         }
     }

@@ -25,7 +25,7 @@ impl K3s {
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
         let mut seen = seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
-        seen.damage = self.damage(now);
+        seen.damage = self.damage(now, record);
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
         if let Some(kept) = self.permanent() {

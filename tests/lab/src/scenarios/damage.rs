@@ -46,7 +46,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
 
-const OWN_FILES: &str = "the stand-in does not keep and read each kind of file as k3s does";
+const OWN_FILES: &str = "the stand-in does not start once its keys have been moved aside";
 const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev/null; true";
 
 /// Three servers and an agent. With the add-ons, each host has a local volume with a line in it.
