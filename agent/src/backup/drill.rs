@@ -41,6 +41,8 @@ const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
 const FREE_MIB: u64 = 1_500;
+/// Room for the programs that a release unpacks, which are about 250 MB.
+const PROGRAMS_BYTES: u64 = 400 << 20;
 /// Objects that are counted, by the kind that etcd has and the path of the API.
 const KINDS: [(&str, &str); 6] = [
     ("namespaces", "/api/v1/namespaces"),
@@ -217,10 +219,10 @@ async fn attempt(
         None => finder.find_copy(id, peers, sandbox).await.map_err(bad)?,
         Some(_) => finder.find(id, peers, sandbox).await?,
     };
-    let (tried, says) = (rehearsal.cloned(), mark.clone());
+    let (tried, start_line) = (rehearsal.cloned(), mark.clone());
     let (settings, finder, place) = (settings.clone(), finder.clone(), sandbox.to_owned());
     let laid = tokio::task::spawn_blocking(move || {
-        lay_out(&settings, &finder, &file, &place, tried.as_ref(), &says)
+        lay_out(&settings, &finder, &file, &place, tried.as_ref(), &start_line)
     })
     .await;
     let free = laid??;
@@ -283,7 +285,8 @@ fn lay_out(
     if free < needed {
         return Err(anyhow!("{free} MiB of memory are free, and {needed} are needed").into());
     }
-    finder.backup_dir.has_room(length * 3)?;
+    let unpacks = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
+    finder.backup_dir.has_room(length * 3 + if unpacks { PROGRAMS_BYTES } else { 0 })?;
     let target = sandbox.join("snapshot");
     let to = fs::create_new(&target)?;
     let history = PasswordHistory::of(settings);
@@ -378,6 +381,8 @@ fn unit(
     mark: &str,
 ) -> String {
     let (k3s, muster, at) = (unit_path(&paths.binary), unit_path(program), unit_path(sandbox));
+    // k3s chooses where to unpack its programs before it reads the file of `--config`.
+    let files = format!("--data-dir {at}/k3s --config {at}/config.yaml");
     let links: String = addresses(&settings.k3s.cluster_cidr)
         .into_iter()
         .map(|(family, address, gateway)| {
@@ -415,9 +420,9 @@ TimeoutStopSec=20
 ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
-{links}ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot --config {at}/config.yaml
+{links}ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
 ExecStartPre=/usr/bin/env echo {mark}
-ExecStart={k3s} server --config {at}/config.yaml
+ExecStart={k3s} server {files}
 ExecStartPost={muster} backup count {at}
 ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
 Restart=no
