@@ -352,7 +352,10 @@ mod tests {
         let stand_in =
             Binaries { muster: path(), k3s: path(), version, real: false, next: None, images: Vec::new() };
         let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
-        assert_eq!(skipped.map(|scenario| scenario.name).collect::<Vec<_>>(), ["token-new-cas", "budgets"]);
+        assert_eq!(
+            skipped.map(|scenario| scenario.name).collect::<Vec<_>>(),
+            ["damage-each-empty", "damage-each-cut", "damage-each-overwritten", "token-new-cas", "budgets"]
+        );
         let real = Binaries { real: true, ..stand_in };
         let obstacle = |name: &str| select(name).unwrap()[0].obstacle(&real);
         assert_eq!(obstacle("formation"), None);
