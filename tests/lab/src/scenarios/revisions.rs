@@ -147,9 +147,10 @@ fn changes(ctx: &mut Context) -> Result<()> {
     ctx.fact("writes", met.writes);
     ctx.fact("outage_seconds", met.outage());
     // The balancer ends the connections of a server that is too busy for two of its checks. Each planned restart
-    // takes a server out once, so only further ones excuse a write without an answer.
+    // takes a server out once, so only a further one excuses a write without an answer, and only on a real k3s.
     let stalls = count("muster", TAKEN_OUT)?.saturating_sub(taken_out + count("k3s", "Stopping k3s")?);
-    ensure!(met.lost.len() <= stalls, "{} of {} writes failed: {:?}", met.lost.len(), met.writes, met.lost);
+    let excused = stalls.min(usize::from(lab.real));
+    ensure!(met.lost.len() <= excused, "{} of {} writes failed: {:?}", met.lost.len(), met.writes, met.lost);
     let node: Value =
         serde_json::from_str(&server.shell(&format!("kubectl get node {} -o json", server.name))?)?;
     let written = node["metadata"]["annotations"][writer::annotation(ADDRESS.parse()?)].as_str();
