@@ -119,14 +119,10 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::K3sSettingsFailed,
         Rule::AdoptionBlocked,
         Rule::AdoptionFailed,
-        Rule::K3sUnavailable,
     ];
-    let is_preparing = |why: &Why| status.phase != Phase::Serving && why.rule == Rule::K3sUnavailable;
+    let waits = |why: &Why| needs_person(&why.rule) || why.rule == Rule::K3sUnavailable;
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
-    let lasting = others.filter(|why| {
-        why.is_any(&lasting) && !is_preparing(why)
-            || status.phase == Phase::Serving && needs_person(&why.rule)
-    });
+    let lasting = others.filter(|why| why.is_any(&lasting) || status.phase == Phase::Serving && waits(why));
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
