@@ -87,7 +87,6 @@ pub enum BackupStep {
     },
 }
 
-/// What a repair is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepairCause {
     DamagedFiles,

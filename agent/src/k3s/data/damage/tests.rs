@@ -172,7 +172,7 @@ fn an_unreadable_file_is_neither_whole_nor_damaged_and_a_users_file_is_not_read(
         fs::rename(&kept, file).unwrap();
     };
     files.iter().chain([&copy]).for_each(|file| unreadable(file, &|| ()));
-    // What would put a damaged file right is unreadable: no data moves, and no new password is made.
+    // The source for a damaged file's repair is unreadable: no data moves, and no new password is made.
     put(&paths.data_dir.join(ETCD_NAME), b"");
     unreadable(&paths.data_dir.join(LOG), &|| ());
     put(&paths.data_dir.join(ETCD_NAME), b"node1-0a1b2c3d");

@@ -1,4 +1,4 @@
-//! What a command needs of the other machines. Each function returns the sentence that refuses it.
+//! A command's requirements of the other machines. Each function returns the sentence that refuses it.
 
 use super::requirements::FIRST_VERSION;
 use crate::decide::heal::too_few_servers;

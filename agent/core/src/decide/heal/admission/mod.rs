@@ -1,7 +1,7 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! What only one command needs is in `requirements.rs`, and in `machines.rs` if it needs that of other machines.
+//! The requirements of single commands are in `requirements.rs`, and those on other machines in `machines.rs`.
 
 pub mod adoption;
 pub mod machines;
