@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::invite::{join, run};
+use super::packages::pid;
 use super::{Context, Scenario, encryption, heal, upgrade, workload};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -43,9 +44,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .with_next_release(),
     Scenario::new("adopt-k3sup", "the same with units like k3sup's", |ctx| survives(ctx, Tool::K3sup)).nightly().with_next_release(),
     Scenario::new("adopt-ansible", "the same with files like k3s-ansible's", |ctx| survives(ctx, Tool::Ansible)).nightly().with_next_release(),
+    Scenario::new("adopt-damaged-ledger", "a watched k3s still starts after muster uninstall has met a damaged ledger", damaged_ledger),
+    Scenario::new("adopt-early-restore", "a restore stops no k3s while another server is only watched", early_restore).long(),
 ];
 
 const TOKEN: &str = "a-password-that-nobody-may-print";
+const LEDGER: &str = "/var/lib/muster/ledger.json";
 const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 
 /// Installs and starts k3s as its installer does: flags in the unit, variables in a file next to it. With a real
@@ -475,4 +479,57 @@ fn survives(ctx: &mut Context, tool: Tool) -> Result<()> {
     let said = first.shell("! muster adopt --undo 2>&1")?;
     ensure!(said.contains("Nothing was changed"), "an agent gets back files that create a cluster: {said}");
     upgrades_and_restores(ctx, &lab, 3)
+}
+
+/// Servers from k3s's installer that Muster watches.
+fn watched(ctx: &mut Context, servers: u8) -> Result<Lab> {
+    let lab = bare(ctx, servers)?;
+    Tool::Installer.install(&lab)?;
+    with_pods(ctx, &lab)?;
+    let first = &lab.hosts[0];
+    surround(ctx, first)?;
+    run(first, "muster adopt --yes")?;
+    lab.hosts[1..].iter().try_for_each(|host| join(ctx, first, "", host))?;
+    ctx.formed(&lab, &lab.hosts, servers.into(), 60)?;
+    Ok(lab)
+}
+
+fn damaged_ledger(ctx: &mut Context) -> Result<()> {
+    let lab = watched(ctx, 1)?;
+    let host = &lab.hosts[0];
+    host.shell(&format!(
+        "systemctl stop muster && truncate -s 20 {LEDGER} && rm -f /run/muster/status.json"
+    ))?;
+    let done = host.inside(&["muster", "uninstall", "--yes"], ctx.limit(60))?;
+    run(host, "systemctl restart k3s && systemctl is-active k3s")
+        .with_context(|| format!("k3s does not start after: {}{}", done.stdout, done.stderr))?;
+    ctx.until("the API answers", 60, || Ok(pods(host).ok().map(drop)))
+}
+
+fn early_restore(ctx: &mut Context) -> Result<()> {
+    let lab = watched(ctx, 3)?;
+    lab.hosts[0].shell("systemd-run -q muster adopt --take-over --yes")?;
+    let step = |host: &Host| {
+        let file: Value = serde_json::from_slice(&host.read(LEDGER)?).ok()?;
+        let ledger: Value = serde_json::from_str(file["ledger"].as_str()?).ok()?;
+        Some(ledger["record"]["adoption"]["step"].clone())
+    };
+    let first = ctx.until("a server has its turn", 90, || {
+        Ok(lab.hosts.iter().find(|host| step(host).is_some_and(|step| step.get("trying").is_some())))
+    })?;
+    // Muster does not replace a unit that has a line of the operator's.
+    for host in super::context::without(&lab, first) {
+        host.shell("printf '\\nNice=1\\n' >>/etc/systemd/system/k3s.service")?;
+    }
+    ctx.until("that server is taken over", 90, || Ok(step(first).filter(|step| step == "done")))?;
+    ctx.formed(&lab, &lab.hosts, 3, 60)?;
+    run(first, "muster backup now")?;
+    let before = pid(first, "k3s")?;
+    let done = first.inside(&["muster", "recover", "--from", "latest", "--yes"], ctx.limit(120))?;
+    ctx.throughout(15, || {
+        ensure!(pid(first, "k3s")? == before, "k3s is stopped for a restore that the watched servers ignore");
+        Ok(())
+    })?;
+    ensure!(!done.success() && done.stderr.contains("--take-over"), "{}{}", done.stdout, done.stderr);
+    Ok(())
 }

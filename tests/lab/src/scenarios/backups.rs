@@ -40,6 +40,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a backup is made, two others copy it, any machine checks and opens it; no secret of the cluster is in it",
         copies,
     ),
+    Scenario::new("backup-omissions", "a backup names each file that it leaves out", omissions),
 ];
 
 const SHELF: &str = "/var/lib/muster/backups";
@@ -439,5 +440,19 @@ pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("power_on_to_api_seconds", began);
     voters(ctx, &lab.hosts, &|names: &[String]| names.len() == 3, "three voters", 180)?;
     ctx.fact_seconds("power_on_to_three_voters_seconds", began);
+    Ok(())
+}
+
+fn omissions(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().default_waits().up()?;
+    let host = &lab.hosts[0];
+    // A backup holds at most 500 files.
+    let paths: Vec<String> = (0..510).map(|number| format!("/etc/muster/notes/{number}.txt")).collect();
+    paths.iter().try_for_each(|path| host.write(path, "a note\n"))?;
+    let made: serde_json::Value = serde_json::from_str(&host.shell("muster backup now --output json")?)?;
+    let id = made["id"].as_str().context("the backup has no id")?;
+    let shown = host.shell(&format!("muster backup show {id} --output json"))?;
+    let unnamed = paths.iter().filter(|path| !shown.contains(*path)).count();
+    ensure!(unnamed == 0, "the backup neither holds nor names {unnamed} of {} files", paths.len());
     Ok(())
 }

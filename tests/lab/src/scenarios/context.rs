@@ -132,6 +132,28 @@ impl Context {
         found.with_context(|| self.picture())
     }
 
+    /// Repeats a check for so many seconds, to show that something does not happen.
+    ///
+    /// # Errors
+    /// The check fails, or an invariant is broken.
+    pub fn throughout(&self, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+        let began = Instant::now();
+        self.until("the time is over", seconds + 1, || {
+            check()?;
+            Ok((began.elapsed().as_secs() >= seconds).then_some(()))
+        })
+    }
+
+    /// Waits until a node's status names a file, under any rule.
+    ///
+    /// # Errors
+    /// The time runs out.
+    pub fn reports_file(&self, host: &Host, name: &str) -> Result<()> {
+        self.until(&format!("{} reports {name}", host.name), 30, || {
+            Ok(host.status_text().filter(|text| text.contains(name)).map(drop))
+        })
+    }
+
     /// Fails when an invariant was broken so far.
     ///
     /// # Errors

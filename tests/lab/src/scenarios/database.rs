@@ -45,6 +45,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-emptied-postgres", "database-emptied on a PostgreSQL", |ctx| emptied(ctx, Kind::Postgres)).long(),
     Scenario::new("database-swapped-mysql", "database-swapped on a MariaDB", |ctx| swapped(ctx, Kind::Mysql)).long(),
     Scenario::new("database-password-postgres", "database-password on a PostgreSQL", |ctx| password(ctx, Kind::Postgres)).long(),
+    Scenario::new("database-uninstall", "the only server of a cluster in a PostgreSQL keeps its token through muster uninstall, although Muster is stopped", uninstall),
+    Scenario::new("database-revision", "a damaged record of the database's revision is reported, and not overwritten", damaged_revision),
 ];
 
 /// The database does not answer.
@@ -684,4 +686,29 @@ pub(super) fn founder_gone(ctx: &mut Context, kind: Kind) -> Result<()> {
     whole(ctx, &lab, &rest, 3, 120)?;
     ctx.fact_seconds("formed_seconds", began);
     Ok(())
+}
+
+/// Only the token opens the keys in the database.
+fn uninstall(ctx: &mut Context) -> Result<()> {
+    let (lab, _database, _) = formed(ctx, Kind::Postgres, 1, 1)?;
+    let host = &lab.hosts[0];
+    host.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
+    let done = host.inside(&["muster", "uninstall", "--yes"], ctx.limit(60))?;
+    ensure!(host.read(conf::TOKEN_FILE).is_some(), "the only copy of the token is deleted");
+    ensure!(!done.success() && done.stderr.contains("token"), "{}{}", done.stdout, done.stderr);
+    host.shell("systemctl start muster")?;
+    whole(ctx, &lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn damaged_revision(ctx: &mut Context) -> Result<()> {
+    const FILE: &str = "/var/lib/muster/datastore-revision";
+    let (lab, _database, _) = formed(ctx, Kind::Postgres, 1, 1)?;
+    let host = &lab.hosts[0];
+    ctx.until("the revision is saved", 90, || Ok(host.read(FILE)))?;
+    host.shell(&format!("systemctl stop muster && printf damaged >{FILE} && systemctl start muster"))?;
+    ctx.throughout(15, || {
+        ensure!(host.read(FILE).as_deref() == Some(b"damaged"), "the damaged revision is overwritten");
+        Ok(())
+    })?;
+    ctx.reports_file(host, FILE)
 }

@@ -128,6 +128,7 @@ fn repair(ctx: &mut Context) -> Result<()> {
         ["muster", "reset", "--yes"],
     ] {
         let done = first.inside(&command, COMMAND_TIMEOUT)?;
+        ensure!(first.read(KEYS).is_some(), "`{}` has deleted the only key to a Secret", command.join(" "));
         let said = format!("{}{}", done.stdout, done.stderr);
         ensure!(!done.success() && said.contains("muster secrets repair"), "{said}");
     }

@@ -49,6 +49,7 @@ pub mod runner;
 mod surroundings;
 mod token;
 mod unit;
+mod unreadable;
 mod upgrade;
 mod volumes;
 mod workload;
@@ -191,6 +192,7 @@ const FILES: &[&[Scenario]] = &[
     upgrade::SCENARIOS,
     database::SCENARIOS,
     routine::SCENARIOS,
+    unreadable::SCENARIOS,
     heal::SCENARIOS,
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,

@@ -20,8 +20,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Moves the data to a disk that is mounted only by [`MOUNT`].
-const LATE_DISK: &str = "mkdir -p /srv/usb && mv /var/lib/rancher/k3s /srv/usb/";
-const MOUNT: &str = "mount --bind /srv/usb /var/lib/rancher";
+pub(super) const LATE_DISK: &str = "mkdir -p /srv/usb && mv /var/lib/rancher/k3s /srv/usb/";
+pub(super) const MOUNT: &str = "mount --bind /srv/usb /var/lib/rancher";
 
 fn serves(ctx: &Context, host: &Host) -> Result<()> {
     ctx.until(&format!("{} serves", host.name), 180, || {

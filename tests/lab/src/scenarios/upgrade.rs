@@ -31,6 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long()
     .stand_in_only("no real release fails to get ready"),
     Scenario::new("upgrade-interrupted", "an upgrade waits for a server that is off, survives a power cut of all, and a machine from an old image joins with the new release", interrupted).long().with_next_release(),
+    Scenario::new("upgrade-bad-flag", "a bad flag that waits for its restart does not halt a good release", bad_flag).long().with_next_release(),
 ];
 
 const GOOD: &str = "v1.37.1+k3s1";
@@ -218,4 +219,26 @@ fn interrupted(ctx: &mut Context) -> Result<()> {
     put(&old_image, good)?;
     reaches(ctx, &lab, good, 180)?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
+}
+
+/// Muster does not recognise this flag's error in the log, so the trial of the settings is as long as that of
+/// a release.
+fn bad_flag(ctx: &mut Context) -> Result<()> {
+    let ((drop_in, sources), good) = (sources(ctx), &good(ctx));
+    let lab = ctx.cluster().default_waits().file(drop_in, sources).up()?;
+    let host = &lab.hosts[0];
+    ctx.until("the first settings have worked", 60, || {
+        Ok(host.read("/var/lib/muster/k3s-good-settings.json"))
+    })?;
+    // The release arrives after the flag, so that both wait for the same restart.
+    host.shell(&format!("muster upgrade k3s {} --yes", short(good)))?;
+    host.write("/etc/rancher/k3s/config.user.yaml", "etcd-arg: [snapshot-count=many]\n")?;
+    ctx.says(host, "k3s-settings-changed", 30)?;
+    put(host, good)?;
+    ctx.says(host, "k3s-settings-failed", 400)?;
+    reaches(ctx, &lab, good, 180)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    // An only server keeps running a halted release, because its etcd cannot go back.
+    ensure!(!host.journal(Some("muster"), &[])?.contains("k3s-upgrade-halted"), "the flag has halted {good}");
+    Ok(())
 }
