@@ -30,7 +30,7 @@ const MAX_SILENT: usize = MOST_MEMBERS as usize;
 /// Maximum number of one node's parameter values that wait for the claim with their hash.
 const MAX_CANDIDATES: usize = 3;
 /// Number of own claims to remember, to distinguish an echo from a twin.
-const MAX_SAID: usize = 256;
+const MAX_PUBLISHED: usize = 256;
 
 /// The result of offering a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub(super) struct Knowledge {
     entries: BTreeMap<NodeId, KnownPeer>,
     echo: Option<Echo>,
     twin: bool,
-    said: BTreeMap<(u64, u64), [u8; 32]>,
+    published: BTreeMap<(u64, u64), [u8; 32]>,
     silenced: u64,
 }
 
@@ -89,16 +89,16 @@ impl Knowledge {
             entries: BTreeMap::new(),
             echo: None,
             twin: false,
-            said: BTreeMap::new(),
+            published: BTreeMap::new(),
             silenced: 0,
         }
     }
 
     /// Remembers one of this node's own claims before it is published.
     pub(super) fn say(&mut self, claim: &Claim, text: &str) {
-        self.said.insert((claim.generation, claim.counter), hash(text));
-        while self.said.len() > MAX_SAID {
-            self.said.pop_first();
+        self.published.insert((claim.generation, claim.counter), hash(text));
+        while self.published.len() > MAX_PUBLISHED {
+            self.published.pop_first();
         }
     }
 
@@ -138,8 +138,8 @@ impl Knowledge {
     pub(super) fn list(&mut self, listed: &[Listed]) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
-            let said = name_of(&entry.value);
-            let found = listed.iter().find(|one| one.said == said);
+            let digest = name_of(&entry.value);
+            let found = listed.iter().find(|one| one.digest == digest);
             let (live, quiet) = (found.is_some(), found.map_or(entry.quiet, |one| one.quiet));
             let address = found.map(|one| one.at).or(entry.address);
             changed |= (entry.live, entry.quiet, entry.address) != (live, quiet, address);
@@ -203,7 +203,7 @@ impl Knowledge {
     }
 
     fn hear_own(&mut self, claim: &Claim, text: &str) -> OfferResult {
-        if self.said.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
+        if self.published.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
             return OfferResult::Known;
         }
         let mut verdict = OfferResult::Known;
@@ -213,7 +213,7 @@ impl Knowledge {
             verdict = OfferResult::New;
         }
         // A claim older than all remembered ones may also have come from this process.
-        let is_remembered = self.said.first_key_value().is_some_and(|((generation, counter), _)| {
+        let is_remembered = self.published.first_key_value().is_some_and(|((generation, counter), _)| {
             *generation == claim.generation && *counter <= claim.counter
         });
         if is_remembered && !self.twin {

@@ -52,7 +52,7 @@ pub(super) struct GossipState {
     pub(super) clients: Mutex<Clients>,
     pub(super) invited: Mutex<Invited>,
     /// Whether members invite this node, or do not answer it.
-    pub(super) told: Mutex<Told>,
+    pub(super) poll_results: Mutex<PollResults>,
     pub(super) knowledge: Mutex<Knowledge>,
     pub(super) published: Mutex<Option<Published>>,
 }
@@ -76,13 +76,13 @@ impl GossipState {
 
     /// Records whether members invite this node, and returns whether that changed.
     pub(super) fn set_invited(&self, invited: bool) -> bool {
-        std::mem::replace(&mut lock(&self.told).invited, invited) != invited
+        std::mem::replace(&mut lock(&self.poll_results).invited, invited) != invited
     }
 
     /// Records whether polls go unanswered, as with members of the first release. Returns whether that
     /// changed.
     pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
-        std::mem::replace(&mut lock(&self.told).unanswered, unanswered) != unanswered
+        std::mem::replace(&mut lock(&self.poll_results).unanswered, unanswered) != unanswered
     }
 
     /// Publishes the current view to readers, if it has changed.
@@ -95,8 +95,8 @@ impl GossipState {
         };
         let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
         self.clients().join(&mut view, &self.node, &members);
-        let told = *lock(&self.told);
-        (view.invited, view.unanswered) = (told.invited, told.unanswered);
+        let poll_results = *lock(&self.poll_results);
+        (view.invited, view.unanswered) = (poll_results.invited, poll_results.unanswered);
         view.asks = !*self.speaks.borrow();
         view.retired = self.link.is_retired();
         self.view.send_if_modified(|shown| {
@@ -112,7 +112,7 @@ impl GossipState {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Told {
+pub(super) struct PollResults {
     invited: bool,
     unanswered: bool,
 }

@@ -18,7 +18,7 @@ use super::network::{Network, Wire};
 use super::prober::Prober;
 use super::quiet::{DirectoryKeys, poller};
 use super::signed::Signer;
-use super::state::{Ended, GossipCommand, GossipState, Published, Run, Told};
+use super::state::{Ended, GossipCommand, GossipState, PollResults, Published, Run};
 use super::{GossipCounters, PeerView};
 use crate::system;
 use crate::system::spawn;
@@ -129,7 +129,7 @@ impl Gossip {
             post: tokio::sync::Mutex::new(post),
             clients: Mutex::default(),
             invited: Mutex::default(),
-            told: Mutex::default(),
+            poll_results: Mutex::default(),
             view: watch::Sender::new(Arc::new(PeerView::default())),
             republished: Notify::new(),
             published: Mutex::new(None),
@@ -198,7 +198,7 @@ impl Gossip {
     /// Switches between gossiping and polling. A switch takes a new generation.
     pub fn speak(&self, speaks: bool) {
         if self.shared.speaks.send_if_modified(|now| std::mem::replace(now, speaks) != speaks) {
-            *lock(&self.shared.told) = Told::default();
+            *lock(&self.shared.poll_results) = PollResults::default();
             self.shared.show();
         }
     }

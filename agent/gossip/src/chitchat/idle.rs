@@ -88,8 +88,8 @@ mod tests {
         let mut idle = Idle::new(start, SECOND);
         let later = start + 10 * SECOND;
         assert!(idle.is_idle(later, true));
-        let told: Vec<u8> = (1..20).filter(|times| idle.unanswered(later, *times)).collect();
-        assert_eq!(told, [5, 7]);
+        let reported: Vec<u8> = (1..20).filter(|times| idle.unanswered(later, *times)).collect();
+        assert_eq!(reported, [5, 7]);
         assert!(!idle.is_idle(later + SECOND, true));
     }
 

@@ -26,7 +26,7 @@ struct Client {
     /// With only the workers' key, the fields reserved for members are removed.
     claim: Arc<Claim>,
     value: Arc<str>,
-    said: u64,
+    digest: u64,
     at: SocketAddr,
     until: Instant,
     live: bool,
@@ -68,7 +68,7 @@ impl Clients {
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
             && !has_changed_its_token(cluster, owner, question, known)
         {
-            let news = question.claim.is_none() && question.said != known.said;
+            let news = question.claim.is_none() && question.digest != known.digest;
             return if news { Recognition::Unknown } else { Recognition::Known };
         }
         let until = now + Duration::from_secs(question.again.into()) + GRACE;
@@ -86,7 +86,7 @@ impl Clients {
                 Some(known) => self.changed |= !known.live || &*known.value != value.as_str(),
                 None => self.changed = true,
             }
-            let said = name_of(value);
+            let digest = name_of(value);
             let trusted = lane == Lane::Group;
             if !trusted {
                 restrict_to_worker(&mut claim);
@@ -97,12 +97,13 @@ impl Clients {
                 self.certificate.clone_from(&claim.certificate);
             }
             let value = value.as_str().into();
-            let client = Client { claim: Arc::new(claim), value, said, at: from, until, live: true, trusted };
+            let client =
+                Client { claim: Arc::new(claim), value, digest, at: from, until, live: true, trusted };
             self.list.insert(owner.clone(), client);
             return Recognition::Known;
         }
         match self.list.get_mut(owner) {
-            Some(client) if client.said == question.said => {
+            Some(client) if client.digest == question.digest => {
                 self.changed |= !client.live || client.at != from;
                 (client.until, client.live, client.at) = (until, true, from);
                 Recognition::Known
@@ -263,7 +264,7 @@ mod tests {
 
     fn asks(seed: u8, claim: &Claim) -> PollRequest {
         let value = signer(seed).sign("lab", "c", &serde_json::to_string(claim).unwrap());
-        PollRequest { n: 1, said: name_of(&value), claim: Some(value), have: vec![], again: 60 }
+        PollRequest { n: 1, digest: name_of(&value), claim: Some(value), have: vec![], again: 60 }
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,7 +34,8 @@ pub(crate) struct PollRequest {
     /// A random number that the reply repeats.
     pub(crate) n: u64,
     /// The digest of the sender's claim.
-    pub(crate) said: u64,
+    #[serde(rename = "said")]
+    pub(crate) digest: u64,
     /// The claim, if the member may not know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claim: Option<String>,
@@ -50,7 +51,7 @@ pub(crate) struct PollRequest {
 pub(crate) struct Listed {
     /// The digest of its claim.
     #[serde(rename = "s")]
-    pub(crate) said: u64,
+    pub(crate) digest: u64,
     /// The address at which it is polled.
     #[serde(rename = "a")]
     pub(crate) at: SocketAddr,

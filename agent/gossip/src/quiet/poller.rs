@@ -210,7 +210,7 @@ impl MemberPoller {
         let again = longest * servers * 3 / 2;
         let question = PollRequest {
             n: self.dice.roll() >> 12,
-            said: name_of(claim),
+            digest: name_of(claim),
             claim: tells.then(|| claim.clone()),
             have: self.shared.knowledge().names(),
             again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
@@ -273,7 +273,7 @@ impl MemberPoller {
         }
         changed |= knowledge.list(&answer.list);
         let names = knowledge.names();
-        (changed, answer.list.iter().any(|one| !names.contains(&one.said)))
+        (changed, answer.list.iter().any(|one| !names.contains(&one.digest)))
     }
 
     /// Answers an unknown machine's greeting with the known members and cluster.

@@ -61,7 +61,8 @@ impl GossipState {
         let client = clients.claim(owner);
         // Another machine gossips under the polling machine's identity, or did so later.
         let number = |claim: &Claim| (claim.generation, claim.counter);
-        let twin = known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.said);
+        let twin =
+            known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.digest);
         if let (Some(twin), Some(claim)) = (twin, &client)
             && number(&twin.claim) >= number(claim)
         {
@@ -71,7 +72,7 @@ impl GossipState {
         drop(clients);
         if let Some(published) = self.published() {
             let [(_, claim), (_, parameters)] = published.values;
-            list.push(Listed { said: name_of(&claim), at: self.address, quiet: !gossips });
+            list.push(Listed { digest: name_of(&claim), at: self.address, quiet: !gossips });
             if !question.have.contains(&name_of(&claim)) {
                 values.insert(0, (CLAIM, claim));
                 values.push((PARAMETERS, parameters));
@@ -103,9 +104,9 @@ impl GossipState {
         members.truncate(MAX_LISTED_MEMBERS);
         let members = members.into_iter().map(|one| (one.value, one.at, false));
         for (value, at, quiet) in members.chain(like.into_iter().map(|(value, at)| (value, at, true))) {
-            let said = name_of(&value);
-            list.push(Listed { said, at, quiet });
-            if question.have.contains(&said) {
+            let digest = name_of(&value);
+            list.push(Listed { digest, at, quiet });
+            if question.have.contains(&digest) {
                 continue;
             }
             if values.iter().map(|(_, value)| value.len()).sum::<usize>() + value.len() > MAX_ANSWER_BYTES {
@@ -114,8 +115,8 @@ impl GossipState {
             }
             values.push((CLAIM, value.to_string()));
         }
-        let told: BTreeSet<u64> = list.iter().map(|one| one.said).collect();
-        answer.same = values.is_empty() && told == question.have.iter().copied().collect();
+        let listed: BTreeSet<u64> = list.iter().map(|one| one.digest).collect();
+        answer.same = values.is_empty() && listed == question.have.iter().copied().collect();
         if !answer.same {
             answer.list = list;
         }

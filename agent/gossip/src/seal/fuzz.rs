@@ -22,7 +22,7 @@ struct World {
     nodes: Vec<Sealer>,
     now: Duration,
     carried: Vec<(usize, Vec<u8>)>,
-    said: HashSet<(usize, Vec<u8>)>,
+    sent: HashSet<(usize, Vec<u8>)>,
     taken: HashSet<(usize, Vec<u8>)>,
     lied: bool,
 }
@@ -54,7 +54,7 @@ impl World {
         match opened {
             Opened::Message(message) => {
                 assert!(message.len() <= MAX_MESSAGE);
-                assert!(self.lied || self.said.contains(&(sender, message)), "a message that was not sealed");
+                assert!(self.lied || self.sent.contains(&(sender, message)), "a message that was not sealed");
                 assert!(self.taken.insert((node, bytes.to_vec())), "a datagram counted twice");
                 assert!(out.is_empty());
             }
@@ -112,7 +112,7 @@ pub(crate) fn datagram(data: &[u8]) {
         nodes: (1..=NODES as u8).map(node).collect(),
         now: Duration::from_secs(1_000),
         carried: Vec::new(),
-        said: HashSet::new(),
+        sent: HashSet::new(),
         taken: HashSet::new(),
         lied: false,
     };
@@ -133,11 +133,11 @@ pub(crate) fn datagram(data: &[u8]) {
                 let length = usize::from(tape.short());
                 let fill = tape.byte();
                 let mut message = vec![fill; length];
-                let said = tape.take(8.min(length));
-                message[..said.len()].copy_from_slice(said);
+                let sent = tape.take(8.min(length));
+                message[..sent.len()].copy_from_slice(sent);
                 let mut out = Vec::new();
                 world.nodes[from].seal(world.now, address(to), &message, &mut out).expect("within the bound");
-                world.said.insert((from, message));
+                world.sent.insert((from, message));
                 world.send(from, out);
             }
             1 | 2 => {

@@ -130,7 +130,7 @@ pub struct Sealer {
     sessions: HashMap<SessionRef, PeerSession>,
     pending: Pending,
     reassembly: Reassembly<SessionRef>,
-    said: repair::SentMessages,
+    sent: repair::SentMessages,
     next_message: u32,
     challenges: RateLimit,
     refusals: RateLimit,
@@ -157,7 +157,7 @@ impl Sealer {
             sessions: HashMap::new(),
             pending: Pending::default(),
             reassembly: Reassembly::new(MAX_MESSAGE),
-            said: repair::SentMessages::default(),
+            sent: repair::SentMessages::default(),
             next_message: 0,
             challenges: RateLimit::default(),
             refusals: RateLimit::default(),
@@ -362,7 +362,7 @@ impl Sealer {
             return Ok(());
         }
         self.next_message = self.next_message.wrapping_add(1);
-        self.said.keep(now, to, self.next_message, message);
+        self.sent.keep(now, to, self.next_message, message);
         self.seal_fragments(to, cookie, self.next_message, message, u64::MAX, out)
     }
 

@@ -119,11 +119,12 @@ impl Sealer {
         }
         let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unopened };
         let Ok(port) = <[u8; 2]>::try_from(port) else { return Opened::Unopened };
-        let told = SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
+        let advertised =
+            SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
         // A multicast probe is answered from a link-local address, so use the advertised one. An advertised
         // address of another family may not be reachable from here.
-        let greets = from.ip().is_ipv6() && told.ip().is_ipv6();
-        Opened::Here(if greets { told } else { from })
+        let greets = from.ip().is_ipv6() && advertised.ip().is_ipv6();
+        Opened::Here(if greets { advertised } else { from })
     }
 }
 

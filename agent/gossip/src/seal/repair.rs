@@ -89,7 +89,7 @@ impl Sealer {
         let Some((number, fragments)) = body.split_first_chunk::<4>() else { return Opened::Unopened };
         let Ok(fragments) = <[u8; 8]>::try_from(fragments) else { return Opened::Unopened };
         let number = u32::from_be_bytes(*number);
-        let Some(message) = self.said.find(now, from, number).map(<[u8]>::to_vec) else {
+        let Some(message) = self.sent.find(now, from, number).map(<[u8]>::to_vec) else {
             return Opened::Replayed;
         };
         match self.seal_fragments(from, None, number, &message, u64::from_be_bytes(fragments), out) {
@@ -160,11 +160,11 @@ mod tests {
         let due = b.due().unwrap();
         let questions = ask(&mut b, due);
         assert_eq!((questions.len(), questions[0].to), (1, at(1)));
-        let (opened, said) = open(&mut a, due, 2, &questions[0].bytes);
-        assert_eq!((opened, said.len()), (Opened::Asked, 3));
-        assert_eq!(open(&mut b, due, 1, &said[0].bytes).0, Opened::Partial);
-        assert_eq!(open(&mut b, due, 1, &said[1].bytes).0, Opened::Partial);
-        assert_eq!(open(&mut b, due, 1, &said[2].bytes).0, Opened::Message(message));
+        let (opened, sent) = open(&mut a, due, 2, &questions[0].bytes);
+        assert_eq!((opened, sent.len()), (Opened::Asked, 3));
+        assert_eq!(open(&mut b, due, 1, &sent[0].bytes).0, Opened::Partial);
+        assert_eq!(open(&mut b, due, 1, &sent[1].bytes).0, Opened::Partial);
+        assert_eq!(open(&mut b, due, 1, &sent[2].bytes).0, Opened::Message(message));
         assert_eq!(b.due(), None);
     }
 
@@ -208,9 +208,9 @@ mod tests {
             plain.extend_from_slice(&1_u32.to_be_bytes());
             plain.extend_from_slice(&u64::MAX.to_be_bytes());
             let bytes = b.seal_one(&mut plain).unwrap();
-            let (opened, said) = open(&mut a, now, 2, &bytes);
+            let (opened, sent) = open(&mut a, now, 2, &bytes);
             answered += usize::from(opened == Opened::Asked);
-            assert!(said.len() <= fragments.len());
+            assert!(sent.len() <= fragments.len());
             assert_eq!(open(&mut a, now, 2, &bytes), (Opened::Replayed, vec![]), "the same question");
             now += Duration::from_millis(1);
         }
@@ -230,9 +230,9 @@ mod tests {
         for n in 0..100_u64 {
             say(&mut a, NOW + Duration::from_millis(n), 2, &[0; 60_000]);
         }
-        assert!(a.said.bytes <= MAX_BYTES && a.said.messages.len() == MAX_BYTES / 60_000);
+        assert!(a.sent.bytes <= MAX_BYTES && a.sent.messages.len() == MAX_BYTES / 60_000);
         say(&mut a, NOW, 2, b"small");
         say(&mut a, NOW + Duration::from_secs(9), 2, &[0; 2_000]);
-        assert_eq!((a.said.bytes, a.said.messages.len()), (2_000, 1));
+        assert_eq!((a.sent.bytes, a.sent.messages.len()), (2_000, 1));
     }
 }

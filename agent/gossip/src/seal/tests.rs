@@ -415,11 +415,11 @@ proptest! {
         let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
         wire.say(0, 1, b"syn");
         let mut out = Vec::new();
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         for (n, length) in lengths.into_iter().enumerate() {
             let message = vec![n as u8; length];
             wire.nodes[0].seal(NOW, address(2), &message, &mut out).unwrap();
-            said.push(message);
+            sent.push(message);
         }
         let mut heard = Vec::new();
         for index in order {
@@ -431,7 +431,7 @@ proptest! {
             prop_assert!(none.is_empty());
         }
         for message in &heard {
-            prop_assert!(said.contains(message));
+            prop_assert!(sent.contains(message));
             prop_assert_eq!(heard.iter().filter(|other| *other == message).count(), 1);
         }
     }
