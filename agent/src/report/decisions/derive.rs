@@ -231,7 +231,9 @@ impl DecisionFilter {
                 let kind = if refused { Kind::Refusal } else { Kind::Remedy };
                 made.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
             }
-            if matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)) {
+            // A new machine keeps asking for its name until it has joined.
+            let is_repeated = matches!((act, outcome), (Act::RemoveNode { .. }, Outcome::AlreadySo));
+            if is_repeated || matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)) {
                 self.outcomes.insert(key(act), outcome_text);
             }
         }

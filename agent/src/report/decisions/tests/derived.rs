@@ -198,7 +198,7 @@ fn removal() -> Act {
 #[test]
 fn phases_and_first_reasons_are_told_once() {
     use Kind::{Phase as Entered, Verdict};
-    let mut told = DecisionFilter::default();
+    let mut filter = DecisionFilter::default();
     for (phase, rule, wanted) in [
         (Phase::Seeking, "no-peer-answers", Some((Entered, "no-peer-answers"))),
         (Phase::Seeking, "no-peer-answers", None),
@@ -207,7 +207,7 @@ fn phases_and_first_reasons_are_told_once() {
         (Phase::Joining, "joining", Some((Entered, "joining"))),
         (Phase::Joining, "joining", None),
     ] {
-        let made = told.after(at(0), "node1", &report(phase, rule, &[]));
+        let made = filter.after(at(0), "node1", &report(phase, rule, &[]));
         let wanted: Vec<_> = wanted.into_iter().map(|(kind, rule)| (kind, rule.to_owned())).collect();
         assert_eq!(rules(&made), wanted);
         if let Some(line) = made.first() {
@@ -219,32 +219,32 @@ fn phases_and_first_reasons_are_told_once() {
 #[test]
 fn what_flaps_is_counted_what_is_new_is_told_and_so_is_where_it_ends() {
     for phases in [[Phase::Joining, Phase::Joining], [Phase::Serving, Phase::Degraded]] {
-        let mut told = DecisionFilter::default();
+        let mut filter = DecisionFilter::default();
         let mut lines = 0;
         for tick in 0..500 {
             let (phase, rule) = if tick % 2 == 0 { (phases[0], "one") } else { (phases[1], "two") };
-            lines += told.after(at(tick), "n", &report(phase, rule, &[])).len();
+            lines += filter.after(at(tick), "n", &report(phase, rule, &[])).len();
         }
         assert_eq!(lines, 32);
-        let made = told.after(at(501), "n", &report(Phase::Parked, "three", &[]));
+        let made = filter.after(at(501), "n", &report(Phase::Parked, "three", &[]));
         assert_eq!(made[0].evidence[0], "changes left out before this one: 468");
-        assert_eq!(told.after(at(502), "n", &report(phases[0], "one", &[])).len(), 0);
-        assert_eq!(told.after(at(503), "n", &report(phases[0], "one", &[])).len(), 0);
-        let made = told.after(at(1_300), "n", &report(phases[0], "one", &[]));
-        assert_eq!((made.len(), &*made[0].rule), (1, "one"), "where it stands is told when there is room");
-        assert_eq!(told.after(at(9_000), "n", &report(phases[0], "one", &[])).len(), 0);
+        assert_eq!(filter.after(at(502), "n", &report(phases[0], "one", &[])).len(), 0);
+        assert_eq!(filter.after(at(503), "n", &report(phases[0], "one", &[])).len(), 0);
+        let made = filter.after(at(1_300), "n", &report(phases[0], "one", &[]));
+        assert_eq!((made.len(), &*made[0].rule), (1, "one"), "where it stands is filter when there is room");
+        assert_eq!(filter.after(at(9_000), "n", &report(phases[0], "one", &[])).len(), 0);
     }
 }
 
 #[test]
 fn a_node_that_flaps_for_a_year_fills_less_than_the_log_holds() {
-    let mut told = DecisionFilter::default();
+    let mut filter = DecisionFilter::default();
     let mut bytes = 0;
     for hour in 0..365 * 24 {
         // Ten changes an hour are enough to use up the limit.
         for change in 0..10 {
             let phase = if change % 2 == 0 { Phase::Serving } else { Phase::Degraded };
-            let made = told.after(at(hour * 3_600 + change * 360), "n", &report(phase, "flaps", &[]));
+            let made = filter.after(at(hour * 3_600 + change * 360), "n", &report(phase, "flaps", &[]));
             bytes += made.iter().map(|line| serde_json::to_vec(line).unwrap().len() + 250).sum::<usize>();
         }
     }
@@ -268,22 +268,27 @@ fn deeds_are_told_before_and_after_and_what_is_tried_again_is_told_once() {
         (stop, Outcome::Done, true, &[(Remedy, "stop-k3s")]),
         (removal(), Outcome::Refused("guard".into()), true, &[(Refusal, "remove-node")]),
         (removal(), Outcome::Refused("guard".into()), false, &[]),
+        (removal(), Outcome::AlreadySo, false, &[(Remedy, "remove-node")]),
+        (removal(), Outcome::AlreadySo, false, &[]),
         (start.clone(), Outcome::Refused("guard".into()), false, &[(Refusal, "step-refused")]),
         (start.clone(), Outcome::Refused("guard".into()), false, &[]),
         (start.clone(), Outcome::Failed("no".into()), false, &[]),
         (start, Outcome::Done, false, &[]),
         (Act::FetchK3s, Outcome::Begun, false, &[]),
     ];
-    let mut told = DecisionFilter::default();
-    told.after(at(0), "node1", &report(Phase::Serving, "serving", &[]));
+    let mut filter = DecisionFilter::default();
+    filter.after(at(0), "node1", &report(Phase::Serving, "serving", &[]));
     for (act, outcome, begins, wanted) in steps {
-        assert_eq!(told.before(act).is_some(), *begins, "{act:?} {outcome:?}");
-        let made =
-            told.after(at(0), "node1", &report(Phase::Serving, "serving", &[(act.clone(), outcome.clone())]));
+        assert_eq!(filter.before(act).is_some(), *begins, "{act:?} {outcome:?}");
+        let made = filter.after(
+            at(0),
+            "node1",
+            &report(Phase::Serving, "serving", &[(act.clone(), outcome.clone())]),
+        );
         let wanted: Vec<_> = wanted.iter().map(|(kind, rule)| (*kind, (*rule).to_owned())).collect();
         assert_eq!(rules(&made), wanted, "{act:?} {outcome:?}");
     }
-    let begins = told.before(&removal()).expect("a line");
+    let begins = filter.before(&removal()).expect("a line");
     assert!(
         begins.kind.is_synced() && begins.detail.starts_with("begins: delete the Node node2 at 10.0.0.2"),
         "{begins:?}"
@@ -299,9 +304,9 @@ fn what_is_not_done_about_others_is_told_when_it_comes_up() {
         one.plan.why = why;
         one
     };
-    let mut told = DecisionFilter::default();
+    let mut filter = DecisionFilter::default();
     let mut after = |seconds, others: &[&'static str]| {
-        rules(&told.after(Duration::from_secs(seconds), "node1", &with(others)))
+        rules(&filter.after(Duration::from_secs(seconds), "node1", &with(others)))
     };
     let refusal = |rule: &str| vec![(Kind::Refusal, rule.to_owned())];
     after(1, &[]);
