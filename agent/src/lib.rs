@@ -26,11 +26,10 @@ pub mod k3s;
 pub mod ledger;
 #[cfg(test)]
 mod manual;
-pub mod profile;
 pub mod report;
 mod revisions;
 
-pub use muster_core::{decide, founding, identity, types};
+pub use muster_core::{decide, founding, identity, profile, types};
 pub use muster_gossip as gossip;
 
 /// The commit that this program was built from, where that is known.

@@ -31,4 +31,6 @@ pub mod gossip;
 pub mod identity;
 pub mod k3s;
 pub mod ledger;
+pub mod profile;
+pub mod status;
 pub mod types;

@@ -175,7 +175,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         (errors.to_string(), harmless)
     });
     (wanted.shared, wanted.voters) = super::status::host_warnings(ctx);
-    let aside = discarded::sum(&data_dir).ok().filter(discarded::Discarded::is_large);
+    let aside = discarded::sum(&data_dir).ok().filter(crate::report::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
     let ports: Vec<u16> = host::PEER_PORTS.into_iter().chain([6444]).collect();

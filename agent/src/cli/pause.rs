@@ -8,13 +8,13 @@ use super::status::{self, log::milliseconds};
 use super::terminal::follow::reason;
 use super::terminal::screen;
 use super::{DONE, Invocation, PARKED, WAITING, print_json, require_root, runtime};
-use crate::decide::heal::admission::machines::takes_orders;
+use crate::decide::heal::admission::own;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::report::pause::{StatusPause, names};
 use crate::report::{Status, span};
-use crate::types::{Pause, Phase};
+use crate::types::Pause;
 
 /// A forgotten pause must end.
 const LONGEST_DAYS: u64 = 30;
@@ -80,24 +80,10 @@ pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     })
 }
 
-/// A server that is degraded takes the order, too, because a pause needs no quorum.
 fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
     require_root(&format!("{command} changes the cluster"))?;
     let status = ctx.status()?;
-    ensure!(
-        !status::is_old(&status),
-        "Muster does not run here, or hangs. Nothing was changed. Run {command} on another server"
-    );
-    let is_member = matches!(status.phase, Phase::Serving | Phase::Degraded);
-    ensure!(
-        is_member && status.node.role == Role::Server,
-        "this machine is not a server of a cluster. Nothing was changed. To find one: muster status"
-    );
-    ensure!(
-        takes_orders(Some(&status.version)),
-        "the service runs Muster {}, which cannot pause. Nothing was changed. Upgrade Muster first",
-        status.version
-    );
+    own::pause(status::current(&status)).map_err(anyhow::Error::msg)?;
     Ok(status)
 }
 

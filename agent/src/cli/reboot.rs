@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, bail};
 use serde_json::json;
 
 use super::recover::destroyed::ready_api;
@@ -11,7 +11,7 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::machines::never_reboots;
+use crate::decide::heal::admission::machines::reboots;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::restart::reboot_order::{ANNOTATION, is_open};
@@ -99,19 +99,11 @@ fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> 
 
 /// The machines that get the order, and with `all` why the others do not.
 fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
-    ensure!(status.wanted.heals, "With healing.mode = \"off\", no server gives the machines their turns");
-    let machines = status.machines();
-    let machines = Vec::from_iter(machines.iter().map(StatusPeer::facts));
-    let (mut ordered, mut left_out) = (Vec::new(), Vec::new());
-    for node in nodes {
-        match never_reboots(&machines, &node.name, &node.boot_id) {
-            Some(cause) => left_out.push(format!("Muster cannot reboot {}: {cause}.", node.name)),
-            None => ordered.push(node),
-        }
-    }
-    ensure!(!ordered.is_empty() && (all || left_out.is_empty()), "{}", left_out.join(" "));
+    let boots = Vec::from_iter(nodes.iter().map(|node| (&*node.name, &*node.boot_id)));
+    let left_out = reboots(status, &boots, all).map_err(anyhow::Error::msg)?;
+    let mut ordered = Vec::from_iter(nodes.into_iter().filter(|node| !left_out.contains_key(&node.name)));
     ordered.sort_by_key(|node| !node.is_server());
-    Ok((ordered, left_out))
+    Ok((ordered, left_out.into_values().collect()))
 }
 
 fn announcement(status: &Status, ordered: &[NodeInfo]) -> Vec<String> {

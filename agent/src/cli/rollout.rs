@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::anyhow;
 
+use super::status::current;
 use super::terminal::follow::{Ending, Progress, Step, follow};
 use super::{DONE, Invocation, WAITING, backup, record, require_root};
 use crate::config::Settings;
 use crate::decide::heal::admission::machines::refuse_old;
-use crate::decide::heal::admission::{Operation, admit_by_status};
+use crate::decide::heal::admission::{Operation, admit_by_status, own};
 use crate::decide::heal::quorum;
 use crate::edge::clock;
 use crate::gossip::Role;
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 use crate::report::{Status, StatusPeer};
 use crate::types::{ClusterId, Phase, Rule};
 
@@ -30,11 +31,7 @@ impl<'a> ServingServer<'a> {
         require_root(&format!("{command} changes the cluster"))?;
         let settings = ctx.settings()?;
         let (record, status) = (record(&settings.state_dir)?, ctx.status()?);
-        let (Data::Member { role: Role::Server, cluster }, Phase::Serving) =
-            (record.data.clone(), status.phase)
-        else {
-            bail!("this machine is not a healthy server. Nothing was changed. To find one: muster status");
-        };
+        let cluster = own::serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
         Ok(Self { ctx, settings, record, status, cluster })
     }
 
@@ -96,20 +93,8 @@ impl<'a> ServingServer<'a> {
 
 /// Passes on the agent's refusal of a request.
 pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
-    let refusal = match status.against.as_ref().and_then(|against| against.refusals.as_ref()) {
-        Some(refusals) => refusals.get(operation.name()).cloned(),
-        None => {
-            let is_watched =
-                |peer: &&StatusPeer| peer.live && peer.adoption.as_ref().is_some_and(|one| one.watched);
-            let watched: Vec<_> =
-                status.peers.iter().filter(is_watched).map(|peer| (peer.role, &*peer.name)).collect();
-            admit_by_status(operation, &watched).err().map(|refusal| refusal.why)
-        }
-    };
-    match refusal {
-        Some(why) => bail!("{}. Nothing was changed. Next: {}", why.detail, why.next),
-        None => Ok(()),
-    }
+    admit_by_status(operation, status)
+        .map_err(|why| anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next))
 }
 
 /// Refuses a change for which one of the machines that `matter` is too old.
@@ -118,8 +103,7 @@ pub(super) fn refuse_old_machines(
     cannot: &str,
     matter: impl Fn(&StatusPeer) -> bool,
 ) -> anyhow::Result<()> {
-    let machines = status.machines();
-    let machines = machines.iter().filter(|one| matter(one)).map(StatusPeer::facts);
+    let machines = status.machines().into_iter().filter(matter);
     refuse_old(&Vec::from_iter(machines), cannot).map_err(anyhow::Error::msg)
 }
 

@@ -9,6 +9,7 @@ use super::rollout::{ServingServer, ask_agent};
 use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
 use crate::decide::heal::KeysRequest;
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::own;
 use crate::decide::heal::admission::requirements::KeyRotation;
 use crate::edge::fs;
 use crate::edge::http::Http;
@@ -57,14 +58,7 @@ pub(super) fn secrets(ctx: &Invocation, command: SecretsCommand) -> anyhow::Resu
 fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
     require_root("muster secrets repair changes the cluster")?;
     let settings = ctx.settings_here()?;
-    if !record(&settings.state_dir)?.is_member_server() {
-        bail!("this machine is not a server. Nothing was changed. To find one: muster status");
-    }
-    if settings.k3s.datastore.is_some() {
-        bail!(
-            "this repair needs k3s's own etcd, and the cluster is in an external database. Nothing was changed"
-        );
-    }
+    own::key_repair(&record(&settings.state_dir)?, &settings).map_err(anyhow::Error::msg)?;
     let (paths, node) = (&Paths::of(&settings), &ctx.status()?.node.name);
     let (http, password) = (&Http::new(), &Passwords::of(&settings).server);
     let loopback = loopback(&settings.k3s.service_cidr);

@@ -51,7 +51,7 @@ pub(crate) use check::k3s_keys::{
 #[cfg(any(test, fuzzing))]
 pub(crate) use check::names::is_flag;
 pub(crate) use check::names::{k3s_version, node_name};
-pub(crate) use check::words::is_variable;
+pub(crate) use check::words::{is_variable, nearest_row};
 pub use datastore::database_address;
 pub use discovery::*;
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};

@@ -8,8 +8,9 @@ use super::show::{ShownSetting, escaped};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::trust::Loose;
 use super::token::token_file::Around;
+use crate::decide::Standstill;
 use crate::identity::token::TokenError;
-use crate::types::{Rule, Why, chain};
+use crate::types::{Why, chain};
 
 /// One error in the configuration. Nothing was changed; a person must correct the source that is named.
 #[derive(Debug, thiserror::Error)]
@@ -195,10 +196,6 @@ impl ConfigErrors {
 
     /// The reason that a parked agent reports.
     pub fn why(&self) -> Why {
-        Why::new(
-            Rule::ConfigurationRefused,
-            self.to_string(),
-            "correct what is named; Muster reads it again when a file changes, and nothing is lost meanwhile",
-        )
+        Standstill::SettingsRefused.why(self)
     }
 }

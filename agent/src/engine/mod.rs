@@ -42,14 +42,14 @@ pub(crate) use tasks::record_panics;
 use crate::balance::Ready;
 use crate::config::Settings;
 use crate::decide::guard::{GuardFacts, Question};
-use crate::decide::{Act, Memory, Observed};
+use crate::decide::{Act, Memory, Observed, Standstill};
 use crate::discovery::Discovery;
 use crate::edge::http::Http;
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, Gossip, PeerView, Role, TokenClaim};
 use crate::ledger::{Ledger, Record};
 use crate::report::decisions::derive::of_record;
-use crate::types::{Rule, Why, chain, lock};
+use crate::types::{Why, chain, lock};
 
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
@@ -131,11 +131,7 @@ impl World for Real {
         let (old, new) = {
             let mut ledger = lock(&self.ledger);
             let old = ledger.record().clone();
-            ledger.commit(record).map_err(|error| {
-                let next =
-                    "nothing is promised, started or changed before it can be written; make the disk writable";
-                Why::new(Rule::LedgerUnwritable, chain(&error), next)
-            })?;
+            ledger.commit(record).map_err(|error| Standstill::LedgerUnwritable.why(chain(&error)))?;
             (old, ledger.record().clone())
         };
         // Log after the ledger is written, so that the log reports only what is on disk. After a crash in

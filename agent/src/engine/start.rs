@@ -28,7 +28,8 @@ use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
 use crate::adopt::settings::ADDRESSES;
 use crate::config::{Seed, Settings, ShownSetting, SweepNetwork};
-use crate::decide::{Memory, gossips_at_start};
+use crate::decide::standstill::unfit_name;
+use crate::decide::{Memory, Standstill, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use crate::edge::http::Http;
 use crate::edge::net::netif;
@@ -44,7 +45,7 @@ use crate::k3s::trouble::Trouble;
 use crate::k3s::{ConfigFile, Paths};
 use crate::ledger::{Data, Ledger, LedgerError};
 use crate::report::decisions::derive::of_start;
-use crate::types::{Known, Rule, Unread, Why, chain, lock};
+use crate::types::{Known, Unread, Why, chain, lock};
 
 /// Opens the ledger, and starts gossip and the background work.
 ///
@@ -73,13 +74,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let address = chosen.ip;
     let init = match systemd::detect() {
         Known::Yes(init) => init,
-        Known::Absent => {
-            let next = "k3s runs as a service of one of them";
-            return Err(Why::new(Rule::NoInitSystem, "neither systemd nor OpenRC runs here", next));
-        }
-        Known::Unknown(unread) => {
-            return Err(Why::new(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
-        }
+        Known::Absent => return Err(Standstill::NoInitSystem.why("neither systemd nor OpenRC runs here")),
+        Known::Unknown(unread) => return Err(Standstill::InitSystemUnknown.why(unread)),
     };
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
@@ -149,19 +145,13 @@ const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn no_address(error: &AddressError) -> Why {
-    let next = match error {
-        AddressError::NoRoute => {
-            return Why::new(Rule::NoDefaultRoute, error.to_string(), crate::host::ADD_A_ROUTE);
-        }
-        AddressError::NotHere(..) => "give the machine that address, or change or delete node-ip",
-        AddressError::Late(_) => {
-            "continues when the interface is up, or a minute after the boot. Or set interface"
-        }
-        _ => {
-            "set interface or node-ip in the configuration, or give the machine the address; Muster looks again by itself"
-        }
+    let standstill = match error {
+        AddressError::NoRoute => Standstill::NoDefaultRoute,
+        AddressError::NotHere(..) => Standstill::AddressNotHere,
+        AddressError::Late(_) => Standstill::InterfaceLate,
+        _ => Standstill::NoAddress,
     };
-    Why::new(Rule::NoNodeAddress, error.to_string(), next)
+    standstill.why(error)
 }
 
 /// Adds the places of the settings that choose the address to an error about it.
@@ -306,40 +296,26 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
         Some(name) => name,
         None => nix::unistd::gethostname()
             .map_err(|error| {
-                Why::new(Rule::HostName, format!("the host name cannot be read: {error}"), "set node-name")
+                Standstill::HostNameUnreadable.why(format!("the host name cannot be read: {error}"))
             })?
             .to_string_lossy()
             .into_owned(),
     };
     let name = name.to_ascii_lowercase();
-    crate::config::node_name(&name).map_err(|reason| {
-        let detail = crate::host::unfit_name(&name, &reason.to_string());
-        Why::new(Rule::HostName, detail, crate::host::NAME_THE_NODE)
-    })
+    crate::config::node_name(&name)
+        .map_err(|reason| Standstill::HostNameUnfit.why(unfit_name(&name, &reason.to_string())))
 }
-
-const UNDO_OR_RESET: &str =
-    "undo the change, if somebody edited the ledger; otherwise make this machine a new node: muster reset";
 
 fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
     let mut ledger =
         Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
-            let (rule, next) = match error {
-                LedgerError::Damaged { newer: true, .. } => (
-                    Rule::LedgerNewer,
-                    "put the newer program back: it reads this file. Leave the state directory where it is, \
-                 because it holds this machine's votes. k3s keeps running",
-                ),
-                LedgerError::Damaged { .. } => (Rule::LedgerUnreadable, UNDO_OR_RESET),
-                LedgerError::Held { .. } => {
-                    (Rule::AlreadyRunning, "if you started one by hand, stop that one, and not the service")
-                }
-                LedgerError::Io(_) | LedgerError::Key(_) => (
-                    Rule::LedgerUnwritable,
-                    "make the state directory writable, with room for a few kilobytes; tried again by itself",
-                ),
+            let standstill = match error {
+                LedgerError::Damaged { newer: true, .. } => Standstill::LedgerNewer,
+                LedgerError::Damaged { .. } => Standstill::LedgerDamaged,
+                LedgerError::Held { .. } => Standstill::LedgerHeld,
+                LedgerError::Io(_) | LedgerError::Key(_) => Standstill::LedgerUnwritable,
             };
-            Why::new(rule, chain(&error), next)
+            standstill.why(chain(&error))
         })?;
     if let Some(part) = ledger.cloned_from {
         tracing::warn!(
@@ -353,8 +329,7 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
 }
 
 fn signer(ledger: &Ledger) -> Result<Signer, Why> {
-    let damaged =
-        |_| Why::new(Rule::LedgerUnreadable, "the node key in the ledger is damaged", UNDO_OR_RESET);
+    let damaged = |_| Standstill::LedgerDamaged.why("the node key in the ledger is damaged");
     Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(damaged)
 }
 
@@ -368,8 +343,7 @@ async fn start_gossip(
     let next = Arc::clone(ledger);
     let next_generation = move || lock(&next).next_generation().map_err(Into::into);
     let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
-        let next = "make the state directory writable; tried again by itself";
-        Why::new(Rule::LedgerUnwritable, chain(error.as_ref()), next)
+        Standstill::LedgerUnwritable.why(chain(error.as_ref()))
     })?;
     let any: IpAddr = if address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let config = GossipConfig {
@@ -385,10 +359,7 @@ async fn start_gossip(
         interval: Duration::from_millis(settings.timing.gossip_interval_ms),
         network: network(address),
     };
-    Gossip::start(config).await.map_err(|error| {
-        let next = "free the port, or set gossip-port on every machine; tried again by itself";
-        Why::new(Rule::GossipPortTaken, chain(&error), next)
-    })
+    Gossip::start(config).await.map_err(|error| Standstill::GossipPortTaken.why(chain(&error)))
 }
 
 /// Starts discovery in the background. It greets peers over gossip, and wakes the loop on news.

@@ -56,7 +56,6 @@ pub use error::HostError;
 pub use examine::{Obstacles, ProbeTarget, before_start, check_ports, examine, paths};
 pub(crate) use examine::{certificates, disk_free};
 pub use facts::examined::{fitness, shortcomings};
-pub(crate) use facts::examined::{latency, offset};
 pub use facts::{
     ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
     Listener, LiveFacts, OsRelease, PathSeen, PeerAnswer, PortAnswer, Scope, SysctlFile, ZramConfig,
@@ -76,19 +75,6 @@ pub use space::measure_space;
 pub use table::{document_table, render_reports, render_table};
 pub use tree::Tree;
 pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair};
-
-/// The advice for a machine without a default route. k3s's own documentation has the route to a dummy
-/// interface.
-pub const ADD_A_ROUTE: &str = "add one. Where there is no router, a route to a dummy interface is enough: ip link add dummy0 type dummy; \
-    ip link set dummy0 up; ip addr add 203.0.113.254/31 dev dummy0; ip route add default via 203.0.113.255 dev dummy0 metric 1000";
-/// The advice for a host name that cannot be a node name.
-pub const NAME_THE_NODE: &str =
-    "set node-name in /etc/muster/muster.toml, or give the host another name; Muster looks again by itself";
-
-/// Why a host name cannot be the node's.
-pub fn unfit_name(name: &str, reason: &str) -> String {
-    format!("the host name {name:?} cannot be the node's name: {reason}")
-}
 
 /// Muster's firewalld policies: for traffic to the host, and through it.
 pub const FIREWALLD_FILES: [&str; 2] =

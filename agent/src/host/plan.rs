@@ -38,7 +38,7 @@ pub use measured::narrow;
 use networks::ClusterNetworks;
 pub use step::{HostAct, HostStep};
 
-use crate::config::{Engine, Limits, Settings};
+use crate::config::{Engine, Limits, Settings, nearest_row};
 use crate::gossip::WantedRole;
 use crate::host::facts::Scope;
 use crate::host::{HostFacts, K3sOptions, OpenPorts};
@@ -46,7 +46,7 @@ use crate::k3s::Paths;
 use crate::k3s::config::config_file::is_false;
 use crate::k3s::config::own::{users_config, with_users_keys};
 use crate::ledger;
-use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, nearest_row, row};
+use crate::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, row};
 use crate::types::{Rule, Why};
 
 /// The wanted state of the host, and facts that the caller knows.
@@ -347,6 +347,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         findings: Vec::new(),
         balances: wanted.balances,
     };
+    #[expect(clippy::disallowed_methods, reason = "it is a line of the plan, and no warning of the service")]
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
         plan.findings.push(HostFinding {
             row: "host.skip".into(),
@@ -401,6 +402,7 @@ fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowS
     RowState { row: row.name.into(), level: row.level, need: row.need, verdict, planned, detail }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the service passes these rows to the core as obstacles")]
 fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &HostWanted) {
     let rule = format!("host.{}", row.name);
     let planned = !judged.steps.is_empty();

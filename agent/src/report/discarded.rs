@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
+use super::status::Discarded;
 use crate::edge::fs;
-use crate::types::Unread;
+use crate::types::{Unread, mebibytes};
 
 /// The suffix of such a directory, followed by its number.
 const MARK: &str = "discarded-";
@@ -19,27 +20,6 @@ pub struct DiscardedDir {
     /// Its size on the disk.
     pub bytes: u64,
     pub newest: bool,
-}
-
-/// The summary for the status.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Discarded {
-    pub count: usize,
-    /// Their size on the disk, in bytes.
-    pub bytes: u64,
-    /// The size of the database in use, in bytes.
-    pub in_use: u64,
-}
-
-impl Discarded {
-    pub fn is_empty(&self) -> bool {
-        self.count == 0
-    }
-
-    /// Whether they are large: more than a gibibyte, and more than the database in use.
-    pub fn is_large(&self) -> bool {
-        self.bytes > 1 << 30 && self.bytes > self.in_use
-    }
 }
 
 /// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
@@ -96,11 +76,6 @@ fn size(path: &Path) -> u64 {
 pub fn words(count: usize, bytes: u64) -> String {
     let directories = if count == 1 { "directory" } else { "directories" };
     format!("{count} {directories}, {}", mebibytes(bytes))
-}
-
-/// `192 MiB`.
-pub fn mebibytes(bytes: u64) -> String {
-    format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
 #[cfg(test)]

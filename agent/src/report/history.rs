@@ -4,18 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::decisions::chain::Entry;
 use super::decisions::{Decision, Kind};
-use super::{Status, StatusPeer, counted, listed, wrap};
+use super::status::StatusRevision;
+use super::{Status, StatusEvent, StatusPeer, counted, listed, wrap};
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, brief};
 
-/// How many events the status has, and for how many seconds.
+/// How many events the status has.
 pub const SHOWN: usize = 6;
-const SHOWN_SECONDS: i64 = 7 * 86_400;
 /// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
 const SHORT_SILENCE: u64 = 20;
 /// Each event adds its cost to a debt, which time pays off. Machines that flap so cannot fill the log.
@@ -24,37 +22,19 @@ const COST: Duration = Duration::from_secs(600);
 const MOST_OF_AGENTS: u32 = 40;
 const MOST: u32 = 80;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatusEvent {
-    pub unix: i64,
-    pub text: String,
+pub fn event_of(entry: &Entry) -> StatusEvent {
+    StatusEvent { unix: entry.unix_ms.div_euclid(1_000), text: entry.decision.detail.clone() }
 }
 
-impl StatusEvent {
-    pub fn of(entry: &Entry) -> Self {
-        Self { unix: entry.unix_ms.div_euclid(1_000), text: entry.decision.detail.clone() }
-    }
-
-    /// The time, and next to it the text.
-    pub fn lines(&self, indent: &str, width: usize) -> String {
-        let first = format!("{indent}{}  ", clock::utc_minute(self.unix));
-        wrap(&brief(&self.text), &first, &" ".repeat(first.len()), width)
-    }
-}
-
-impl Status {
-    /// The events of the last days, the newest last.
-    pub fn last_events(&self) -> Vec<&StatusEvent> {
-        self.history
-            .iter()
-            .filter(|event| self.written_unix.saturating_sub(event.unix) < SHOWN_SECONDS)
-            .collect()
-    }
+/// The time, and next to it the text.
+pub fn event_lines(event: &StatusEvent, indent: &str, width: usize) -> String {
+    let first = format!("{indent}{}  ", clock::utc_minute(event.unix));
+    wrap(&brief(&event.text), &first, &" ".repeat(first.len()), width)
 }
 
 /// The end of `muster status`.
 pub fn section(status: &Status, width: usize) -> String {
-    let lines: String = status.last_events().iter().map(|event| event.lines("  ", width)).collect();
+    let lines: String = status.last_events().iter().map(|event| event_lines(event, "  ", width)).collect();
     if lines.is_empty() { lines } else { format!("\nLast events (UTC). For more: muster log\n{lines}") }
 }
 
@@ -136,6 +116,8 @@ pub struct History {
     voters: BTreeSet<String>,
     /// The number of the pause that is in force. `None` before the first status.
     pause: Option<Option<u64>>,
+    /// The last change of the settings. `None` before the first status.
+    revision: Option<Option<StatusRevision>>,
     lacks_quorum: bool,
     debt_ends: Duration,
 }
@@ -210,6 +192,19 @@ impl History {
             match status.paused() {
                 Some(pause) => note("cluster", "pause-began", pause.origin()),
                 None => note("cluster", "pause-ended", "the pause ended".to_owned()),
+            }
+        }
+        if self.revision.replace(status.revision.clone()).is_some_and(|before| before != status.revision)
+            && let Some(StatusRevision { number, by, changes, undone }) = &status.revision
+        {
+            let changes = listed(&Vec::from_iter(changes.iter().map(String::as_str)));
+            match undone {
+                false => note(
+                    "cluster",
+                    "revision-began",
+                    format!("revision {number} from {by} changed {changes}"),
+                ),
+                true => note("cluster", "revision-undone", format!("revision {number} was undone")),
             }
         }
         if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
@@ -299,6 +294,20 @@ mod tests {
 
     fn silence(at: usize, seconds: u64) -> impl FnOnce(&mut Status) {
         move |status| (status.peers[at].live, status.peers[at].silent_seconds) = (false, Some(seconds))
+    }
+
+    #[test]
+    fn a_change_of_the_settings_is_an_event_without_its_values() {
+        let (lines, by) = (vec!["healing.grace-s: 300 -> 600".to_owned()], "node2".to_owned());
+        let change = crate::config::revisions::Change { number: 3, by, at_unix: 0, lines, undone: None };
+        let mut watcher = Watcher::of(cluster());
+        let began = watcher.after(|status| status.revision = Some(StatusRevision::of(&change)));
+        assert_eq!(began, ["revision 3 from node2 changed healing.grace-s"]);
+        let mut restarted = Watcher::of(watcher.1);
+        assert_eq!(
+            restarted.after(|status| status.revision.as_mut().unwrap().undone = true),
+            ["revision 3 was undone"]
+        );
     }
 
     #[test]

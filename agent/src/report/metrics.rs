@@ -155,7 +155,7 @@ fn decisions(page: &mut MetricsText, status: &Status) {
     let log = &status.decisions;
     page.head("muster_decisions_total", "counter", "Decisions since Muster started.");
     for kind in Kind::ALL {
-        let count = log.by_kind.get(&kind).copied().unwrap_or(0);
+        let count = log.by_kind.get(kind.word()).copied().unwrap_or(0);
         page.labelled("muster_decisions_total", &[("kind", kind.word())], count);
     }
     page.counter("muster_decisions_lost_total", "Decisions that could not be written to the log.", log.lost);
@@ -252,7 +252,7 @@ mod tests {
         seen.why = vec![Why::new(Rule::Serving, "", "")];
         (seen.phase, seen.k3s.voter, seen.k3s.api) = (Phase::Serving, Some(true), Some(false));
         seen.certificate = Some(certificate(1));
-        seen.decisions.by_kind.insert(Kind::Remedy, 3);
+        seen.decisions.by_kind.insert("remedy".to_owned(), 3);
         seen.gossip.sent_bytes = 99;
         seen.vitals.datastore =
             Some(crate::report::StatusDatastore { answers: Some(false), ..Default::default() });

@@ -260,7 +260,7 @@ fn this_machine(status: &Status) -> Markup {
         if status.phase == Phase::Serving { ("Is doing", None) } else { ("Waits for", status.why.first()) };
     let others = status.why.iter().skip(1).map(|why| (why, &*why.next));
     let reasons: Vec<_> = first.map(|why| (why, "")).into_iter().chain(others).collect();
-    let word = |fact| headline::yes_or_no(fact, "not known");
+    let word = |fact| super::yes_or_no(fact, "not known");
     let version = if k3s.version.is_empty() { "version not known" } else { &*k3s.version };
     html! {
         section {

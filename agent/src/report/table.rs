@@ -5,7 +5,8 @@ use std::fmt::Write;
 
 use super::discarded::words;
 use super::findings::{self, FindingContext};
-use super::headline::{live_names, yes_or_no};
+use super::headline::live_names;
+use super::yes_or_no;
 use super::{Status, StatusFloating, StatusPeer, listed, span};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why, brief, columns};

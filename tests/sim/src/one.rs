@@ -7,12 +7,13 @@ use std::time::Duration;
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
 use muster_core::decide::{
-    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings, TokenStep,
+    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings, Standstill,
+    TokenStep,
 };
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{AdoptionStep, ClusterId, Known, Rule, Why};
+use muster_core::types::{AdoptionStep, ClusterId, Known, Why};
 
 use crate::control::Control;
 use crate::machine::{Data, Token, Writes};
@@ -243,7 +244,7 @@ impl Door for One<'_> {
         let recovers = self.world.recovers.is_some() && matches!(record.data, Kept::Recovering { .. });
         let adopts = record.adoption != self.world.machine(self.number).record.adoption;
         if self.heal_point(recovers || adopts) || self.effect() {
-            return Err(Why::named("power-cut", "", ""));
+            return Err(Standstill::LedgerUnwritable.why("the power is cut"));
         }
         self.settled = false;
         let fails = self.world.dice.chance(500);
@@ -275,7 +276,7 @@ impl Door for One<'_> {
             self.world.machine(number).in_doubt = true;
             self.world.coverage.fault("ledger-write-failed");
             self.world.say(number, || format!("cannot write its ledger: {cause}"));
-            return Err(Why::new(Rule::LedgerUnwritable, cause, ""));
+            return Err(Standstill::LedgerUnwritable.why(cause));
         }
         if self.world.control == Control::PublishedFirst {
             let now = self.world.now;
@@ -291,7 +292,7 @@ impl Door for One<'_> {
         machine.in_doubt = false;
         self.world.durable(number);
         if self.heal_point(adopts) || self.effect() {
-            Err(Why::named("power-cut", "", ""))
+            Err(Standstill::LedgerUnwritable.why("the power is cut"))
         } else {
             Ok(record)
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::decide::Memory;
-use muster_core::types::{Phase, Rule, Why};
+use muster_core::decide::{Memory, Standstill};
+use muster_core::types::Phase;
 
 use crate::advice::Words;
 use crate::control::Control;
@@ -36,16 +36,16 @@ impl World {
         if machine.agent || !machine.up || machine.paused.is_some() {
             return;
         }
-        let why = if machine.disk.damaged {
-            Some(Rule::LedgerUnreadable)
+        let standstill = if machine.disk.damaged {
+            Some(Standstill::LedgerDamaged)
         } else {
-            (machine.writes != Writes::Succeed).then_some(Rule::LedgerUnwritable)
+            (machine.writes != Writes::Succeed).then_some(Standstill::LedgerUnwritable)
         };
-        if let Some(why) = why {
+        if let Some(standstill) = standstill {
             // The agent cannot run without its ledger. It retries automatically.
             machine.agent_again = Some(now + Duration::from_secs(2));
             machine.phase = Some(Phase::Parked);
-            machine.why = vec![Why::new(why, "", "")];
+            machine.why = vec![standstill.why("")];
             return;
         }
         machine.agent_again = None;

@@ -19,6 +19,7 @@ mod gossip_mode;
 pub mod guard;
 pub mod heal;
 mod join;
+mod k3s_file_fault;
 mod late_disk;
 mod leaves;
 mod member;
@@ -37,7 +38,9 @@ pub mod requests;
 mod retired;
 mod rules;
 mod settled;
+pub mod shortcoming;
 mod since;
+pub mod standstill;
 pub mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -51,6 +54,7 @@ pub use database::{bar, cluster_of, complete as complete_by_database};
 pub use fault::Fault;
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
+pub use k3s_file_fault::K3sFileFault;
 pub use observed::{
     AddressSeen, AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts,
     Observed, SourceSeen, UnitSeen, Watch,
@@ -60,6 +64,7 @@ pub use plan::{Act, BackupStep, K3sWanted, Plan, RepairCause, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub use report::{Outcome, Report};
 pub use since::Since;
+pub use standstill::Standstill;
 
 use founding::{annul, trust};
 use plan::{WAITING_TICK, waits};

@@ -11,6 +11,7 @@ use crate::config::revisions::{Progress, Revision, RevisionClaim, Revisions, Sta
 use crate::decide::Observed;
 use crate::decide::heal::revision::{self, RevisionSeen, RevisionTrial};
 use crate::ledger::Data;
+use crate::status::StatusRevision;
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -74,6 +75,10 @@ impl RevisionKeeper {
         self.claim.stamp = copy.as_ref().map(|copy| copy.stamp.clone());
         (self.claim.refuses, self.claim.progress) = (None, Progress::Receiving);
         (self.stored, self.refused_at, self.placed_at) = (copy, None, None);
+    }
+
+    pub fn last_change(&self) -> Option<StatusRevision> {
+        self.stored.as_ref()?.history.last().map(StatusRevision::of)
     }
 
     pub fn seen(&self) -> RevisionSeen {

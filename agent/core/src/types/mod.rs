@@ -35,7 +35,7 @@ pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
 pub use known::{Known, Missing, Unread, brief};
 pub use lock::lock;
 pub use member::{MemberSeen, NodeReady};
-pub use names::{MAX_NAMED_NODES, counted, listed};
+pub use names::{MAX_NAMED_NODES, counted, listed, mebibytes, span, yes_or_no};
 pub use pause::Pause;
 pub use phase::Phase;
 pub use plain::{plain, plain_with_places};

@@ -1,4 +1,4 @@
-//! Lists and counts in a sentence.
+//! Lists, counts, sizes and times in a sentence.
 
 /// The most nodes that a sentence names. It counts the others.
 pub const MAX_NAMED_NODES: usize = 5;
@@ -15,4 +15,29 @@ pub fn listed(all: &[&str]) -> String {
 /// `1 server`, `3 servers`.
 pub fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// `192 MiB`.
+pub fn mebibytes(bytes: u64) -> String {
+    format!("{} MiB", bytes.div_ceil(1 << 20))
+}
+
+/// `yes`, `no`, or the word for an unknown fact.
+pub fn yes_or_no(fact: Option<bool>, unknown: &'static str) -> &'static str {
+    fact.map_or(unknown, |fact| if fact { "yes" } else { "no" })
+}
+
+/// A time for people: two units at most.
+pub fn span(seconds: u64) -> String {
+    let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
+    let two = |big: u64, unit: &str, small: u64, of: &str| match small {
+        0 => format!("{big} {unit}"),
+        _ => format!("{big} {unit} {small} {of}"),
+    };
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..3_600 => two(minutes, "min", seconds % 60, "s"),
+        3_600..172_800 => two(hours, "h", minutes % 60, "min"),
+        _ => format!("{days} days"),
+    }
 }

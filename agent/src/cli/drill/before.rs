@@ -3,12 +3,11 @@
 use super::{Drill, DrillCommand};
 use crate::cli::status::cluster::ClusterHealth;
 use crate::decide::heal::Off;
+use crate::decide::heal::admission::own::{address_drill, drill_place};
 use crate::decide::heal::admission::requirements::{DrillHealth, DrillOutage};
 use crate::drill::shortfall;
-use crate::gossip::Role;
 use crate::report::Status;
 use crate::report::findings::FixedBy;
-use crate::types::Phase;
 
 /// Why the cluster is not healthy enough for a drill.
 pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {
@@ -68,31 +67,15 @@ impl Drill<'_> {
 
     /// Why this drill cannot run here.
     pub(super) fn unfit(&self, command: &DrillCommand, status: &Status) -> Option<String> {
-        let node = &status.node;
         let voters = status.k3s.voters.len();
         if matches!(command, DrillCommand::Restore { .. } | DrillCommand::Last) {
             return None;
         }
-        if node.role != Role::Server || status.phase != Phase::Serving {
-            return Some(format!("{} is not a running server: run this on one of the servers.", node.name));
+        if let Some(refusal) = drill_place(status) {
+            return Some(refusal);
         }
         if let DrillCommand::Balancer { .. } = command {
-            let Some(floating) = &status.floating_address else {
-                return Some(match self.settings.api_addresses.first() {
-                    Some(address) => format!(
-                        "{address} is not Muster's: it belongs to another balancer, which Muster cannot \
-                         move. To see whether it leaves out a server that is down: muster drill server"
-                    ),
-                    None => "There is no floating address: api.floating-address is not set. Each client uses the address of a server."
-                        .to_owned(),
-                });
-            };
-            return match &floating.holder {
-                _ if voters < 2 => Some("There is no other server that could take the address.".to_owned()),
-                Some(holder) if *holder == node.name => None,
-                Some(holder) => Some(format!("{holder} holds {}: run this there.", floating.address)),
-                None => Some(format!("Nobody is known to hold {} now.", floating.address)),
-            };
+            return address_drill(status, self.settings.api_addresses.first());
         }
         let (off, seconds) = match *command {
             DrillCommand::Server { seconds, .. } => (Off::K3s, seconds),

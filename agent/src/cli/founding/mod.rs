@@ -9,8 +9,8 @@ use anyhow::{Context, bail};
 use super::{DONE, FAILED, Invocation, print_json, record, status};
 use crate::decide::AnnulRequest;
 use crate::decide::founding::annul::Objectors;
+use crate::decide::heal::admission::own;
 use crate::engine::requests;
-use crate::ledger::{Data, Record};
 use crate::types::Rule;
 
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -73,7 +73,11 @@ pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes:
         None => println!("Era {}: no certificate is known here.", record.era),
     }
     let destroyed: BTreeSet<String> = destroyed.into_iter().collect();
-    let against = against(ctx, &record, &destroyed)?;
+    let status = ctx.status();
+    let against = match own::annulment(&record, status.as_ref().ok().and_then(status::current), &destroyed) {
+        Ok(against) => against,
+        Err(refusal) => return status.context(refusal).and_then(|_| bail!(refusal)),
+    };
     if let Some(against) = against.as_ref().filter(|against| !against.is_nobody()) {
         println!("Refused: {against}.");
         println!(
@@ -131,27 +135,4 @@ fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> 
     }
     steps.push(format!("Only if the disks of all its servers are destroyed, run: {command}"));
     steps
-}
-
-/// The objectors that the agent reports, without those declared destroyed. `None` for an older agent, which
-/// judges only when it gets the request.
-fn against(
-    ctx: &Invocation,
-    record: &Record,
-    destroyed: &BTreeSet<String>,
-) -> anyhow::Result<Option<Objectors>> {
-    // This machine's own ledger can be checked without the agent.
-    let in_use = matches!(record.data, Data::Member { .. }) && record.served;
-    if in_use || matches!(record.data, Data::Recovering { .. }) {
-        return Ok(Some(Objectors { own: true, ..Objectors::default() }));
-    }
-    let start = "nobody can tell who holds the cluster's data; nothing was changed. Start Muster first: systemctl start muster";
-    let status = ctx.status().context(start)?;
-    if status::is_old(&status) {
-        bail!("Muster's service does not run, so {start}");
-    }
-    Ok(status.against.map(|mut against| {
-        against.annulment.silent.retain(|name| !destroyed.contains(name));
-        against.annulment
-    }))
 }

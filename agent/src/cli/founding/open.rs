@@ -4,8 +4,9 @@ use anyhow::bail;
 
 use crate::cli::backup::store;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
-use crate::config::{FoundingMode, Settings};
+use crate::config::Settings;
 use crate::database::{self, Keys};
+use crate::decide::heal::admission::own;
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
 use crate::founding::{NewestBackup, Permission};
@@ -39,25 +40,8 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool) -> anyhow::Result<
     if reason.trim().is_empty() {
         bail!("--reason is empty. Say why, such as --reason \"all old servers were deleted\"");
     }
-    if let Some(certificate) = &record.certificate {
-        println!(
-            "This machine knows a cluster, which {} at {} created, and joins that one. Nothing was changed.",
-            certificate.founder_name, certificate.founder_address
-        );
-        println!("If that cluster was never fully created, see muster founding annul.");
-        return Ok(FAILED);
-    }
     let loaded = ctx.settings()?;
-    if loaded.founding == FoundingMode::Never {
-        bail!(
-            "this machine has founding = \"never\" and would not take part: set founding = \"auto\" first, and restart muster"
-        );
-    }
-    if loaded.token.cluster().is_none() {
-        bail!(
-            "this machine has a worker token, which creates no cluster. Run this on a machine with the cluster token"
-        );
-    }
+    own::opening(&record, &loaded).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
     let closed = Permission::of(loaded.founds, &today(), false, &backups(&loaded)?).why();
     let founder = founder_in_database(&loaded)?;

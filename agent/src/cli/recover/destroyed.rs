@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 use super::RecoverArgs;
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
@@ -17,7 +17,7 @@ use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
 use crate::types::{Known, Rule};
 
 /// Returns `None` if this machine reaches no API with a quorum.
-pub(super) fn say(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
+pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     let (http, runtime) = (Http::new(), runtime()?);
     let Some(api) = runtime.block_on(ready_api(ctx, &http)) else { return Ok(None) };
     if !runtime.block_on(declare(ctx, args, &api))? {
@@ -63,7 +63,7 @@ pub(crate) async fn ready_api<'a>(ctx: &Invocation, http: &'a Http) -> Option<Ku
 
 /// Marks the Nodes as destroyed. False if `--yes` is missing.
 async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
-    let peers = ctx.status().map(|status| status.peers).unwrap_or_default();
+    let peers = ctx.status().context("it is unknown which machines answer. Nothing was changed")?.peers;
     let mut nodes = Vec::new();
     for name in &args.destroyed {
         let live = peers.iter().any(|peer| peer.live && peer.name == *name);
@@ -96,8 +96,8 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         return Ok(false);
     }
     for node in &nodes {
-        let word = serde_json::json!({ "metadata": { "labels": { DESTROYED: "true" } } });
-        api.merge_node(&node.name, word, Some(&node.uid)).await?;
+        let label = serde_json::json!({ "metadata": { "labels": { DESTROYED: "true" } } });
+        api.merge_node(&node.name, label, Some(&node.uid)).await?;
     }
     Ok(true)
 }

@@ -17,6 +17,7 @@ use super::rollout::ask_agent;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::decide::heal::admission::Operation;
+use crate::decide::heal::admission::own::{RecoverySource, keeps_cluster};
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -26,7 +27,7 @@ use crate::gossip::Role;
 use crate::k3s::data::reset::wal;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::{K3sRole, Paths};
-use crate::ledger::{Data, Record};
+use crate::ledger::Record;
 use crate::report::{Status, StatusPeer, listed, yes_or_no};
 use crate::types::recovery::number;
 use crate::types::{Known, Phase, Rule};
@@ -34,8 +35,6 @@ use crate::types::{Known, Phase, Rule};
 /// How long `muster fold` waits for the machine that stays, and how often it checks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Reasons that indicate a second cluster.
-const DISPUTES: [Rule; 3] = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
 
 #[derive(clap::Args)]
 pub(super) struct RecoverArgs {
@@ -67,7 +66,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if !args.destroyed.is_empty()
         && args.survivor.is_none()
         && !args.may_return
-        && let Some(code) = destroyed::say(ctx, &args)?
+        && let Some(code) = destroyed::free_pods(ctx, &args)?
     {
         return Ok(code);
     }
@@ -79,42 +78,27 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     let record = record(&state_dir)?;
     let status = ctx.status()?;
     status::warn_if_old(&status);
-    let Some(certificate) = &record.certificate else {
-        if let Some(backup) = &args.from {
-            return restore::all_lost(ctx, backup, &args, &record);
-        }
-        bail!(
-            "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
-             cluster from its backups: muster recover --from latest"
-        )
-    };
-    match &record.data {
-        Data::Recovering { number, .. } => {
+    match RecoverySource::of(&record, &status, args.from.as_deref()).map_err(anyhow::Error::msg)? {
+        RecoverySource::UnderWay(number) => {
             println!("Recovery {number} is under way on this machine: muster why");
             return Ok(DONE);
         }
-        Data::Member { role: Role::Server, .. } => {}
-        // New machines that learned of the lost cluster from its agents have none of its data.
-        Data::None | Data::Joining { .. } if args.from.is_some() && !serves(&status) => {
-            return restore::all_lost(ctx, args.from.as_deref().unwrap_or("latest"), &args, &record);
+        RecoverySource::Store(backup) => return restore::all_lost(ctx, backup, &args, &record),
+        RecoverySource::Backup(backup) => {
+            ask_agent(&status, Operation::Recover)?;
+            return restore::living(ctx, backup, &args, &record, &status);
         }
-        _ => bail!(
-            "this machine has no data of a server of the cluster. Nothing was changed. {}",
-            elsewhere(&status)
-        ),
+        RecoverySource::OwnData => {}
     }
-    let paths = ctx.local_k3s().0;
-    if let Some(backup) = &args.from {
-        ask_agent(&status, Operation::Recover)?;
-        return restore::living(ctx, backup, &args, &record, &status);
+    if let Some(certificate) = &record.certificate {
+        paragraph!(
+            "Cluster {}, created by {}; recoveries so far: {}.",
+            certificate.cluster_id.short(),
+            certificate.founder_name,
+            number(record.recovery.as_ref())
+        );
     }
-    paragraph!(
-        "Cluster {}, created by {}; recoveries so far: {}.",
-        certificate.cluster_id.short(),
-        certificate.founder_name,
-        number(record.recovery.as_ref())
-    );
-    evidence(&record, &status, &paths);
+    evidence(&record, &status, &ctx.local_k3s().0);
     survive(ctx, &args, &record, status)
 }
 
@@ -127,7 +111,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
         bail!("--destroyed {stranger}: the voters are {}", names(voters));
     }
     let outlook = status.against.as_ref().and_then(|against| against.recovery.clone());
-    if status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&DISPUTES)) {
+    if keeps_cluster(&status) {
         paragraph!(
             "\nAnother cluster claims to be this one: see muster why. The cluster that serves here stays as \
              it is, and earlier recoveries are void. No data is moved, here or elsewhere."
@@ -210,22 +194,6 @@ fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
     let waits =
         reported(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
     Progress { steps: Step::sequence(&STEPS, step, &note), notes: waits.into_iter().collect(), ending }
-}
-
-/// The advice for a machine that has nothing to recover.
-fn elsewhere(status: &Status) -> String {
-    let servers = status.peers.iter().filter(|peer| peer.role == Role::Server);
-    let names: BTreeSet<&str> = servers.map(|peer| peer.name.as_str()).collect();
-    if names.is_empty() {
-        return "No server is known here. With a backup: muster recover --from latest. Without one: muster founding annul".to_owned();
-    }
-    let names: Vec<&str> = names.into_iter().collect();
-    format!("Run this on the server whose data you want to keep: {}", names.join(" or "))
-}
-
-/// Whether a server of the cluster is live and a voter.
-fn serves(status: &Status) -> bool {
-    status.peers.iter().any(|peer| peer.live && peer.role == Role::Server && peer.voter == Some(true))
 }
 
 /// The full command that carries out the plan shown.

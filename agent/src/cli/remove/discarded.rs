@@ -5,13 +5,13 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
+use crate::decide::heal::admission::own;
 use crate::decide::heal::admission::wipe::admit_deletion;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
-use crate::gossip::Role;
 use crate::report::Status;
 use crate::report::discarded::{DiscardedDir, list, words};
-use crate::types::{Known, Phase};
+use crate::types::Known;
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiscardedArgs {
@@ -90,8 +90,7 @@ fn serves(status: &Status) -> Known<bool> {
     if status::age(status).abs() > status::OLD {
         return Known::unknown("a current status", "Muster's service does not run");
     }
-    let votes = status.node.role != Role::Server || status.k3s.voter == Some(true);
-    Known::Yes(status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes)
+    Known::Yes(own::serves(status))
 }
 
 /// The first file system that is mounted at or below a path, by the list of the kernel.

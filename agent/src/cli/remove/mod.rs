@@ -10,8 +10,6 @@ pub(super) mod leave;
 pub(super) mod reset;
 pub(super) mod wipe_check;
 
-use std::net::IpAddr;
-
 use anyhow::{anyhow, bail};
 use serde_json::json;
 
@@ -20,7 +18,7 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::removal::{self, Removal, Removed, SilentNode};
+use crate::decide::heal::admission::removal::{self, Removal, SilentNode, machine};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
@@ -46,7 +44,7 @@ pub(super) struct RemoveArgs {
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
     let ServingServer { status, record, .. } = ServingServer::here(ctx, "muster remove")?;
-    let known: Vec<StatusPeer> = status.peers.iter().cloned().chain(own(&status)).collect();
+    let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
     let machine = machine(&known, &args.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     let name = machine.map_or(&*args.name, |one| &one.name);
     if machine.is_some_and(|one| one.id == status.node.id) {
@@ -125,29 +123,6 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-fn own(status: &Status) -> Option<StatusPeer> {
-    status.machines().into_iter().find(|one| one.id == status.node.id)
-}
-
-/// The machine with this name or address. Gossip may also list its silent predecessors.
-fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> anyhow::Result<Option<&'a StatusPeer>> {
-    let mut named: Vec<&StatusPeer> =
-        known.iter().filter(|one| one.name == wanted || wanted.parse() == Ok(one.address)).collect();
-    named.sort_by_key(|one| (!one.live, !one.serves(), one.silent_seconds.unwrap_or(u64::MAX)));
-    let live = || named.iter().filter(|one| one.live);
-    if live().any(|one| one.address != named[0].address) {
-        let line = |one: &&StatusPeer| {
-            format!("\n  muster remove {}    {}, {}", one.address, one.role_word(), one.state())
-        };
-        bail!(
-            "{} have the name {wanted}. Choose one by its address:{}",
-            counted(live().count(), "machine"),
-            live().map(line).collect::<String>()
-        );
-    }
-    Ok(named.first().copied())
-}
-
 /// What the cluster is like without this machine.
 fn consequence(status: &Status, name: &str) -> String {
     let machines = status.machines();
@@ -175,22 +150,10 @@ fn plan(
     node: &NodeInfo,
 ) -> anyhow::Result<Removal> {
     let name = &node.name;
-    let has_node = |address: IpAddr| node.addresses.contains(&address.to_string());
-    let is_taken = status.node.address.is_some_and(has_node)
-        || status.peers.iter().any(|peer| peer.name == *name && has_node(peer.address));
-    let machine = machine.map(|one| Removed {
-        id: &one.id,
-        address: one.address,
-        live: one.live,
-        phase: one.phase,
-        has_left: one.has_left(),
-        is_leaving: one.why == Rule::Leaving,
-        takes_order: !one.ignores_remove && one.version.is_some(),
-    });
     let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
     let is_voter = status.k3s.voters.contains_key(name);
     let silent = SilentNode { name, ready: &node.ready, is_voter, holds_volumes };
-    removal::plan(machine, silent, &node.addresses, is_taken, record).map_err(anyhow::Error::msg)
+    removal::plan(status, machine, silent, &node.addresses, record).map_err(anyhow::Error::msg)
 }
 
 fn progress(status: &Status, name: &str, identity: &str) -> Progress {
@@ -240,14 +203,14 @@ mod tests {
     }
 
     fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
-        super::plan(status, &Record::new("lab"), machine(&status.peers, &node.name)?, node)
+        super::plan(status, &Record::new("lab"), machine(&status.peers, &node.name).unwrap(), node)
     }
 
     #[test]
     fn of_two_machines_with_one_name_only_an_address_chooses() {
         let mut status = cluster();
         status.peers.push(StatusPeer { name: "node2".into(), ..peer("node9", "undecided") });
-        let message = machine(&status.peers, "node2").unwrap_err().to_string();
+        let message = machine(&status.peers, "node2").unwrap_err();
         assert!(
             message.contains("muster remove 10.0.0.2    server")
                 && message.contains("muster remove 10.0.0.9"),

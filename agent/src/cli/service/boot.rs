@@ -11,9 +11,10 @@ use anyhow::{Context, bail, ensure};
 
 use super::parked::{Parking, ready_and_alive};
 use crate::config::{Flags, ToFetch, to_fetch};
+use crate::decide::Standstill;
 use crate::edge::{fs, http};
 use crate::engine::report::metrics::Metrics;
-use crate::types::{Rule, Why};
+use crate::types::Why;
 
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -53,11 +54,7 @@ pub(crate) async fn fetched(flags: &Flags) {
 
 fn why(wanted: &ToFetch, cause: &anyhow::Error) -> Why {
     let what = if wanted.secret { "muster.token-url" } else { "muster.config-url" };
-    Why::new(
-        Rule::BootUrlUnfetched,
-        format!("{what}={} on the kernel's command line: {cause:#}", wanted.url),
-        "have the boot server answer there; Muster asks again by itself, and needs it once a boot",
-    )
+    Standstill::BootUrlUnfetched.why(format!("{what}={} on the kernel's command line: {cause:#}", wanted.url))
 }
 
 /// Tries once, and returns whether anything was fetched. The error never quotes the content.

@@ -40,6 +40,7 @@ impl<'a> Parking<'a> {
         let host =
             nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let mut status = stuck(self.cluster, self.name.unwrap_or(&host), vec![why], clock::wall_seconds());
+        status.commit = crate::COMMIT.map(str::to_owned);
         status.since_seconds = now.saturating_sub(*self.since.get_or_insert(now)).as_secs_f64();
         status.notes.extend(metrics.why());
         crate::report::file::write_status(&crate::report::file::status_path(self.run_dir), &status);

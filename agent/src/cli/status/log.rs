@@ -13,9 +13,10 @@ use crate::edge::clock;
 use crate::edge::fs;
 use crate::edge::fs::lines;
 use crate::report::Status;
+use crate::report::StatusEvent;
 use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
 use crate::report::decisions::{Kind, files};
-use crate::report::history::StatusEvent;
+use crate::report::history::event_lines;
 use crate::types::brief;
 use crate::types::columns;
 
@@ -116,7 +117,7 @@ impl ShownDecision {
             Form::Sentences => {
                 let is_plain = kind == Kind::Cluster.word();
                 let text = if is_plain { detail.clone() } else { format!("{subject}, {rule}: {detail}") };
-                print!("{}", StatusEvent { unix: self.unix, text }.lines("", screen::width()));
+                print!("{}", event_lines(&StatusEvent { unix: self.unix, text }, "", screen::width()));
             }
         }
     }

@@ -96,6 +96,11 @@ pub(super) fn is_old(status: &Status) -> bool {
     age(status) > OLD
 }
 
+/// The status, unless the service has stopped writing it.
+pub(super) fn current(status: &Status) -> Option<&Status> {
+    (!is_old(status)).then_some(status)
+}
+
 pub(super) fn why(ctx: &Invocation) -> anyhow::Result<u8> {
     let status = ctx.status()?;
     if ctx.json {

@@ -22,6 +22,7 @@ use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
 use crate::decide::heal::LeaveRequest;
+use crate::decide::heal::admission::own::Exit;
 use crate::decide::heal::admission::wipe::Wipe;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::systemd::{self, Init};
@@ -32,8 +33,7 @@ use crate::host::{self, LocalMachine, StepReport, Tree};
 use crate::k3s::service::leftovers;
 use crate::k3s::{PACKAGED, Paths};
 use crate::ledger::{self, Data};
-use crate::report::Status;
-use crate::types::{Known, Phase};
+use crate::types::Known;
 
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
@@ -64,29 +64,6 @@ struct Uninstall {
     check: WipeCheck,
 }
 
-/// How this machine gets out of its cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Exit {
-    /// It is in no cluster, or that cluster is given up.
-    None,
-    /// Muster leaves. It is started for that, if it is only stopped.
-    Leave,
-    /// Muster is parked or disabled, so the machine just disappears.
-    Stop,
-}
-
-impl Exit {
-    /// A missing or old status shows only that Muster does not run.
-    fn of(is_member: bool, status: Option<&Status>, is_enabled: bool) -> Self {
-        match status.filter(|status| !status::is_old(status)) {
-            Some(status) if status.phase != Phase::Parked && status.certificate.is_some() => Self::Leave,
-            _ if !is_member => Self::None,
-            None if is_enabled => Self::Leave,
-            Some(_) | None => Self::Stop,
-        }
-    }
-}
-
 pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
     require_root("muster uninstall changes this machine")?;
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
@@ -95,7 +72,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     let record = ledger::peek(&paths.state_dir);
     let role = record.as_ref().ok().and_then(|record| record.as_ref()?.role());
     let is_enabled = runtime.block_on(init.state("muster")).into_result()?.is_some_and(|unit| unit.enabled);
-    let exit = Exit::of(role.is_some() || record.is_err(), status.as_ref(), is_enabled);
+    let exit =
+        Exit::of(role.is_some() || record.is_err(), status.as_ref().and_then(status::current), is_enabled);
     let has_data = matches!(record, Ok(Some(record)) if record.data != Data::None);
     let plan = Uninstall {
         args,
@@ -290,15 +268,16 @@ fn delete(files: &[PathBuf]) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Phase;
 
     #[test]
     fn a_member_leaves_first_although_its_status_is_missing_or_old() {
         let mut status = crate::report::testing::cluster();
         assert_eq!(Exit::of(true, None, true), Exit::Leave);
-        assert_eq!(Exit::of(true, Some(&status), true), Exit::Leave);
+        assert_eq!(Exit::of(true, status::current(&status), true), Exit::Leave);
         assert_eq!(Exit::of(true, None, false), Exit::Stop, "an interrupted uninstall has disabled Muster");
         assert_eq!(Exit::of(false, None, true), Exit::None);
         (status.written_unix, status.phase) = (crate::edge::clock::wall_seconds(), Phase::Parked);
-        assert_eq!(Exit::of(true, Some(&status), true), Exit::Stop);
+        assert_eq!(Exit::of(true, status::current(&status), true), Exit::Stop);
     }
 }

@@ -9,7 +9,7 @@ use crate::cli::{DONE, Invocation};
 use crate::decide::heal::admission::machines::{cancel_k3s, cancel_muster};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::progress;
-use crate::report::{Status, StatusPeer};
+use crate::report::Status;
 use crate::types::{MusterProgress, Upgrade};
 
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -41,11 +41,11 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 fn of_k3s(status: &Status, wanted: Option<&Upgrade>, named: Option<&str>) -> Result<Option<Upgrade>, String> {
-    cancel_k3s(&Vec::from_iter(awaited_machines(status).iter().map(StatusPeer::facts)), wanted, named)
+    cancel_k3s(&awaited_machines(status), wanted, named)
 }
 
 fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<MusterProgress>, String> {
-    cancel_muster(&Vec::from_iter(awaited_machines(status).iter().map(StatusPeer::facts)), own)
+    cancel_muster(&awaited_machines(status), own)
 }
 
 #[cfg(test)]

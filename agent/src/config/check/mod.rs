@@ -32,7 +32,7 @@ use crate::gossip::WantedRole;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
-use crate::profile::{nearest_row, row};
+use crate::profile::row;
 use crate::types::Secret;
 use crate::types::labels::{self, WantedLabels};
 
@@ -485,7 +485,7 @@ impl<'a> Checker<'a> {
 
 /// Suggests the row for a misspelt name. A name that resembles none may belong to another version.
 fn misspelt_row(name: &str) -> Option<String> {
-    let near = nearest_row(name);
+    let near = words::nearest_row(name);
     let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);
     (near != name && row(name).is_none() && close)
         .then(|| format!("there is no such row. Did you mean \"{near}\"?"))

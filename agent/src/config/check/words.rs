@@ -3,6 +3,7 @@
 use anyhow::bail;
 
 use crate::config::keys::Key;
+use crate::profile::{ROWS, Row};
 
 /// Accepts only one of the key's keywords.
 pub(crate) fn keyword(key: Key, text: &str) -> anyhow::Result<String> {
@@ -69,6 +70,12 @@ pub(crate) fn is_variable(secret: &str) -> bool {
     within("${", "}") || within("{{", "}}") || within("<", ">") || within("$", "") && is_unreplaced(secret)
 }
 
+/// The row whose name is nearest to a text, as a suggestion for a misspelt `host.skip` entry.
+pub(crate) fn nearest_row(text: &str) -> &'static str {
+    let near = |row: &&Row| (strsim::normalized_damerau_levenshtein(row.name, text) * 1000.0) as u32;
+    ROWS.iter().max_by_key(near).map_or("", |row| row.name)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::keys::{Value, ValueKind};
@@ -92,6 +99,12 @@ mod tests {
         let plain = |word: &str| word.bytes().all(|byte| byte.is_ascii_lowercase() || b"-_".contains(&byte));
         let words: Vec<String> = list.split(", ").map(str::to_owned).collect();
         if words.iter().all(|word| plain(word)) { words } else { Vec::new() }
+    }
+
+    #[test]
+    fn a_misspelt_row_gets_the_nearest_one() {
+        assert_eq!(nearest_row("swapp"), "swap");
+        assert_eq!(nearest_row("module.br-netfilter"), "module.br_netfilter");
     }
 
     #[test]

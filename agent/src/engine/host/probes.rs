@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
 use super::{HOST_SLOW_INTERVAL, warn};
 use crate::config::{Limits, Settings};
+use crate::decide::shortcoming::{latency, offset};
 use crate::decide::{ClosedPort, Fault};
 use crate::edge::clock::{self, Discipline};
 use crate::engine::tasks::{Output, Sensor};
@@ -134,7 +135,9 @@ impl Sensor for ClockSensor {
         if self.interval.is_zero() {
             tracing::info!(clock = ?seen, "clock asked");
         }
-        let is_wrong = seen.yes().is_some_and(|clock| host::offset(*clock, &self.limits).is_err());
+        let is_wrong = seen
+            .yes()
+            .is_some_and(|clock| offset(clock.synchronised, clock.offset_micros, &self.limits).is_err());
         output.publish(Some(seen));
         let longest = if is_wrong { CLOCK_INTERVAL.0 } else { CLOCK_INTERVAL.1 };
         self.interval = (2 * self.interval).clamp(CLOCK_INTERVAL.0, longest);
@@ -179,7 +182,8 @@ impl DiskSensor {
             Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted"),
         }
         // The first measurement may have fallen into a busy boot.
-        if self.examined.measured.yes().is_some_and(|measured| host::latency(measured, &self.limits).is_err())
+        if let Known::Yes(disk) = &self.examined.measured
+            && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()
             && let measured @ Known::Yes(_) = host::measure(&self.data_dir)
         {
             self.examined.measured = measured;

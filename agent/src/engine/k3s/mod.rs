@@ -22,7 +22,7 @@ use super::upgrade::images::Images;
 use crate::config::{K3sSettings, Settings};
 use crate::decide::heal::{KeysSeen, RENEW_BEFORE, ReleaseSeen};
 use crate::decide::release::{OwnRelease, choose, requested};
-use crate::decide::{Fault, Obstacle};
+use crate::decide::{Fault, K3sFileFault, Obstacle};
 use crate::edge::http::Http;
 use crate::edge::net::netif;
 use crate::edge::systemd::Init;
@@ -346,7 +346,8 @@ impl K3s {
 
     /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
-        let beside = self.facts().and_then(|facts| facts.intruder).map(foreign_service::why_beside);
+        let beside = self.facts().and_then(|facts| facts.intruder);
+        let beside = beside.map(|role| K3sFileFault::ServiceOfOtherRole(role).why());
         beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 

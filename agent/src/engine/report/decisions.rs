@@ -13,8 +13,8 @@ use crate::engine::Report;
 use crate::report::decisions::chain::Entry;
 use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
-use crate::report::history::{History, SHOWN, StatusEvent};
-use crate::report::{Status, StatusDecisions};
+use crate::report::history::{History, SHOWN, event_of};
+use crate::report::{Status, StatusDecisions, StatusEvent};
 use crate::types::{Why, chain};
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ pub(crate) struct Decisions {
     /// Decisions that were not written since the last one that was.
     missed: u64,
     lost: u64,
-    by_kind: BTreeMap<Kind, u64>,
+    by_kind: BTreeMap<String, u64>,
     /// The last verdict on each server.
     verdicts: BTreeMap<String, Verdict>,
     history: History,
@@ -46,7 +46,7 @@ impl Decisions {
 
     /// Writes a decision, and syncs it where its kind requires that. False when it may not be on the disk.
     pub(crate) fn note(&mut self, decision: &Decision) -> bool {
-        *self.by_kind.entry(decision.kind).or_default() += 1;
+        *self.by_kind.entry(decision.kind.word().to_owned()).or_default() += 1;
         match self.try_note(decision) {
             Ok(()) => {
                 if self.failing.take().is_some() {
@@ -133,7 +133,7 @@ impl Decisions {
     pub(crate) fn note_events(&mut self, now: Duration, status: &mut Status) {
         let mut events = self.events.take().unwrap_or_else(|| {
             let logged = self.log.as_ref().and_then(|log| log.last_events(SHOWN).ok());
-            logged.iter().flatten().rev().map(StatusEvent::of).collect()
+            logged.iter().flatten().rev().map(event_of).collect()
         });
         for decision in self.history.observe(now, status) {
             self.note(&decision);
@@ -192,7 +192,7 @@ mod tests {
         let rules: Vec<_> = ["log-gap", "three"].iter().map(|rule| text.contains(rule)).collect();
         assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
         let status = decisions.status();
-        assert_eq!((status.last, status.lost, status.by_kind[&Kind::Remedy]), (2, 2, 3));
+        assert_eq!((status.last, status.lost, status.by_kind["remedy"]), (2, 2, 3));
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         assert!(!decisions.note(&Decision::new(Kind::Phase, "n", "serving", "x")));
         assert_eq!(
             decisions.status(),
-            StatusDecisions { lost: 1, by_kind: [(Kind::Phase, 1)].into(), ..Default::default() }
+            StatusDecisions { lost: 1, by_kind: [("phase".to_owned(), 1)].into(), ..Default::default() }
         );
     }
 }

@@ -16,9 +16,9 @@ use crate::engine::Real;
 use crate::engine::{Outcome, Report};
 use crate::gossip::{RefusalClaim, Role};
 use crate::ledger::{Data, Record};
-use crate::report::discarded::{self, Discarded, DiscardedDir};
+use crate::report::discarded::{self, DiscardedDir};
 use crate::report::file::{status_path, write_status};
-use crate::report::{Status, Timeline, status};
+use crate::report::{Discarded, Status, Timeline, status};
 use crate::types::{Phase, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
@@ -207,10 +207,12 @@ impl Real {
         let shows_address = report.plan.role == Role::Server || self.settings.balances;
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
         let mut status = Status {
+            commit: crate::COMMIT.map(str::to_owned),
             written_unix: clock::wall_seconds(),
             floating_address: self.floating.status(now, name).filter(|_| shows_address),
             vitals: self.vitals(now),
             backup: self.backups.status(seen, self.claim.as_ref()),
+            revision: self.k3s.revisions.keeper.last_change(),
             refusal: self.reporter.refusal.clone(),
             notes: notes.chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),

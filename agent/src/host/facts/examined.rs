@@ -6,6 +6,7 @@ use x509_parser::pem::Pem;
 
 use super::super::Measured;
 use crate::config::Limits;
+use crate::decide::shortcoming::{free_space, latency, offset};
 use crate::edge::clock::Discipline;
 use crate::edge::net::path::PathMtu;
 use crate::types::{Known, Why};
@@ -87,27 +88,14 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
     Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }
 
-/// The measured value in words, or how it misses its limit and the advice.
-pub(in crate::host) type WithinLimit = Result<String, (String, &'static str)>;
-
 /// The limits that a machine misses: row, measured value, and what to do. An unknown value misses no limit.
 pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
-    let mut all = Vec::new();
-    let mut put = |row: &str, judged: WithinLimit| {
-        if let Err((detail, next)) = judged {
-            all.push(Why::named(format!("host.{row}"), detail, next));
-        }
-    };
-    if let Known::Yes(measured) = &examined.measured {
-        put("disk.latency", latency(measured, limits));
-    }
-    if let Known::Yes(free) = &examined.disk_free_mib {
-        put("disk.free", free_space(*free, &examined.largest, limits));
-    }
-    if let Known::Yes(clock) = &examined.clock {
-        put("time.offset", offset(*clock, limits));
-    }
-    all
+    let judged = [
+        examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
+        examined.disk_free_mib.yes().map(|free| free_space(*free, &examined.largest, limits)),
+        examined.clock.yes().map(|clock| offset(clock.synchronised, clock.offset_micros, limits)),
+    ];
+    judged.into_iter().flatten().filter_map(Result::err).collect()
 }
 
 /// The class in the claim. It comes from the measurements. A machine that misses a limit has the lowest one,
@@ -115,50 +103,6 @@ pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
 pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
     let class = super::super::class(examined.measured.yes()?);
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
-}
-
-pub(crate) fn latency(measured: &Measured, limits: &Limits) -> WithinLimit {
-    let micros = measured.fdatasync_p99_micros;
-    let seen = format!(
-        "P99 of fdatasync {}.{} ms over {} writes",
-        micros / 1_000,
-        micros % 1_000 / 100,
-        measured.writes
-    );
-    if micros <= limits.max_fsync_ms.saturating_mul(1_000) {
-        return Ok(seen);
-    }
-    Err((
-        format!("{seen}, limit {} ms", limits.max_fsync_ms),
-        "move k3s's data to a faster disk; until then machines within the limits become servers first",
-    ))
-}
-
-pub(in crate::host) fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinLimit {
-    if free_mib >= limits.min_disk_free_mib {
-        return Ok(format!("{free_mib} MiB free"));
-    }
-    let most =
-        if largest.is_empty() { String::new() } else { format!("; most is in {}", largest.join(", ")) };
-    Err((
-        format!("{free_mib} MiB free where k3s's data lie, wanted {}{most}", limits.min_disk_free_mib),
-        "free some space, or use a larger disk; until then machines within the limits become servers first",
-    ))
-}
-
-pub(crate) fn offset(clock: Discipline, limits: &Limits) -> WithinLimit {
-    if !clock.synchronised {
-        // The offset is unknown: see time.sync.
-        return Ok("not synchronised, so no offset is known".to_owned());
-    }
-    let millis = clock.offset_micros / 1_000;
-    if millis <= limits.max_clock_offset_ms {
-        return Ok(format!("{millis} ms from its time source"));
-    }
-    Err((
-        format!("{millis} ms from its time source, limit {}", limits.max_clock_offset_ms),
-        "wait until it has settled, or set the clock; until then machines within the limits become servers first",
-    ))
 }
 
 #[cfg(test)]

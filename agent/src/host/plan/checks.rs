@@ -6,10 +6,9 @@ use std::path::Path;
 use super::{
     AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, networks, runtime,
 };
+use crate::decide::standstill::{ADD_A_ROUTE, NAME_THE_NODE, unfit_name};
 use crate::host::facts::network::reaches_pods;
-use crate::host::{
-    ADD_A_ROUTE, Cgroups, FileFacts, HostFacts, Listener, LiveFacts, NAME_THE_NODE, unfit_name,
-};
+use crate::host::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
 use crate::profile::{Check, Protocol};
 use crate::types::{Known, Rule};
 

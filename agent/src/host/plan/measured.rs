@@ -1,8 +1,7 @@
-//! Rows that need more than files: measurements, peers, certificates, the configuration. They are judged only
-//! after these checks.
+//! Judges the host's measurements, its paths to peers, k3s's certificates and the configuration.
 
 use super::{HostVerdict, HostWanted, RowResult};
-use crate::host::facts::examined::{WithinLimit, free_space, latency, offset};
+use crate::decide::shortcoming::{WithinLimit, free_space, latency, offset, path_mtu, synchronisation};
 use crate::host::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
 use crate::profile::Check;
 use crate::types::{Known, Why};
@@ -55,16 +54,14 @@ pub(super) fn judge(
 ) -> Option<RowResult> {
     let limits = &wanted.limits;
     Some(match check {
-        Check::DiskLatency => check_limit(&seen.measured, |measured| latency(measured, limits)),
+        Check::DiskLatency => {
+            check_limit(&seen.measured, |disk| latency(disk.fdatasync_p99_micros, disk.writes, limits))
+        }
         Check::DiskFree => check_limit(&seen.disk_free_mib, |free| free_space(*free, &seen.largest, limits)),
-        Check::TimeOffset => check_limit(&seen.clock, |clock| offset(*clock, limits)),
-        Check::TimeSync => check_limit(&seen.clock, |clock| match clock.synchronised {
-            true => Ok("the clock is synchronised".to_owned()),
-            false => Err((
-                "the clock is not synchronised with a time source".to_owned(),
-                "install or start chrony, systemd-timesyncd or another NTP client",
-            )),
-        }),
+        Check::TimeOffset => {
+            check_limit(&seen.clock, |clock| offset(clock.synchronised, clock.offset_micros, limits))
+        }
+        Check::TimeSync => check_limit(&seen.clock, |clock| synchronisation(clock.synchronised)),
         Check::Certificates => return certificates(&seen.certificates, &live.clock),
         Check::PathMtu => return paths(&seen.paths),
         Check::Peers(port) => return peers(port, &seen.peers),
@@ -76,7 +73,7 @@ fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> Row
     match seen {
         Known::Yes(value) => match judge(value) {
             Ok(detail) => RowResult::ok(detail),
-            Err((detail, next)) => RowResult::missing(detail, next),
+            Err(why) => RowResult::missing(why.detail, why.next),
         },
         Known::Absent => RowResult::ok("there is none"),
         Known::Unknown(unread) => RowResult::unknown(unread),
@@ -139,9 +136,6 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     })
 }
 
-/// IPv6 needs 1,280 bytes, and VXLAN takes 50.
-const MIN_PATH_MTU: u32 = 1_330;
-
 /// The largest packets that get to the peers. Flannel derives the packet size of pods from the interface, not
 /// from the path.
 fn paths(seen: &[PathSeen]) -> Option<RowResult> {
@@ -149,9 +143,14 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for one in seen {
         match check_path_mtu(one) {
-            None => {}
-            Some(Ok(description)) => well.push(description),
-            Some(Err(finding)) => judged.push(finding),
+            Known::Absent => {}
+            Known::Yes(Ok(description)) => well.push(description),
+            Known::Yes(Err(why)) => judged.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
+            Known::Unknown(unread) => {
+                let next = "let it answer on a closed UDP port (ICMP port unreachable), or compare the \
+                            networks by hand";
+                judged.push((HostVerdict::Unknown, format!("{}: {unread}", one.peer), next.to_owned()));
+            }
         }
     }
     let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == HostVerdict::Missing);
@@ -164,47 +163,13 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
 }
 
-/// The result for one path; none if it is unknown.
-fn check_path_mtu(
-    PathSeen { peer, mtu }: &PathSeen,
-) -> Option<Result<String, (HostVerdict, String, String)>> {
-    let (bytes, own) = match (&mtu.bytes, mtu.own) {
-        (Known::Yes(bytes), own) => (*bytes, own.unwrap_or(*bytes)),
-        (Known::Unknown(unread), _) => {
-            let next =
-                "let it answer on a closed UDP port (ICMP port unreachable), or compare the networks by hand";
-            return Some(Err((HostVerdict::Unknown, format!("{peer}: {unread}"), next.to_owned())));
-        }
-        (Known::Absent, _) => return None,
-    };
-    let next = || format!("set the mtu of the interface to {bytes} on every machine, before k3s starts");
-    let (detail, next) = if mtu.silent {
-        (
-            format!(
-                "of packets to {peer}, those of {bytes} bytes arrive and those of {own} are silently dropped: large ones of etcd and pods \
-                 never get there"
-            ),
-            format!("{}, or let ICMP's \"fragmentation needed\" through", next()),
-        )
-    } else if bytes < own {
-        (format!("the way to {peer} carries packets of {bytes} bytes, and the interface sends {own}"), next())
-    } else if bytes < MIN_PATH_MTU {
-        (
-            format!("the way to {peer} carries {bytes} bytes, which leaves pods less than IPv6 needs"),
-            format!("raise the mtu of the network to {MIN_PATH_MTU} or more"),
-        )
-    } else {
-        return Some(Ok(format!("{bytes} bytes to {peer}")));
-    };
-    Some(Err((HostVerdict::Missing, detail, next)))
+fn check_path_mtu(PathSeen { peer, mtu }: &PathSeen) -> Known<WithinLimit> {
+    mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, mtu.own.unwrap_or(bytes), mtu.silent))
 }
 
 /// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
-    match check_path_mtu(seen)? {
-        Err((HostVerdict::Missing, detail, next)) => Some(Why::named("host.peer.mtu", detail, next)),
-        _ => None,
-    }
+    check_path_mtu(seen).assume_absent("an unknown measurement misses no limit")?.err()
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use serde_json::Value;
 use super::config_file::{is_false, items, musters_keys};
 use super::own::{OperatorsFile, drop_ins};
 use crate::config::{K3sSettings, Procedure, argument_name, is_for_agents, plain_key, procedures};
+use crate::decide::K3sFileFault;
 use crate::k3s::{K3sRole, Paths};
-use crate::types::{Rule, Why};
+use crate::types::Why;
 
 /// The values of flags and arguments, by name. An empty list is k3s's default.
 pub type FlagValues = BTreeMap<String, Vec<String>>;
@@ -114,27 +115,10 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
         let wanted = effective(keys, &drop_ins, &one);
         let Some(has) = running.get(one.name()).filter(|has| **has != wanted) else { continue };
         set(keys, &one, has);
-        let shown = |values: &[String]| match values {
-            [] if one.default.is_empty() => "unset".to_owned(),
-            [] => format!("{:?}", one.default),
-            values => format!("{:?}", values.join(",")),
-        };
-        let (name, has_shown, wanted) = (one.name(), shown(has), shown(&wanted));
-        let advice =
-            format!("To change it: set k3s.allow-change = [{name:?}], restart Muster, and {}", one.steps);
         let overrides = effective(keys, &drop_ins, &one) != *has;
-        notes.push(match drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag)) {
-            Some(file) => Why::new(
-                Rule::K3sFileContradicts,
-                format!("{} changes {name} from {has_shown} to {wanted}", file.path.display()),
-                format!("undo that before k3s restarts: {}. {advice}", one.harm),
-            ),
-            None => Why::new(
-                Rule::K3sChangeHeld,
-                format!("{name} is {wanted} in the settings, and k3s keeps running with {has_shown}"),
-                format!("put the setting back: {}. {advice}", one.harm),
-            ),
-        });
+        let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag));
+        let (running, drop_in) = (has.clone(), drop_in.map(|file| file.path.clone()));
+        notes.push(K3sFileFault::ChangeHeld { procedure: one, running, wanted, drop_in }.why());
     }
     let backend = keys.remove(BACKEND).as_ref().map(text);
     settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());
@@ -149,6 +133,7 @@ mod tests {
     use super::super::own::tests::{host, write};
     use super::*;
     use crate::k3s::testing::settings;
+    use crate::types::Rule;
 
     const DROP_IN: &str = "etc/rancher/k3s/config.yaml.d/10.yaml";
 

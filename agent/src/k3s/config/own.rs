@@ -12,10 +12,11 @@ use super::render::yaml;
 use crate::config::{
     K3sSettings, is_for_agents, is_for_group, is_permanent, plain_key, refused_k3s_keys, texts, unsettled,
 };
+use crate::decide::K3sFileFault;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
-use crate::types::{Known, Rule, Why, brief};
+use crate::types::{Known, Why, brief};
 
 /// The name of the kept file, next to `config.yaml`. k3s does not read it.
 const KEPT: &str = "config.user.yaml";
@@ -29,18 +30,13 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
     notes.extend(overridden(&all, paths));
     let edited = paths.config_dir().join(EDITED);
     if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
-        let detail = format!("somebody edited {}, and Muster has undone that", paths.config().display());
-        let next = format!(
-            "move your lines from {} into [k3s.server-config] or [k3s.agent-config] of muster.toml, then delete that file",
-            edited.display()
-        );
-        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+        notes.push(K3sFileFault::Edited { file: paths.config(), copy: edited });
     }
-    (all, notes)
+    (all, notes.iter().map(K3sFileFault::why).collect())
 }
 
 /// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
-fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
     let written = musters_keys(paths);
     let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
@@ -57,16 +53,7 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
             files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
         let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
         if !lost.is_empty() {
-            let detail = format!(
-                "{} replaces the list {key}, so k3s ignores {}",
-                files[last].path.display(),
-                lost.join(", ")
-            );
-            notes.push(Why::new(
-                Rule::K3sFileOverrides,
-                detail,
-                format!("write {key}+ there, which adds to the list"),
-            ));
+            notes.push(K3sFileFault::ListReplaced { file: files[last].path.clone(), key, lost });
         }
     }
     for (flag, ours) in settings.shared_flags() {
@@ -74,17 +61,14 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
         // Once k3s is set up, its flags are compared with the values that it runs with.
         if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
             let theirs = brief(&texts(&file.keys[flag]).join(","));
-            let detail = format!(
-                "{} sets {flag} to {theirs:?}, so k3s ignores k3s.{flag} = {ours:?}",
-                file.path.display()
-            );
-            notes.push(Why::new(Rule::K3sFileOverrides, detail, "remove the one that you do not mean"));
+            let (file, ours) = (file.path.clone(), ours.to_owned());
+            notes.push(K3sFileFault::SettingOverridden { file, flag, theirs, ours });
         }
     }
     notes
 }
 
-fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
+fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K3sFileFault>) {
     let mut all = settings.clone();
     // `unreadable.rs` reports a fault, and k3s then keeps the settings that it has.
     let Known::Yes((path, text)) = users_file(paths) else { return (all, Vec::new()) };
@@ -102,17 +86,13 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
         ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != wanted.node_ip)),
     ] {
         if keys.remove(key).is_some() && differs {
-            notes.push(ignored(format!(
-                "{} sets {key}, and this node has another one: use {key}",
-                path.display()
-            )));
+            notes.push(K3sFileFault::NodeKeyIgnored { file: path.clone(), key });
         }
     }
     let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_for_group(key));
     for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
-        let (sets, theirs) =
-            (format!("{} sets {key}", path.display()), brief(&texts(&for_group[&key]).join(",")));
+        let theirs = brief(&texts(&for_group[&key]).join(","));
         let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
         let ours = match &*key {
             "disable" => Some(settings.disable.join(",")),
@@ -121,33 +101,21 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
         };
         // The address of a database may hold a password. Before k3s is set up, it blocks the founding
         // instead.
-        let detail = match ours {
-            Some(ours) => format!("{sets} to {theirs:?}, and k3s gets {ours:?} from Muster's settings"),
-            None if has.is_some() => format!("{sets}, which this cluster does not have"),
-            None => continue,
-        };
-        let next = match (has.is_some(), is_permanent(&key)) {
-            (false, _) => "Muster's settings win. Remove the one that you do not mean".to_owned(),
-            (true, false) => {
-                format!("that file counts only until the cluster exists. To change it now: muster config set k3s.{key} VALUE")
-            }
-            (true, true) => {
-                "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them".to_owned()
-            }
-        };
-        notes.push(Why::new(Rule::K3sConfigIgnored, detail, next));
+        let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), has.is_some());
+        if values.is_some() || is_set_up {
+            let (file, is_permanent) = (path.clone(), is_permanent(&key));
+            notes.push(K3sFileFault::GroupKeyIgnored { file, key, values, is_set_up, is_permanent });
+        }
     }
     if for_group.contains_key("no-deploy") {
-        notes.push(ignored(format!(
-            "{} sets no-deploy, which k3s has dropped: use k3s.disable",
-            path.display()
-        )));
+        let (key, reason) = ("no-deploy".into(), "k3s has dropped it, so use k3s.disable".into());
+        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key, reason });
     }
     let refused: Vec<(String, String)> =
         refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
     for (key, reason) in refused {
         keys.remove(&key);
-        notes.push(ignored(format!("{} sets {}: {reason}", path.display(), brief(&key))));
+        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key: brief(&key), reason });
     }
     merge_into(&mut all, keys);
     (all, notes)
@@ -177,12 +145,6 @@ pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), F
     let text = format!("# This machine's own flags of k3s. Muster adds them to config.yaml.\n{}", yaml(keys));
     fs::create_directory(&paths.config_dir(), 0o755)?;
     fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
-}
-
-fn ignored(detail: String) -> Why {
-    let next =
-        "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
-    Why::new(Rule::K3sConfigIgnored, detail, next)
 }
 
 fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) -> BTreeMap<String, Value> {

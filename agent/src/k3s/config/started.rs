@@ -13,12 +13,13 @@ use super::cluster_files::{AUDIT, REPLACED};
 use super::config_file::{items, read_mapping};
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::drop_ins;
+use crate::decide::K3sFileFault;
 use crate::edge::fs;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::secrets::key_file;
-use crate::types::{KeyState, Known, Rule, Why, chain};
+use crate::types::{KeyState, Known, Why, chain};
 
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 pub(super) const NOT_SETTINGS: [&str; 7] =
@@ -96,11 +97,7 @@ impl Started {
     /// The warning for a k3s that runs without a record of its start.
     pub fn lost(paths: &Paths) -> Option<Why> {
         let Known::Absent = FILE.read(&paths.state_dir) else { return None };
-        let detail = format!(
-            "{} is missing, so the settings that k3s runs with are unknown",
-            FILE.path(&paths.state_dir).display()
-        );
-        Some(Why::new(Rule::StateFileUnreadable, detail, RESTART))
+        Some(K3sFileFault::StartRecordMissing { file: FILE.path(&paths.state_dir), advice: RESTART }.why())
     }
 
     /// Whether k3s was started with the files as they are. `None` if either is unknown.

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::users_file;
 use super::{config_file, yaml};
+use crate::decide::K3sFileFault;
 use crate::edge::fs;
 use crate::k3s::Paths;
 use crate::k3s::facts::ForeignKind;
 use crate::k3s::trouble::Trouble;
-use crate::types::{Known, Rule, Unread, Why, try_known, try_yes};
+use crate::types::{Known, Unread, Why, try_known, try_yes};
 
 /// The faults in the files that k3s reads itself: `config.yaml`, its drop-ins and `registries.yaml`.
 pub(crate) fn for_k3s(paths: &Paths) -> Vec<Unread> {
@@ -38,10 +39,8 @@ pub(crate) fn of_users_file(paths: &Paths) -> Option<Unread> {
 /// One reason for each unreadable file.
 pub(crate) fn reasons(paths: &Paths) -> Vec<Why> {
     let faults = for_k3s(paths);
-    let kept = of_users_file(paths).filter(|fault| !faults.contains(fault)).map(|fault| {
-        let next = "correct that file. Until then k3s keeps the settings that it has";
-        Why::new(Rule::K3sFileUnreadable, fault.to_string(), next)
-    });
+    let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
+    let kept = kept.map(|fault| K3sFileFault::UsersFileUnreadable(fault).why());
     faults.into_iter().map(|fault| Trouble::Unreadable(fault).why()).chain(kept).collect()
 }
 

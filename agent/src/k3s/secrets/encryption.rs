@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::key_file::{self, FLAG, KeyFile};
 use crate::config::{K3sSettings, plain_key};
+use crate::decide::K3sFileFault;
 use crate::edge::fs;
 use crate::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
 use crate::k3s::config::config_file::{is_false, musters_keys};
@@ -25,7 +26,7 @@ use crate::k3s::config::spec::server_url;
 use crate::k3s::probe::ca_of_servers;
 use crate::k3s::step::Release;
 use crate::k3s::{CaBundle, Paths};
-use crate::types::{KeyStep, Known, Rule, Secret, Why};
+use crate::types::{KeyStep, Known, Secret, Why};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -102,11 +103,8 @@ pub async fn of_server(
 
 /// Reports that the setting was removed from a cluster that has keys.
 pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
-    let detail = "secrets-encryption is not set, and this cluster has keys for Secrets";
-    let next = "k3s keeps running with it, because it could not read the Secrets otherwise. Put it back under \
-                [k3s.server-config]: secrets-encryption = true";
     (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
-        .then(|| Why::new(Rule::ClusterKeeps, detail, next))
+        .then(|| K3sFileFault::EncryptionUnset.why())
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -3,11 +3,12 @@
 
 use std::path::PathBuf;
 
+use crate::decide::K3sFileFault;
 use crate::edge::fs::{self, FsError};
 use crate::edge::systemd::UnitState;
 use crate::k3s::config::render::{WantedFile, is_musters_service};
 use crate::k3s::{K3sRole, Paths};
-use crate::types::{Known, Rule, Why, brief};
+use crate::types::{Known, Why, brief};
 
 /// The role of a foreign service that is in use next to Muster's own service of the other role.
 pub fn beside_ours(
@@ -20,16 +21,6 @@ pub fn beside_ours(
         [role] if in_use(server) && in_use(agent) => Some(*role),
         _ => None,
     }
-}
-
-pub fn why_beside(role: K3sRole) -> Why {
-    let service = role.service();
-    let detail =
-        format!("another tool has installed {service}.service, and this machine is not a k3s {role}");
-    let next = format!(
-        "take it out of service: systemctl disable --now {service}. To upgrade k3s: muster upgrade k3s"
-    );
-    Why::new(Rule::K3sServiceForeign, detail, next)
 }
 
 pub fn copy_path(paths: &Paths) -> PathBuf {
@@ -51,12 +42,7 @@ pub fn keep_copy(paths: &Paths, ours: &WantedFile) -> Result<(), FsError> {
 pub fn why_replaced(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
     let bytes = fs::known_bytes(&copy).assume_absent("it only gives a warning")?;
-    let flags = flags(&String::from_utf8_lossy(&bytes)).join(", ");
-    let detail = format!(
-        "another tool replaced k3s's service, and Muster put its own back. k3s starts without {flags}"
-    );
-    let next = format!("put what you need into muster.toml, then delete {}", copy.display());
-    Some(Why::new(Rule::K3sServiceForeign, detail, next))
+    Some(K3sFileFault::ServiceReplaced { flags: flags(&String::from_utf8_lossy(&bytes)), copy }.why())
 }
 
 /// The names of the flags on the command line of a unit or an OpenRC script, without their values.

@@ -1,22 +1,13 @@
 //! A command's requirements of the other machines. Each function returns the sentence that refuses it.
 
+use std::collections::BTreeMap;
+
 use super::requirements::FIRST_VERSION;
 use crate::decide::heal::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
+use crate::status::{Status, StatusPeer};
 use crate::types::{MusterProgress, MusterStage, Upgrade, listed};
-
-/// A machine as the status lists it.
-#[derive(Debug, Clone, Copy)]
-pub struct Machine<'a> {
-    pub name: &'a str,
-    pub role: Role,
-    pub live: bool,
-    pub k3s: Option<&'a str>,
-    /// The version of its Muster.
-    pub version: Option<&'a str>,
-    pub muster: Option<&'a MusterProgress>,
-}
 
 /// Whether this version of Muster knows `muster pause` and `muster reboot`.
 pub fn takes_orders(version: Option<&str>) -> bool {
@@ -24,9 +15,11 @@ pub fn takes_orders(version: Option<&str>) -> bool {
 }
 
 /// Refuses a change that cannot be finished while one of these machines has the first version of Muster.
-pub fn refuse_old(machines: &[Machine<'_>], cannot: &str) -> Result<(), String> {
+pub fn refuse_old(machines: &[StatusPeer], cannot: &str) -> Result<(), String> {
     let with = |version| {
-        Vec::from_iter(machines.iter().filter(|one| one.live && one.version == version).map(|one| one.name))
+        Vec::from_iter(
+            machines.iter().filter(|one| one.live && one.version.as_deref() == version).map(|one| &*one.name),
+        )
     };
     let (old, unknown) = (with(Some(FIRST_VERSION)), with(None));
     if old.is_empty() {
@@ -50,14 +43,34 @@ pub fn refuse_revision(older: &[(&str, Role)], restarts_agents: bool) -> Result<
     Ok(())
 }
 
+/// `muster reboot` for these Nodes, each with its boot id. With `all`, it returns those that are left out, and why.
+pub fn reboots(
+    status: &Status,
+    nodes: &[(&str, &str)],
+    all: bool,
+) -> Result<BTreeMap<String, String>, String> {
+    if !status.wanted.heals {
+        return Err("With healing.mode = \"off\", no server gives the machines their turns".into());
+    }
+    let machines = status.machines();
+    let left_out = BTreeMap::from_iter(nodes.iter().filter_map(|&(name, boot_id)| {
+        let cause = never_reboots(&machines, name, boot_id)?;
+        Some((name.to_owned(), format!("Muster cannot reboot {name}: {cause}.")))
+    }));
+    if left_out.len() == nodes.len() || !all && !left_out.is_empty() {
+        return Err(Vec::from_iter(left_out.into_values()).join(" "));
+    }
+    Ok(left_out)
+}
+
 /// Why an order to reboot the machine of this Node would never be carried out.
-pub fn never_reboots(machines: &[Machine<'_>], node: &str, boot_id: &str) -> Option<&'static str> {
+fn never_reboots(machines: &[StatusPeer], node: &str, boot_id: &str) -> Option<&'static str> {
     let servers = machines.iter().filter(|one| one.role == Role::Server).count();
     match machines.iter().filter(|one| one.live && one.name == node).collect::<Vec<_>>()[..] {
         [] => Some("Muster does not answer there"),
         [_, _, ..] => Some("several machines have this name"),
         [one] if !matches!(one.role, Role::Server | Role::Agent) => Some("it is not a member"),
-        [one] if !takes_orders(one.version) => Some("its Muster is older than 0.3.0"),
+        [one] if !takes_orders(one.version.as_deref()) => Some("its Muster is older than 0.3.0"),
         [_] if boot_id.is_empty() => Some("its kubelet has not reported yet"),
         [one] => too_few_servers(one.role, servers),
     }
@@ -65,12 +78,12 @@ pub fn never_reboots(machines: &[Machine<'_>], node: &str, boot_id: &str) -> Opt
 
 /// The request that withdraws an upgrade of k3s: one for the release that the servers run. `named` is `k3s.version`.
 pub fn cancel_k3s(
-    machines: &[Machine<'_>],
+    machines: &[StatusPeer],
     wanted: Option<&Upgrade>,
     named: Option<&str>,
 ) -> Result<Option<Upgrade>, String> {
     let servers = machines.iter().filter(|one| one.role == Role::Server);
-    let runs = servers.filter_map(|one| Some((one.k3s?, one.name)));
+    let runs = servers.filter_map(|one| Some((one.k3s_version.as_deref()?, &one.name)));
     let Some((newest, server)) = runs.max_by_key(|(release, _)| Release::parse(release)) else {
         return Ok(None);
     };
@@ -82,7 +95,7 @@ pub fn cancel_k3s(
     let Some(wanted) = wanted else { return Ok(None) };
     // A request for an older release goes back by a patch, unless the settings have overtaken it.
     let is_overtaken = named.is_some_and(|named| Release::parse(named) > Release::parse(&wanted.release));
-    if is_overtaken || machines.iter().all(|one| one.k3s == Some(&*wanted.release)) {
+    if is_overtaken || machines.iter().all(|one| one.k3s_version.as_deref() == Some(&*wanted.release)) {
         return Ok(None);
     }
     if newest == wanted.release {
@@ -96,7 +109,7 @@ pub fn cancel_k3s(
 
 /// The request that withdraws an upgrade of Muster.
 pub fn cancel_muster(
-    machines: &[Machine<'_>],
+    machines: &[StatusPeer],
     own: Option<&MusterProgress>,
 ) -> Result<Option<MusterProgress>, String> {
     let Some(own) = own.filter(|own| !own.release.is_cancellation()) else { return Ok(None) };
@@ -107,6 +120,6 @@ pub fn cancel_muster(
         progress.release.number >= own.release.number
             && matches!(progress.stage, MusterStage::Done | MusterStage::Skipped)
     };
-    let all_over = is_over(own) && machines.iter().all(|one| one.muster.is_some_and(is_over));
+    let all_over = is_over(own) && machines.iter().all(|one| one.muster.as_deref().is_some_and(is_over));
     Ok((!all_over).then(|| own.release.cancellation().at(MusterStage::Done, "")))
 }

@@ -1,10 +1,12 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! The requirements of single commands are in `requirements.rs`, and those on other machines in `machines.rs`.
+//! The requirements of single commands are in `requirements.rs`, those on the machine that runs a command in
+//! `own.rs`, and those on other machines in `machines.rs`.
 
 pub mod adoption;
 pub mod machines;
+pub mod own;
 pub mod removal;
 pub mod requirements;
 mod running;

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery};
 use crate::ledger::Record;
-use crate::types::{Known, NodeReady, Phase, Rule, Why};
+use crate::status::{Status, StatusPeer};
+use crate::types::{Known, NodeReady, Phase, Rule, Why, counted};
 
 /// The work that remains for a removal.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,44 +18,52 @@ pub enum Removal {
     DeleteSilentNode,
 }
 
-/// The machine to remove, as gossip knows it.
-#[derive(Debug, Clone, Copy)]
-pub struct Removed<'a> {
-    pub id: &'a str,
-    pub address: IpAddr,
-    pub live: bool,
-    pub phase: Phase,
-    pub has_left: bool,
-    pub is_leaving: bool,
-    /// Whether its Muster and this server's both know the order to leave.
-    pub takes_order: bool,
+/// The machine with this name or address. Gossip may also list its silent predecessors.
+pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
+    let mut named: Vec<&StatusPeer> =
+        known.iter().filter(|one| one.name == wanted || wanted.parse() == Ok(one.address)).collect();
+    named.sort_by_key(|one| (!one.live, !one.serves(), one.silent_seconds.unwrap_or(u64::MAX)));
+    let live = || named.iter().filter(|one| one.live);
+    if live().any(|one| one.address != named[0].address) {
+        let line = |one: &&StatusPeer| {
+            format!("\n  muster remove {}    {}, {}", one.address, one.role_word(), one.state())
+        };
+        return Err(format!(
+            "{} have the name {wanted}. Choose one by its address:{}",
+            counted(live().count(), "machine"),
+            live().map(line).collect::<String>()
+        ));
+    }
+    Ok(named.first().copied())
 }
 
-/// `addresses` are those of the Node, and `is_taken` is whether a known machine has one of them.
+/// `addresses` are those of the Node.
 pub fn plan(
-    machine: Option<Removed<'_>>,
+    status: &Status,
+    machine: Option<&StatusPeer>,
     node: SilentNode<'_>,
     addresses: &[String],
-    is_taken: bool,
     record: &Record,
 ) -> Result<Removal, String> {
     let name = node.name;
-    let has_node = |one: Removed<'_>| addresses.contains(&one.address.to_string());
+    let has_node = |address: IpAddr| addresses.contains(&address.to_string());
+    let is_taken = status.node.address.is_some_and(has_node)
+        || status.peers.iter().any(|peer| peer.name == name && has_node(peer.address));
     match machine {
-        Some(one) if is_taken && !has_node(one) => Err(format!(
+        Some(one) if is_taken && !has_node(one.address) => Err(format!(
             "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
             addresses.join(", "),
             one.address
         )),
-        Some(one) if one.has_left && !node.is_voter && has_node(one) => Ok(Removal::DeleteNode),
-        Some(one) if one.live && !one.takes_order => Err(format!(
+        Some(one) if one.has_left() && !node.is_voter && has_node(one.address) => Ok(Removal::DeleteNode),
+        Some(one) if one.live && (one.ignores_remove || one.version.is_none()) => Err(format!(
             "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
         )),
-        Some(one) if one.live && one.phase != Phase::Serving && !one.is_leaving => Err(format!(
+        Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
             "{name} is {}, and may not see the order. First, on {name}: muster leave --yes",
             one.phase
         )),
-        Some(one) if one.live => Ok(Removal::Leave(one.id.to_owned())),
+        Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
         _ => node
             .admit_deletion(record)
             .map(|()| Removal::DeleteSilentNode)

@@ -13,6 +13,7 @@ use crate::decide::heal::upgrade::has_given_up;
 use crate::decide::observed::Observed;
 use crate::decide::pause;
 use crate::gossip::{Ask, Claim, Role};
+use crate::status::Status;
 use crate::types::{Known, MusterProgress, MusterStage, Rule, Why, brief};
 
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
@@ -91,10 +92,15 @@ fn watched_elsewhere(name: &str) -> Why {
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
 }
 
-/// Admits a request to an agent that lists no refusals, such as an older one. Its status still has the other
-/// machines that are watched.
-pub fn admit_by_status(operation: Operation, watched: &[(Role, &str)]) -> Result<(), Refusal> {
-    let first = |role| found(watched.iter().find(|one| one.0 == role).map(|one| watched_elsewhere(one.1)));
+/// Admits a command's request by the refusals in the status. An older service lists none, but its status still
+/// has the other machines that are watched.
+pub fn admit_by_status(operation: Operation, status: &Status) -> Result<(), Why> {
+    if let Some(refusals) = status.against.as_ref().and_then(|against| against.refusals.as_ref()) {
+        return refusals.get(operation.name()).cloned().map_or(Ok(()), Err);
+    }
+    let watched =
+        || status.peers.iter().filter(|one| one.live && one.adoption.as_ref().is_some_and(|its| its.watched));
+    let first = |role| found(watched().find(|one| one.role == role).map(|one| watched_elsewhere(&one.name)));
     admit(operation, Moment::Request, |hazard| match hazard {
         // Every changing command has checked it.
         Hazard::Watched => Known::Absent,
@@ -102,10 +108,11 @@ pub fn admit_by_status(operation: Operation, watched: &[(Role, &str)]) -> Result
         Hazard::AgentWatched => first(Role::Agent),
         _ => Known::Yes(Why::new(
             Rule::RemedyFailed,
-            format!("the running agent does not report whether {}", hazard.describe()),
+            format!("the running Muster does not report whether {}", hazard.describe()),
             "if it is older than this program: muster up. Otherwise see muster why",
         )),
     })
+    .map_err(|refusal| refusal.why)
 }
 
 /// Of two servers that want to leave, one that is already being removed goes first, or else the lower identity.

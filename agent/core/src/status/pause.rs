@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Status, listed, span};
+use super::Status;
 use crate::decide::Observed;
 use crate::decide::heal::admission::machines::takes_orders;
 use crate::gossip::{Claim, Role};
-use crate::types::{Pause, Rule, Why, brief};
+use crate::types::{Pause, Rule, Why, brief, listed, span};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -68,7 +68,7 @@ impl StatusPause {
         format!("muster pause ran on {}{colon}{}", self.by, self.reason)
     }
 
-    pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
+    pub fn reasons(&self) -> impl Iterator<Item = Why> {
         let next = format!(
             "no replacement, planned restart or reboot begins {}. To end the pause, on a server: muster resume",
             self.length()
@@ -93,59 +93,5 @@ pub fn names(machines: &[String]) -> String {
 impl Status {
     pub fn paused(&self) -> Option<&StatusPause> {
         self.pause.as_ref().filter(|pause| pause.in_force)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::report::findings::{FindingContext, FixedBy, findings};
-    use crate::report::testing::cluster;
-    use crate::report::{headline, summary};
-
-    fn paused(ignored_by: &[&str]) -> Status {
-        let pause = StatusPause {
-            in_force: true,
-            by: "node2".to_owned(),
-            reason: "new disks".to_owned(),
-            left_seconds: 14_395,
-            ignored_by: ignored_by.iter().map(|name| (*name).to_owned()).collect(),
-            ..StatusPause::default()
-        };
-        Status { host: pause.reasons().collect(), pause: Some(pause), ..cluster() }
-    }
-
-    fn needs_person(status: &Status) -> bool {
-        findings(status, &FindingContext::default()).iter().any(|one| one.fixed_by == FixedBy::You)
-    }
-
-    #[test]
-    fn the_status_shows_a_pause_and_it_is_no_fault() {
-        let status = paused(&[]);
-        assert!(headline(&status).ends_with("all Ready; paused for another 4 h"), "{}", headline(&status));
-        assert!(summary(&status, 80).contains("paused: muster pause ran on node2: new disks"));
-        assert!(!needs_person(&status));
-    }
-
-    #[test]
-    fn a_machine_that_ignores_the_pause_is_named() {
-        let status = paused(&["node3"]);
-        assert!(summary(&status, 200).contains("node3 is older than 0.3.0") && needs_person(&status));
-        assert!(
-            !takes_orders(None)
-                && !takes_orders(Some("0.2.0"))
-                && takes_orders(Some(env!("CARGO_PKG_VERSION")))
-        );
-    }
-
-    #[test]
-    fn no_replacement_is_promised_during_a_pause() {
-        for silent in [60, 600] {
-            let mut status = paused(&[]);
-            (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(silent));
-            let text = summary(&status, 200);
-            assert!(!text.contains("replaced in") && !text.contains("replaced once"), "{text}");
-            assert!(text.contains("not replaced during the pause"), "{text}");
-        }
     }
 }

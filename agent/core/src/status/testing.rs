@@ -1,25 +1,24 @@
-//! A status for tests of the output.
+//! A status for tests.
 
-use super::status::stuck;
-use super::{Status, StatusPeer};
+use super::{Status, StatusPeer, stuck};
 use crate::gossip::Role;
 use crate::types::{Phase, Rule, Why};
 
-pub(crate) const K3S: &str = "v1.36.3+k3s1";
+pub const K3S: &str = "v1.36.3+k3s1";
 
 /// A machine that serves.
-pub(crate) fn peer(name: &str, role: &str) -> StatusPeer {
+pub fn peer(name: &str, role: &str) -> StatusPeer {
     let number: u8 = name.trim_start_matches("node").parse().unwrap_or(99);
     let peer = serde_json::json!({
         "id": name, "name": name, "address": format!("10.0.0.{number}"), "role": role, "phase": "serving",
         "voter": (role == "server").then_some(true), "ready": true, "live": true, "why": "", "k3s_version": K3S,
         "version": "0.2.0",
     });
-    serde_json::from_value(peer).unwrap()
+    serde_json::from_value(peer).expect("these are the fields of a peer")
 }
 
 /// Three servers and an agent, as node1 sees them.
-pub(crate) fn cluster() -> Status {
+pub fn cluster() -> Status {
     let why = Why::new(Rule::Serving, "server of cluster muster", "nothing to do");
     let mut status = stuck("muster", "node1", vec![why], 0);
     (status.phase, status.since_seconds, status.version) = (Phase::Serving, 754.0, "0.2.0".to_owned());

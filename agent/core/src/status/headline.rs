@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
-use crate::types::{MAX_NAMED_NODES, Phase, Rule, counted, listed};
+use crate::types::{MAX_NAMED_NODES, Phase, Rule, counted, listed, span};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
@@ -63,38 +63,38 @@ pub fn awaited_founders(status: &Status) -> Option<String> {
 }
 
 /// A node and for how many seconds it has been silent, where that is known.
-pub(super) type Silent<'a> = (&'a str, Option<u64>);
+pub type Silent<'a> = (&'a str, Option<u64>);
 
 /// The names of this machine and of all that answer. A silent machine with such a name was replaced.
-pub(super) fn live_names(status: &Status) -> BTreeSet<&str> {
+pub fn live_names(status: &Status) -> BTreeSet<&str> {
     let live = status.peers.iter().filter(|peer| peer.live).map(|peer| &*peer.name);
     live.chain([&*status.node.name]).collect()
 }
 
 /// Whether a silent machine's name has been used since, as after `muster reset`.
-pub(super) fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
+pub fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
     silent.name == status.node.name
         || status.peers.iter().any(|other| other.name == silent.name && other.age() < silent.age())
 }
 
 /// The nodes, counted.
-pub(super) struct Cluster<'a> {
+pub struct Cluster<'a> {
     status: &'a Status,
     /// Servers that vote and are live.
-    pub(super) vote: usize,
+    pub vote: usize,
     /// Live servers without a known vote, because their etcd does not answer at the moment.
     voteless: Vec<&'a str>,
     agents: usize,
     /// Live machines that only balance.
     balancers: usize,
-    pub(super) not_ready: Vec<&'a str>,
+    pub not_ready: Vec<&'a str>,
     joining: Vec<&'a str>,
-    pub(super) servers_away: Vec<Silent<'a>>,
-    pub(super) agents_away: Vec<Silent<'a>>,
+    pub servers_away: Vec<Silent<'a>>,
+    pub agents_away: Vec<Silent<'a>>,
 }
 
 impl<'a> Cluster<'a> {
-    pub(super) fn of(status: &'a Status) -> Self {
+    pub fn of(status: &'a Status) -> Self {
         let is_server = status.node.role == Role::Server;
         let (own, votes) = (status.node.name.as_str(), status.k3s.voter == Some(true));
         let mut cluster = Self {
@@ -145,12 +145,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Whether a silent machine had asked for a reboot, and is not overdue.
-    pub(super) fn reboots(&self, (name, seconds): Silent<'_>) -> bool {
+    pub fn reboots(&self, (name, seconds): Silent<'_>) -> bool {
         seconds.is_some_and(|seconds| seconds < self.status.wanted.grace_seconds)
             && self.status.peers.iter().any(|peer| peer.name == name && peer.reboots)
     }
 
-    pub(super) fn runs_without_muster(&self, server: &str) -> bool {
+    pub fn runs_without_muster(&self, server: &str) -> bool {
         self.status.k3s.without_muster.iter().any(|name| name == server)
     }
 
@@ -241,7 +241,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// The verb for the servers' work: they vote in etcd, or serve from an external database.
-pub(super) fn serves_how(status: &Status, servers: usize) -> &'static str {
+pub fn serves_how(status: &Status, servers: usize) -> &'static str {
     match (status.vitals.datastore.is_some(), servers) {
         (false, 1) => "votes",
         (false, _) => "vote",
@@ -268,24 +268,4 @@ fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
         text.push_str(&format!(", {name} {}", since(seconds)));
     }
     Some(text)
-}
-
-/// `yes`, `no`, or the word for an unknown fact.
-pub fn yes_or_no(fact: Option<bool>, unknown: &'static str) -> &'static str {
-    fact.map_or(unknown, |fact| if fact { "yes" } else { "no" })
-}
-
-/// A time for people: two units at most.
-pub fn span(seconds: u64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
-    let two = |big: u64, unit: &str, small: u64, of: &str| match small {
-        0 => format!("{big} {unit}"),
-        _ => format!("{big} {unit} {small} {of}"),
-    };
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..3_600 => two(minutes, "min", seconds % 60, "s"),
-        3_600..172_800 => two(hours, "h", minutes % 60, "min"),
-        _ => format!("{days} days"),
-    }
 }

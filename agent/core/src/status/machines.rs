@@ -2,7 +2,6 @@
 
 use super::headline::{Cluster, is_superseded};
 use super::{Status, StatusPeer};
-use crate::decide::heal::admission::machines::Machine;
 use crate::gossip::Role;
 use crate::types::{Phase, Rule};
 
@@ -25,7 +24,7 @@ impl Status {
     }
 
     /// This machine, as another one would list it.
-    pub(super) fn own(&self) -> StatusPeer {
+    pub fn own(&self) -> StatusPeer {
         let blocks = self.why.first().filter(|_| self.phase != Phase::Serving);
         let known = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         StatusPeer {
@@ -63,7 +62,7 @@ impl StatusPeer {
     }
 
     /// Of several identities under one name, the one with the lowest age was heard last.
-    pub(super) fn age(&self) -> (bool, u64, bool, &str) {
+    pub fn age(&self) -> (bool, u64, bool, &str) {
         (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
     }
 
@@ -74,19 +73,6 @@ impl StatusPeer {
 
     pub fn runs_k3s(&self) -> bool {
         matches!(self.role, Role::Server | Role::Agent)
-    }
-
-    /// The facts by which the core admits a command.
-    pub fn facts(&self) -> Machine<'_> {
-        let (k3s, version) = (self.k3s_version.as_deref(), self.version.as_deref());
-        Machine {
-            name: &self.name,
-            role: self.role,
-            live: self.live,
-            k3s,
-            version,
-            muster: self.muster.as_deref(),
-        }
     }
 
     /// Its role in one word.
@@ -115,7 +101,7 @@ impl StatusPeer {
     }
 
     /// Servers come first, and node2 comes before node10.
-    pub(super) fn sort_key(&self) -> (bool, String, usize, String) {
+    pub fn sort_key(&self) -> (bool, String, usize, String) {
         let stem = self.name.trim_end_matches(|c: char| c.is_ascii_digit());
         (self.role != Role::Server, stem.to_owned(), self.name.len(), self.name.clone())
     }
@@ -123,9 +109,9 @@ impl StatusPeer {
 
 #[cfg(test)]
 mod tests {
-    use crate::report::testing::{cluster, peer};
+    use crate::status::testing::{cluster, peer};
 
-    fn names(status: &crate::report::Status) -> Vec<String> {
+    fn names(status: &crate::status::Status) -> Vec<String> {
         status.machines().into_iter().map(|machine| machine.name).collect()
     }
 

@@ -86,3 +86,24 @@ pub struct StatusLacking {
     pub cause: Option<String>,
     pub seconds: u64,
 }
+
+/// The directories with data that was moved aside.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discarded {
+    pub count: usize,
+    /// Their size on the disk, in bytes.
+    pub bytes: u64,
+    /// The size of the database in use, in bytes.
+    pub in_use: u64,
+}
+
+impl Discarded {
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Whether they are large: more than a gibibyte, and more than the database in use.
+    pub fn is_large(&self) -> bool {
+        self.bytes > 1 << 30 && self.bytes > self.in_use
+    }
+}

@@ -2,9 +2,8 @@
 
 use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
-use crate::report::discarded::mebibytes;
-use crate::report::{Status, StatusEtcd, span};
-use crate::types::{Rule, Why};
+use crate::status::{Status, StatusEtcd};
+use crate::types::{Rule, Why, mebibytes, span};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
@@ -140,7 +139,7 @@ mod tests {
     const NOW: i64 = 2_000_000_000;
 
     fn rules(vitals: serde_json::Value) -> Vec<String> {
-        let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), NOW);
+        let mut status = crate::status::stuck("lab", "node1", Vec::new(), NOW);
         status.vitals = serde_json::from_value(vitals).unwrap();
         let mut found = Vec::new();
         findings(&status, NOW, &mut found);
@@ -191,7 +190,7 @@ mod tests {
             ("v1.36.3+k3s1", vec![("agent", "something else"), ("undecided", "v1.20.1+k3s1")], false),
             ("", vec![("agent", "v1.32.0+k3s1")], false),
         ] {
-            let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), NOW);
+            let mut status = crate::status::stuck("lab", "node1", Vec::new(), NOW);
             (status.node.role, status.k3s.version) = (Role::Server, own.to_owned());
             let peer = |(role, version): &(&str, &str)| {
                 serde_json::from_value(json!({

@@ -3,31 +3,41 @@
 //! During an upgrade, a command and an agent may have different versions. So new fields have a default, and a
 //! wrong value in a field that is only for people does not hide the rest.
 
+pub mod findings;
+pub mod headline;
+mod machines;
+pub mod pause;
+mod refusal;
+#[doc(hidden)]
+pub mod testing;
+mod tick;
+mod timeline;
+mod vitals;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use super::discarded::Discarded;
-use super::history::StatusEvent;
-use super::pause::StatusPause;
-use super::vitals::StatusVitals;
-use crate::decide::founding::annul::{self, Objectors};
-use crate::decide::heal::Reach;
-use crate::decide::heal::admission::refused_requests;
-use crate::decide::heal::admission::requirements::FIRST_VERSION;
-use crate::decide::recover::{Outlook, outlook};
-use crate::decide::{Observed, Plan, SourceSeen, UnitSeen};
+pub use refusal::refusal;
+pub use tick::{status, stuck};
+pub use timeline::{PhaseTime, Timeline};
+pub use vitals::{Discarded, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
+
+use self::pause::StatusPause;
+use crate::config::revisions::Change;
+use crate::decide::SourceSeen;
+use crate::decide::founding::annul::Objectors;
+use crate::decide::recover::Outlook;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, GossipCounters, RefusalClaim, Role, WantedRole, role_or_unknown};
-use crate::ledger::{Data, Record};
-use crate::report::decisions::Kind;
-use crate::types::{AdoptionClaim, Known, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
-use muster_core::config::{FoundingMode, HealingMode, Settings};
+use crate::gossip::{GossipCounters, RefusalClaim, Role, role_or_unknown};
+use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
+
+/// For how many seconds an event is shown.
+const EVENT_SECONDS: i64 = 7 * 86_400;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Status {
@@ -74,6 +84,9 @@ pub struct Status {
     /// The last events of the cluster, the newest last.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<StatusEvent>,
+    /// The last change of the cluster's settings.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub revision: Option<StatusRevision>,
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
@@ -125,6 +138,39 @@ pub struct StatusBackup {
     /// When a machine last restored a backup in its sandbox, seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled_unix: Option<i64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusEvent {
+    pub unix: i64,
+    pub text: String,
+}
+
+impl Status {
+    /// The events of the last days, the newest last.
+    pub fn last_events(&self) -> Vec<&StatusEvent> {
+        self.history
+            .iter()
+            .filter(|event| self.written_unix.saturating_sub(event.unix) < EVENT_SECONDS)
+            .collect()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusRevision {
+    pub number: u64,
+    /// The server on which the command ran.
+    pub by: String,
+    /// The keys and files that it changes, without their values.
+    pub changes: Vec<String>,
+    pub undone: bool,
+}
+
+impl StatusRevision {
+    pub fn of(change: &Change) -> Self {
+        let changes = change.lines.iter().filter_map(|line| Some(brief(line.split_once(": ")?.0))).collect();
+        Self { number: change.number, by: brief(&change.by), changes, undone: change.undone.is_some() }
+    }
 }
 
 /// How the agent would answer a changing command now.
@@ -209,7 +255,7 @@ pub struct StatusNode {
 }
 
 /// After this time the agent has received gossip from every live machine.
-const HEARD: f64 = 30.0;
+const ALL_HEARD_SECONDS: f64 = 30.0;
 
 impl Status {
     /// Whether Muster only watches k3s here. Other members may not run Muster at all then.
@@ -220,7 +266,7 @@ impl Status {
     /// Whether the agent has just started. Machines may then seem to be missing because their gossip has not
     /// arrived yet.
     pub fn has_just_begun(&self) -> bool {
-        self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < HEARD)
+        self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < ALL_HEARD_SECONDS)
     }
 }
 
@@ -348,241 +394,9 @@ pub struct StatusDecisions {
     /// Hash of its last line; empty while the log cannot be opened.
     pub head: String,
     /// Decisions since Muster started, by kind.
-    pub by_kind: BTreeMap<Kind, u64>,
+    pub by_kind: BTreeMap<String, u64>,
     /// Decisions since Muster started that could not be written.
     pub lost: u64,
-}
-
-/// A phase that was entered.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PhaseTime {
-    pub phase: Phase,
-    /// When, in seconds since Muster started.
-    pub at_seconds: f64,
-    /// How long it lasted, in seconds; up to now for the last one.
-    pub seconds: f64,
-}
-
-#[derive(Debug, Clone, Default)]
-pub struct Timeline {
-    started: Duration,
-    entered: Vec<(Phase, Duration)>,
-}
-
-/// Phases kept: a node that flaps for weeks must not grow its status.
-const MAX_PHASES: usize = 64;
-
-impl Timeline {
-    /// Begins at the start of the agent.
-    pub fn new(started: Duration) -> Self {
-        Self { started, entered: Vec::new() }
-    }
-
-    /// Records the phase of a tick. Returns true if it changed.
-    pub fn note(&mut self, now: Duration, phase: Phase) -> bool {
-        if self.entered.last().is_some_and(|(last, _)| *last == phase) {
-            return false;
-        }
-        if self.entered.len() == MAX_PHASES {
-            self.entered.remove(1);
-        }
-        self.entered.push((phase, now));
-        true
-    }
-
-    /// Time in the present phase.
-    pub fn since(&self, now: Duration) -> Duration {
-        self.entered.last().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(*at))
-    }
-
-    pub fn passed(&self, now: Duration) -> Vec<PhaseTime> {
-        let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
-        let entries = self.entered.iter().zip(ends);
-        entries
-            .map(|((phase, at), end)| PhaseTime {
-                phase: *phase,
-                at_seconds: seconds(at.saturating_sub(self.started)),
-                seconds: seconds(end.saturating_sub(*at)),
-            })
-            .collect()
-    }
-}
-
-/// Seconds, rounded to milliseconds.
-fn seconds(duration: Duration) -> f64 {
-    (duration.as_secs_f64() * 1_000.0).round() / 1_000.0
-}
-
-/// The part of a status that follows from a tick and the settings. The engine adds the rest.
-pub fn status(
-    seen: &Observed,
-    plan: &Plan,
-    record: &Record,
-    timeline: &Timeline,
-    settings: &Settings,
-    k3s_version: String,
-) -> Status {
-    let fact = |known: &Known<bool>| known.yes().copied();
-    let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
-    let server = plan.role == Role::Server;
-    let pause = StatusPause::of(seen);
-    let paused = pause.iter().flat_map(StatusPause::reasons);
-    Status {
-        node: StatusNode {
-            id: seen.node.id.to_string(),
-            name: seen.node.name.clone(),
-            address: Some(seen.node.address),
-            role: plan.role,
-            balances: settings.balances && record.data == Data::None,
-            era: record.era,
-            adoption: crate::decide::adoption::claim(seen, record),
-            generation: seen.node.generation,
-            zone: seen.zone(settings).to_owned(),
-        },
-        phase: plan.phase,
-        since_seconds: seconds(timeline.since(seen.now)),
-        host: paused.chain(crate::decide::warnings::of_machine(seen)).collect(),
-        pause,
-        history: Vec::new(),
-        certificate: record.certificate.clone(),
-        peers: seen
-            .peers
-            .peers
-            .values()
-            .map(|peer| StatusPeer {
-                id: peer.claim.owner.to_string(),
-                name: peer.claim.name.clone(),
-                address: peer.claim.address,
-                role: peer.claim.role,
-                phase: peer.claim.phase,
-                voter: peer.claim.voter,
-                ready: peer.claim.ready,
-                log: peer.claim.log,
-                live: peer.live,
-                quiet: peer.quiet,
-                silent_seconds: (!peer.live)
-                    .then(|| seen.heal.since.silent.get(&peer.claim.owner))
-                    .flatten()
-                    .map(|since| seen.now.saturating_sub(*since).as_secs()),
-                balances: peer.claim.balances,
-                why: peer.claim.why.to_string(),
-                zone: peer.claim.zone.clone(),
-                k3s_version: peer.claim.k3s_version.clone(),
-                k3s_next: peer.claim.restart.next.clone(),
-                unwell: peer.claim.restart.unwell.is_some(),
-                reboots: peer.claim.restart.reboot,
-                muster: peer.claim.restart.muster.clone(),
-                version: Some(version_of(&peer.claim)),
-                ignores_remove: peer.claim.muster_version.is_none(),
-                adoption: peer.claim.adoption.clone(),
-                refusal: peer.claim.refusal.clone(),
-            })
-            .collect(),
-        wanted: StatusWanted {
-            spares: seen.peers.live().filter(|claim| is_spare(claim)).count(),
-            k3s: record.wanted().cloned(),
-            muster: seen.heal.restart.muster.clone(),
-            api: settings.api_addresses.clone(),
-            founders: match settings.founding {
-                FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
-                FoundingMode::Never => Vec::new(),
-            },
-            servers: settings.servers,
-            heals: settings.healing.mode == HealingMode::Auto && record.adopting().is_none(),
-            grace_seconds: settings.healing.grace.as_secs(),
-            backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
-        },
-        k3s: StatusK3s {
-            unit: unit_state(unit).to_owned(),
-            version: k3s_version,
-            next: seen.heal.restart.release.next.clone(),
-            unwell: seen.heal.restart.wellness.unwell.is_some(),
-            voter: fact(&seen.k3s.voter).filter(|_| server),
-            ready: fact(&seen.k3s.ready),
-            api: fact(&seen.k3s.api).filter(|_| server),
-            without_muster: without_muster(seen),
-            hold_volumes: crate::decide::heal::hold_volumes(seen),
-            voters: if server { record.voters.clone() } else { BTreeMap::new() },
-        },
-        against: Some(StatusObjections {
-            annulment: annul::stands(seen),
-            recovery: outlook(seen),
-            refusals: Some(refused_requests(seen)),
-        }),
-        discovery: seen.discovery.sources.clone(),
-        timeline: timeline.passed(seen.now),
-        gossip: seen.peers.counters,
-        ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
-    }
-}
-
-fn without_muster(seen: &Observed) -> Vec<String> {
-    let answers = |claim: &Claim| {
-        seen.heal.reach.get(&claim.address) == Some(&Reach::Answers)
-            && seen.peers.live().all(|other| other.address != claim.address)
-    };
-    let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
-    silent.map(|peer| peer.claim.name.clone()).collect()
-}
-
-/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of
-/// token.
-fn version_of(claim: &Claim) -> String {
-    match &claim.muster_version {
-        Some(version) => brief(version),
-        None if claim.token.uses.is_some() || claim.token.worker => "0.2.0".to_owned(),
-        None => FIRST_VERSION.to_owned(),
-    }
-}
-
-/// Whether an agent could become a server.
-fn is_spare(claim: &Claim) -> bool {
-    claim.role == Role::Agent
-        && claim.eligible
-        && claim.phase == Phase::Serving
-        && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
-}
-
-fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
-    match unit {
-        Known::Yes(UnitSeen::Inactive) | Known::Absent => "inactive",
-        Known::Yes(UnitSeen::Starting) => "starting",
-        Known::Yes(UnitSeen::Active) => "active",
-        Known::Yes(UnitSeen::Failed) => "failed",
-        Known::Unknown(_) => "unknown",
-    }
-}
-
-/// A status for a node that cannot run the loop, because it has no configuration, ledger or address.
-pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
-    Status {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        commit: crate::COMMIT.map(str::to_owned),
-        cluster: cluster.to_owned(),
-        written_unix: wall_seconds,
-        node: StatusNode { name: name.to_owned(), ..StatusNode::default() },
-        phase: Phase::Parked,
-        since_seconds: 0.0,
-        why,
-        host: Vec::new(),
-        notes: Vec::new(),
-        decisions: StatusDecisions::default(),
-        certificate: None,
-        peers: Vec::new(),
-        wanted: StatusWanted::default(),
-        k3s: StatusK3s { unit: "unknown".to_owned(), ..StatusK3s::default() },
-        vitals: StatusVitals::default(),
-        backup: None,
-        against: None,
-        pause: None,
-        history: Vec::new(),
-        refusal: None,
-        floating_address: None,
-        discarded: Discarded::default(),
-        discovery: Vec::new(),
-        timeline: Vec::new(),
-        gossip: GossipCounters::default(),
-    }
 }
 
 #[cfg(test)]
@@ -620,17 +434,6 @@ mod tests {
         let status: Status = serde_json::from_value(sample_json()).unwrap();
         let short = StatusSummary::read(&status.short().to_string()).unwrap();
         assert_eq!(short, StatusSummary { short: true, ..expected });
-    }
-
-    #[test]
-    fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
-        use crate::gossip::testing::{claim, signer};
-        let mut claim = claim(signer(1).node_id(), 1, 1);
-        assert_eq!(version_of(&claim), "0.1.0");
-        claim.token.uses = Some("a1".to_owned());
-        assert_eq!(version_of(&claim), "0.2.0");
-        claim.muster_version = Some("0.7.1".to_owned());
-        assert_eq!(version_of(&claim), "0.7.1");
     }
 
     #[test]

@@ -1,0 +1,251 @@
+//! A command's requirements of the machine that it runs on. A `status` of `None` means that Muster does not run
+//! here, so nothing is known about the other machines.
+
+use std::collections::BTreeSet;
+
+use super::machines::takes_orders;
+use crate::config::{FoundingMode, Settings};
+use crate::decide::founding::annul::Objectors;
+use crate::gossip::Role;
+use crate::ledger::{Data, Record};
+use crate::status::Status;
+use crate::types::{ClusterId, Phase, Rule};
+
+const NOT_RUNNING: &str =
+    "Muster does not run here, or hangs. Nothing was changed. Run the command on another server";
+const NO_SERVER: &str =
+    "this machine is not a server of a cluster. Nothing was changed. To find one: muster status";
+
+/// The commands that change the whole cluster.
+pub fn serving_server<'a>(
+    record: &'a Record,
+    status: Option<&Status>,
+) -> Result<&'a ClusterId, &'static str> {
+    match (&record.data, status.ok_or(NOT_RUNNING)?.phase) {
+        (Data::Member { role: Role::Server, cluster }, Phase::Serving) => Ok(cluster),
+        _ => Err("this machine is not a healthy server. Nothing was changed. To find one: muster status"),
+    }
+}
+
+/// `muster pause` and `resume`. A degraded server takes the order, too, because a pause needs no quorum.
+pub fn pause(status: Option<&Status>) -> Result<(), String> {
+    let Status { phase, node, version, .. } = status.ok_or(NOT_RUNNING)?;
+    if !matches!(phase, Phase::Serving | Phase::Degraded) || node.role != Role::Server {
+        return Err(NO_SERVER.into());
+    }
+    if !takes_orders(Some(version)) {
+        return Err(format!(
+            "the service runs Muster {version}, which cannot pause. Nothing was changed. Upgrade Muster first"
+        ));
+    }
+    Ok(())
+}
+
+/// Why no drill may stop k3s or move the floating address here.
+pub fn drill_place(status: &Status) -> Option<String> {
+    (status.node.role != Role::Server || status.phase != Phase::Serving)
+        .then(|| format!("{} is not a running server: run this on one of the servers.", status.node.name))
+}
+
+/// Why `muster drill balancer` cannot move the floating address away from this server.
+pub fn address_drill(status: &Status, api_address: Option<&String>) -> Option<String> {
+    let Some(floating) = &status.floating_address else {
+        return Some(match api_address {
+            Some(address) => format!(
+                "{address} is not Muster's: it belongs to another balancer, which Muster cannot \
+                 move. To see whether it leaves out a server that is down: muster drill server"
+            ),
+            None => "There is no floating address: api.floating-address is not set. \
+                     Each client uses the address of a server."
+                .to_owned(),
+        });
+    };
+    match &floating.holder {
+        _ if status.k3s.voters.len() < 2 => {
+            Some("There is no other server that could take the address.".to_owned())
+        }
+        Some(holder) if *holder == status.node.name => None,
+        Some(holder) => Some(format!("{holder} holds {}: run this there.", floating.address)),
+        None => Some(format!("Nobody is known to hold {} now.", floating.address)),
+    }
+}
+
+/// `muster secrets repair`.
+pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static str> {
+    if !record.is_member_server() {
+        Err(NO_SERVER)
+    } else if settings.k3s.datastore.is_some() {
+        Err(
+            "this repair needs k3s's own etcd, and the cluster is in an external database. Nothing was changed",
+        )
+    } else {
+        Ok(())
+    }
+}
+
+/// `muster founding open`.
+pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
+    Err(if let Some(known) = &record.certificate {
+        format!(
+            "this machine knows a cluster, which {} at {} created, and joins that one. Nothing was changed. \
+             If that cluster was never fully created, see muster founding annul",
+            known.founder_name, known.founder_address
+        )
+    } else if settings.founding == FoundingMode::Never {
+        "this machine has founding = \"never\" and would not take part: set founding = \"auto\" first, and \
+         restart muster"
+            .into()
+    } else if settings.token.cluster().is_none() {
+        "this machine has a worker token, which creates no cluster. Run this on a machine with the cluster \
+         token"
+            .into()
+    } else {
+        return Ok(());
+    })
+}
+
+/// The machines that object to `muster founding annul`, without those declared destroyed. `None` for an older
+/// service, which judges only when it gets the request.
+pub fn annulment(
+    record: &Record,
+    status: Option<&Status>,
+    destroyed: &BTreeSet<String>,
+) -> Result<Option<Objectors>, &'static str> {
+    if record.is_member() && record.served || matches!(record.data, Data::Recovering { .. }) {
+        return Ok(Some(Objectors { own: true, ..Objectors::default() }));
+    }
+    let status = status.ok_or(
+        "Muster's service does not run, so nobody can tell who holds the cluster's data; nothing was \
+         changed. Start Muster first: systemctl start muster",
+    )?;
+    Ok(status.against.clone().map(|mut against| {
+        against.annulment.silent.retain(|name| !destroyed.contains(name));
+        against.annulment
+    }))
+}
+
+/// What `muster recover` starts from on this machine.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RecoverySource<'a> {
+    /// The recovery of this number has begun.
+    UnderWay(u64),
+    OwnData,
+    /// A backup, in a cluster that still has this server.
+    Backup(&'a str),
+    /// A backup in the store, after the loss of all servers.
+    Store(&'a str),
+}
+
+impl<'a> RecoverySource<'a> {
+    pub fn of(record: &Record, status: &Status, backup: Option<&'a str>) -> Result<Self, String> {
+        if record.certificate.is_none() {
+            return Ok(Self::Store(backup.ok_or(
+                "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
+                 cluster from its backups: muster recover --from latest",
+            )?));
+        }
+        let servers = || status.peers.iter().filter(|peer| peer.role == Role::Server);
+        let serves = servers().any(|peer| peer.live && peer.voter == Some(true));
+        let names = Vec::from_iter(BTreeSet::from_iter(servers().map(|peer| &*peer.name)));
+        let next = match (&record.data, backup) {
+            (Data::Recovering { number, .. }, _) => return Ok(Self::UnderWay(*number)),
+            (Data::Member { role: Role::Server, .. }, _) => {
+                return Ok(backup.map_or(Self::OwnData, Self::Backup));
+            }
+            // New machines that learned of the lost cluster from its agents have none of its data.
+            (Data::None | Data::Joining { .. }, Some(backup)) if !serves => return Ok(Self::Store(backup)),
+            _ if names.is_empty() => {
+                "No server is known here. With a backup: muster recover --from latest. Without one: muster \
+                 founding annul"
+                    .to_owned()
+            }
+            _ => format!("Run this on the server whose data you want to keep: {}", names.join(" or ")),
+        };
+        Err(format!("this machine has no data of a server of the cluster. Nothing was changed. {next}"))
+    }
+}
+
+/// Whether `muster recover` here only keeps the serving cluster against another one that claims its place.
+pub fn keeps_cluster(status: &Status) -> bool {
+    let disputes = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
+    status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&disputes))
+}
+
+/// Whether this machine works without the data that it has moved aside.
+pub fn serves(status: &Status) -> bool {
+    let votes = status.node.role != Role::Server || status.k3s.voter == Some(true);
+    status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes
+}
+
+/// How this machine gets out of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// It is in no cluster, or that cluster is given up.
+    None,
+    /// Muster leaves. It is started for that, if it is only stopped.
+    Leave,
+    /// Muster is parked or disabled, so the machine just disappears.
+    Stop,
+}
+
+impl Exit {
+    pub fn of(is_member: bool, status: Option<&Status>, is_enabled: bool) -> Self {
+        match status {
+            Some(status) if status.phase != Phase::Parked && status.certificate.is_some() => Self::Leave,
+            _ if !is_member => Self::None,
+            None if is_enabled => Self::Leave,
+            Some(_) | None => Self::Stop,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::tests::settings;
+    use crate::founding::testing::certificate;
+    use crate::status::testing::cluster;
+
+    fn member(role: Role) -> Record {
+        let known = certificate(1);
+        let data = Data::Member { role, cluster: known.cluster_id.clone() };
+        Record { data, certificate: Some(known), served: true, ..Record::new("lab") }
+    }
+
+    #[test]
+    fn the_cluster_is_changed_only_from_a_server_whose_muster_runs() {
+        let (server, well) = (member(Role::Server), Status { version: "0.3.0".into(), ..cluster() });
+        let degraded = Status { phase: Phase::Degraded, ..well.clone() };
+        let admits = |status| (serving_server(&server, status).is_ok(), pause(status).is_ok());
+        assert_eq!(
+            [Some(&well), Some(&degraded), None].map(admits),
+            [(true, true), (false, true), (false, false)]
+        );
+        assert!(serving_server(&member(Role::Agent), Some(&well)).is_err());
+        assert!(pause(Some(&cluster())).unwrap_err().contains("0.2.0"));
+    }
+
+    #[test]
+    fn a_machine_that_knows_a_cluster_allows_no_other() {
+        let (new, ours, nobody) = (Record::new("lab"), settings(&[]), BTreeSet::new());
+        assert_eq!(opening(&new, &ours), Ok(()));
+        assert!(opening(&member(Role::Agent), &ours).is_err());
+        assert!(opening(&new, &Settings { founding: FoundingMode::Never, ..ours }).is_err());
+        assert!(annulment(&member(Role::Server), None, &nobody).unwrap().unwrap().own);
+        assert!(annulment(&new, None, &nobody).is_err(), "the holders of data are unknown");
+    }
+
+    #[test]
+    fn an_empty_machine_restores_only_while_no_server_votes() {
+        let (empty, mut status) = (Record { data: Data::None, ..member(Role::Server) }, cluster());
+        assert!(RecoverySource::of(&empty, &status, Some("b")).unwrap_err().contains("node2 or node3"));
+        assert_eq!(
+            RecoverySource::of(&member(Role::Server), &status, Some("b")),
+            Ok(RecoverySource::Backup("b"))
+        );
+        status.peers.iter_mut().for_each(|peer| peer.live = false);
+        assert_eq!(RecoverySource::of(&empty, &status, Some("b")), Ok(RecoverySource::Store("b")));
+        assert!(RecoverySource::of(&empty, &status, None).is_err());
+        assert!(RecoverySource::of(&member(Role::Agent), &status, Some("b")).is_err());
+    }
+}

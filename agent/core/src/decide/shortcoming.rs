@@ -1,0 +1,86 @@
+//! Compares a machine's measurements with their limits.
+
+use crate::config::Limits;
+use crate::types::Why;
+
+/// IPv6 needs 1,280 bytes, and VXLAN takes 50.
+const MIN_PATH_MTU: u32 = 1_330;
+
+/// The measured value in words, or the warning for a missed limit.
+pub type WithinLimit = Result<String, Why>;
+
+fn missed(rule: &'static str, detail: String, fix: &str) -> WithinLimit {
+    Err(Why::named(
+        rule,
+        detail,
+        format!("{fix}; until then machines within the limits become servers first"),
+    ))
+}
+
+pub fn latency(p99_micros: u64, writes: u32, limits: &Limits) -> WithinLimit {
+    let (millis, tenths, limit) = (p99_micros / 1_000, p99_micros % 1_000 / 100, limits.max_fsync_ms);
+    let seen = format!("P99 of fdatasync {millis}.{tenths} ms over {writes} writes");
+    if p99_micros <= limit.saturating_mul(1_000) {
+        return Ok(seen);
+    }
+    missed("host.disk.latency", format!("{seen}, limit {limit} ms"), "move k3s's data to a faster disk")
+}
+
+pub fn free_space(free_mib: u64, largest: &[String], limits: &Limits) -> WithinLimit {
+    let wanted = limits.min_disk_free_mib;
+    if free_mib >= wanted {
+        return Ok(format!("{free_mib} MiB free"));
+    }
+    let most =
+        if largest.is_empty() { String::new() } else { format!("; most is in {}", largest.join(", ")) };
+    let detail = format!("{free_mib} MiB free where k3s's data lie, wanted {wanted}{most}");
+    missed("host.disk.free", detail, "free some space, or use a larger disk")
+}
+
+pub fn synchronisation(is_synchronised: bool) -> WithinLimit {
+    if is_synchronised {
+        return Ok("the clock is synchronised".to_owned());
+    }
+    let next = "install or start chrony, systemd-timesyncd or another NTP client";
+    Err(Why::named("host.time.sync", "the clock is not synchronised with a time source", next))
+}
+
+pub fn offset(is_synchronised: bool, micros: u64, limits: &Limits) -> WithinLimit {
+    if !is_synchronised {
+        return Ok("not synchronised, so no offset is known".to_owned());
+    }
+    let (millis, limit) = (micros / 1_000, limits.max_clock_offset_ms);
+    let seen = format!("{millis} ms from its time source");
+    if millis <= limit {
+        return Ok(seen);
+    }
+    missed(
+        "host.time.offset",
+        format!("{seen}, limit {limit}"),
+        "wait until it has settled, or set the clock",
+    )
+}
+
+/// `bytes` is the largest packet that reaches the peer, and `own` the MTU of the interface.
+pub fn path_mtu(peer: &str, bytes: u32, own: u32, drops_silently: bool) -> WithinLimit {
+    let lower = format!("set the mtu of the interface to {bytes} on every machine, before k3s starts");
+    let (detail, next) = if drops_silently {
+        (
+            format!(
+                "of packets to {peer}, those of {bytes} bytes arrive and those of {own} are silently \
+                 dropped: large ones of etcd and pods never get there"
+            ),
+            format!("{lower}, or let ICMP's \"fragmentation needed\" through"),
+        )
+    } else if bytes < own {
+        (format!("the way to {peer} carries packets of {bytes} bytes, and the interface sends {own}"), lower)
+    } else if bytes < MIN_PATH_MTU {
+        (
+            format!("the way to {peer} carries {bytes} bytes, which leaves pods less than IPv6 needs"),
+            format!("raise the mtu of the network to {MIN_PATH_MTU} or more"),
+        )
+    } else {
+        return Ok(format!("{bytes} bytes to {peer}"));
+    };
+    Err(Why::named("host.peer.mtu", detail, next))
+}

@@ -1,0 +1,209 @@
+//! Derives the status from one tick.
+
+use std::collections::BTreeMap;
+
+use super::pause::StatusPause;
+use super::timeline::seconds;
+use super::{
+    Discarded, Status, StatusDecisions, StatusK3s, StatusNode, StatusObjections, StatusPeer, StatusVitals,
+    StatusWanted, Timeline,
+};
+use crate::config::{FoundingMode, HealingMode, Settings};
+use crate::decide::founding::annul;
+use crate::decide::heal::Reach;
+use crate::decide::heal::admission::refused_requests;
+use crate::decide::heal::admission::requirements::FIRST_VERSION;
+use crate::decide::recover::outlook;
+use crate::decide::{Observed, Plan, UnitSeen};
+use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
+use crate::ledger::{Data, Record};
+use crate::types::{Known, Phase, Why, brief};
+
+/// The part of a status that follows from a tick and the settings. The engine adds the rest.
+pub fn status(
+    seen: &Observed,
+    plan: &Plan,
+    record: &Record,
+    timeline: &Timeline,
+    settings: &Settings,
+    k3s_version: String,
+) -> Status {
+    let fact = |known: &Known<bool>| known.yes().copied();
+    let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
+    let server = plan.role == Role::Server;
+    let pause = StatusPause::of(seen);
+    let paused = pause.iter().flat_map(StatusPause::reasons);
+    Status {
+        node: StatusNode {
+            id: seen.node.id.to_string(),
+            name: seen.node.name.clone(),
+            address: Some(seen.node.address),
+            role: plan.role,
+            balances: settings.balances && record.data == Data::None,
+            era: record.era,
+            adoption: crate::decide::adoption::claim(seen, record),
+            generation: seen.node.generation,
+            zone: seen.zone(settings).to_owned(),
+        },
+        phase: plan.phase,
+        since_seconds: seconds(timeline.since(seen.now)),
+        host: paused.chain(crate::decide::warnings::of_machine(seen)).collect(),
+        pause,
+        history: Vec::new(),
+        certificate: record.certificate.clone(),
+        peers: seen
+            .peers
+            .peers
+            .values()
+            .map(|peer| StatusPeer {
+                id: peer.claim.owner.to_string(),
+                name: peer.claim.name.clone(),
+                address: peer.claim.address,
+                role: peer.claim.role,
+                phase: peer.claim.phase,
+                voter: peer.claim.voter,
+                ready: peer.claim.ready,
+                log: peer.claim.log,
+                live: peer.live,
+                quiet: peer.quiet,
+                silent_seconds: (!peer.live)
+                    .then(|| seen.heal.since.silent.get(&peer.claim.owner))
+                    .flatten()
+                    .map(|since| seen.now.saturating_sub(*since).as_secs()),
+                balances: peer.claim.balances,
+                why: peer.claim.why.to_string(),
+                zone: peer.claim.zone.clone(),
+                k3s_version: peer.claim.k3s_version.clone(),
+                k3s_next: peer.claim.restart.next.clone(),
+                unwell: peer.claim.restart.unwell.is_some(),
+                reboots: peer.claim.restart.reboot,
+                muster: peer.claim.restart.muster.clone(),
+                version: Some(version_of(&peer.claim)),
+                ignores_remove: peer.claim.muster_version.is_none(),
+                adoption: peer.claim.adoption.clone(),
+                refusal: peer.claim.refusal.clone(),
+            })
+            .collect(),
+        wanted: StatusWanted {
+            spares: seen.peers.live().filter(|claim| is_spare(claim)).count(),
+            k3s: record.wanted().cloned(),
+            muster: seen.heal.restart.muster.clone(),
+            api: settings.api_addresses.clone(),
+            founders: match settings.founding {
+                FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
+                FoundingMode::Never => Vec::new(),
+            },
+            servers: settings.servers,
+            heals: settings.healing.mode == HealingMode::Auto && record.adopting().is_none(),
+            grace_seconds: settings.healing.grace.as_secs(),
+            backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },
+        },
+        k3s: StatusK3s {
+            unit: unit_state(unit).to_owned(),
+            version: k3s_version,
+            next: seen.heal.restart.release.next.clone(),
+            unwell: seen.heal.restart.wellness.unwell.is_some(),
+            voter: fact(&seen.k3s.voter).filter(|_| server),
+            ready: fact(&seen.k3s.ready),
+            api: fact(&seen.k3s.api).filter(|_| server),
+            without_muster: without_muster(seen),
+            hold_volumes: crate::decide::heal::hold_volumes(seen),
+            voters: if server { record.voters.clone() } else { BTreeMap::new() },
+        },
+        against: Some(StatusObjections {
+            annulment: annul::stands(seen),
+            recovery: outlook(seen),
+            refusals: Some(refused_requests(seen)),
+        }),
+        discovery: seen.discovery.sources.clone(),
+        timeline: timeline.passed(seen.now),
+        gossip: seen.peers.counters,
+        ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
+    }
+}
+
+fn without_muster(seen: &Observed) -> Vec<String> {
+    let answers = |claim: &Claim| {
+        seen.heal.reach.get(&claim.address) == Some(&Reach::Answers)
+            && seen.peers.live().all(|other| other.address != claim.address)
+    };
+    let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
+    silent.map(|peer| peer.claim.name.clone()).collect()
+}
+
+/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of
+/// token.
+fn version_of(claim: &Claim) -> String {
+    match &claim.muster_version {
+        Some(version) => brief(version),
+        None if claim.token.uses.is_some() || claim.token.worker => "0.2.0".to_owned(),
+        None => FIRST_VERSION.to_owned(),
+    }
+}
+
+/// Whether an agent could become a server.
+fn is_spare(claim: &Claim) -> bool {
+    claim.role == Role::Agent
+        && claim.eligible
+        && claim.phase == Phase::Serving
+        && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
+}
+
+fn unit_state(unit: &Known<UnitSeen>) -> &'static str {
+    match unit {
+        Known::Yes(UnitSeen::Inactive) | Known::Absent => "inactive",
+        Known::Yes(UnitSeen::Starting) => "starting",
+        Known::Yes(UnitSeen::Active) => "active",
+        Known::Yes(UnitSeen::Failed) => "failed",
+        Known::Unknown(_) => "unknown",
+    }
+}
+
+/// A status for a node that cannot run the loop, because it has no configuration, ledger or address.
+pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Status {
+    Status {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: None,
+        cluster: cluster.to_owned(),
+        written_unix: wall_seconds,
+        node: StatusNode { name: name.to_owned(), ..StatusNode::default() },
+        phase: Phase::Parked,
+        since_seconds: 0.0,
+        why,
+        host: Vec::new(),
+        notes: Vec::new(),
+        decisions: StatusDecisions::default(),
+        certificate: None,
+        peers: Vec::new(),
+        wanted: StatusWanted::default(),
+        k3s: StatusK3s { unit: "unknown".to_owned(), ..StatusK3s::default() },
+        vitals: StatusVitals::default(),
+        backup: None,
+        against: None,
+        revision: None,
+        pause: None,
+        history: Vec::new(),
+        refusal: None,
+        floating_address: None,
+        discarded: Discarded::default(),
+        discovery: Vec::new(),
+        timeline: Vec::new(),
+        gossip: GossipCounters::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
+        use crate::gossip::testing::{claim, signer};
+        let mut claim = claim(signer(1).node_id(), 1, 1);
+        assert_eq!(version_of(&claim), "0.1.0");
+        claim.token.uses = Some("a1".to_owned());
+        assert_eq!(version_of(&claim), "0.2.0");
+        claim.muster_version = Some("0.7.1".to_owned());
+        assert_eq!(version_of(&claim), "0.7.1");
+    }
+}

@@ -1,0 +1,67 @@
+//! The phases that a machine has passed since Muster started.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::Phase;
+
+/// A phase that was entered.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PhaseTime {
+    pub phase: Phase,
+    /// When, in seconds since Muster started.
+    pub at_seconds: f64,
+    /// How long it lasted, in seconds; up to now for the last one.
+    pub seconds: f64,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Timeline {
+    started: Duration,
+    entered: Vec<(Phase, Duration)>,
+}
+
+/// Phases kept: a node that flaps for weeks must not grow its status.
+const MAX_PHASES: usize = 64;
+
+impl Timeline {
+    /// Begins at the start of the agent.
+    pub fn new(started: Duration) -> Self {
+        Self { started, entered: Vec::new() }
+    }
+
+    /// Records the phase of a tick. Returns true if it changed.
+    pub fn note(&mut self, now: Duration, phase: Phase) -> bool {
+        if self.entered.last().is_some_and(|(last, _)| *last == phase) {
+            return false;
+        }
+        if self.entered.len() == MAX_PHASES {
+            self.entered.remove(1);
+        }
+        self.entered.push((phase, now));
+        true
+    }
+
+    /// Time in the present phase.
+    pub fn since(&self, now: Duration) -> Duration {
+        self.entered.last().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(*at))
+    }
+
+    pub fn passed(&self, now: Duration) -> Vec<PhaseTime> {
+        let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
+        let entries = self.entered.iter().zip(ends);
+        entries
+            .map(|((phase, at), end)| PhaseTime {
+                phase: *phase,
+                at_seconds: seconds(at.saturating_sub(self.started)),
+                seconds: seconds(end.saturating_sub(*at)),
+            })
+            .collect()
+    }
+}
+
+/// Seconds, rounded to milliseconds.
+pub(super) fn seconds(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1_000.0).round() / 1_000.0
+}
