@@ -128,7 +128,9 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
 
 /// The data directory that k3s's unit or files name.
 pub fn data_dir(paths: &Paths, role: K3sRole) -> Option<PathBuf> {
-    let in_unit = foreign_unit(paths, role).yes().and_then(|unit| unsettled::flags(unit).remove("data-dir"));
+    let in_unit = foreign_unit(paths, role)
+        .assume_absent("the adoption refuses an unreadable unit")
+        .and_then(|unit| unsettled::flags(&unit).remove("data-dir"));
     let in_files =
         || operators_files(paths).into_iter().rev().find_map(|mut file| file.keys.remove("data-dir"));
     texts(&in_unit.or_else(in_files)?).pop().map(PathBuf::from)

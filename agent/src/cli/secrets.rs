@@ -93,7 +93,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
-    let state = || key_file::state(&paths).yes().cloned();
+    let state = || key_file::state(&paths).assume_absent("the command then fails");
     let from = match requests::read::<KeysRequest>(state_dir) {
         Known::Yes(begun) => begun.from,
         Known::Absent | Known::Unknown(_) => {

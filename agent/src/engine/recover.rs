@@ -126,7 +126,12 @@ impl Real {
             Some((at, end, votes)) if now.saturating_sub(at) < LOG_INTERVAL => (end, votes),
             _ => {
                 let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
-                let read = move || (wal::end(&logs).yes().copied(), wal::votes(&logs) == Known::Yes(true));
+                let read = move || {
+                    (
+                        wal::end(&logs).assume_absent("a log without an end counts as unknown"),
+                        wal::votes(&logs) == Known::Yes(true),
+                    )
+                };
                 let (end, votes) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
                 self.reset.log = Some((clock::since_boot(), end, votes));
                 (end, votes)
@@ -203,7 +208,11 @@ pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     init.start(reset::SERVICE).await?;
     let until = clock::since_boot() + START_TIMEOUT;
     while clock::since_boot() < until {
-        let up = init.state(reset::SERVICE).await.yes().is_some_and(|state| !state.is_down());
+        let up = init
+            .state(reset::SERVICE)
+            .await
+            .assume_absent("it is read again")
+            .is_some_and(|state| !state.is_down());
         // A service that has already ended has left its log.
         if up || fs::known_there(log).assume_absent("it is read again").is_some() {
             return Ok(());

@@ -78,7 +78,7 @@ pub(super) fn watched(paths: &Paths) -> Known<()> {
 }
 
 pub(super) fn is_watched(ctx: &Invocation) -> bool {
-    watched(&ctx.local_k3s().0).yes().is_some()
+    watched(&ctx.local_k3s().0).assume_absent("it only chooses a screen").is_some()
 }
 
 /// For the commands that need a k3s that Muster runs.

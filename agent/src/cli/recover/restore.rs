@@ -49,7 +49,9 @@ pub(super) fn living(
     describe(&about, &manifest);
     let paths = Paths::of(&settings);
     let http = Http::new();
-    let now = runtime()?.block_on(async { EtcdApi::local(&http, &paths).yes()?.revision().await.ok() });
+    let now = runtime()?.block_on(async {
+        EtcdApi::local(&http, &paths).assume_absent("it is only shown")?.revision().await.ok()
+    });
     let age = age(about.taken_unix);
     match now {
         Some(now) => paragraph!(

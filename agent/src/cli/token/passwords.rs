@@ -41,7 +41,15 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
         let paths = Paths::of(settings);
         let wanted = PasswordHistory::of(settings).newest().id();
         // The old entry is deleted only when every server runs with the new password.
-        let entries = || runtime.block_on(EtcdApi::local(&http, &paths).yes()?.bootstrap_entries()).ok();
+        let entries = || {
+            runtime
+                .block_on(
+                    EtcdApi::local(&http, &paths)
+                        .assume_absent("the command keeps waiting")?
+                        .bootstrap_entries(),
+                )
+                .ok()
+        };
         let is_over = || entries().is_some_and(|all| all.keys().eq([&wanted]));
         server.follow(Rule::K3sPasswordsChanging, CHANGE_TIMEOUT, is_over)?
     };

@@ -221,13 +221,13 @@ pub(crate) fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
     let extra = extra_config_files(paths);
     let environment = extra.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::Environment);
     let environment = environment.filter_map(|(_, path)| {
-        let text = text_for_k3s(path).yes()?.clone();
+        let text = text_for_k3s(path).assume_absent("the gate reports it")?;
         // k3s has a variable for no other cluster-wide flag that Muster can take over.
         let mut keys = variables(&text);
         keys.retain(|key, _| key == "data-dir");
         Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
     });
-    let own = users_file(paths).yes().cloned().and_then(|(path, text)| {
+    let own = users_file(paths).assume_absent("unreadable.rs reports it").and_then(|(path, text)| {
         Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
     });
     environment.chain(own).chain(drop_ins(paths)).collect()
@@ -238,7 +238,7 @@ pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
     let files = extra_config_files(paths);
     let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     let read = |path: &PathBuf| {
-        let text = text_for_k3s(path).yes()?.clone();
+        let text = text_for_k3s(path).assume_absent("unreadable.rs reports it")?;
         Some(OperatorsFile { path: path.clone(), keys: read_mapping(&text).ok()?, is_drop_in: true, text })
     };
     files.filter_map(|(_, path)| read(path)).collect()
@@ -247,7 +247,7 @@ pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
 /// Whether the configuration that Muster wrote here names an interface for pods' packets. `None` if Muster
 /// wrote none.
 pub fn names_interface(paths: &Paths) -> Option<bool> {
-    let text = text_for_k3s(&paths.config()).yes()?.clone();
+    let text = text_for_k3s(&paths.config()).assume_absent("unreadable.rs reports it")?;
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
 }
 

@@ -204,7 +204,9 @@ pub fn within(directory: &Path) -> Result<PathBuf, DiscardError> {
 
 /// Whether a directory is the root of a file system. A missing directory is not.
 pub(crate) fn is_mount(path: &Path) -> bool {
-    Mounts::now().yes().is_some_and(|mounts| mounts.begins(path))
+    Mounts::now()
+        .assume_absent("it only chooses the place for copies")
+        .is_some_and(|mounts| mounts.begins(path))
 }
 
 /// A directory's path with links resolved, or `None` if it does not exist.

@@ -135,7 +135,7 @@ impl EncryptionApi<'_> {
     /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
     /// so the next step is forced. With a single key, repeating it does no harm.
     pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
-        let keys = key_file::count(self.paths).yes().copied();
+        let keys = key_file::count(self.paths).into_result()?;
         let force = step == KeyStep::Rotate && keys == Some(1);
         self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
         if step == KeyStep::Prepare && keys == Some(0) {
@@ -207,6 +207,16 @@ mod tests {
         assert_eq!(kept(&settings(), &paths), None);
         write(&paths, FILE, ONE_KEY);
         assert!(kept(&settings(), &paths).unwrap().next.contains("secrets-encryption = true"));
+    }
+
+    #[tokio::test]
+    async fn no_step_is_taken_with_a_key_file_that_cannot_be_read() {
+        let (_root, paths) = host("");
+        write(&paths, FILE, "{");
+        let (http, password) = (&Http::new(), &Secret::new("password".to_owned()));
+        let api = EncryptionApi { http, paths: &paths, loopback: [127, 0, 0, 1].into(), password };
+        let error = api.run_step(KeyStep::Prepare).await.unwrap_err();
+        assert!(error.is::<crate::types::Unread>(), "{error}");
     }
 
     #[test]

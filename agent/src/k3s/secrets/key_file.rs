@@ -106,7 +106,8 @@ pub(crate) fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
 /// encryption has no keys, so a key on this disk would reach no other server.
 pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
     let unread = FsError::reading(snapshot);
-    if count(paths).yes().is_some_and(|keys| *keys > 0) && !has_encrypted_values(snapshot).map_err(unread)? {
+    let may_have_keys = !matches!(count(paths), Known::Absent | Known::Yes(0));
+    if may_have_keys && !has_encrypted_values(snapshot).map_err(unread)? {
         set_keys_aside(paths)?;
     }
     prevent_own_key(paths)
@@ -175,6 +176,9 @@ pub(crate) mod tests {
             before_restore(&paths, &paths.root.join("snapshot")).unwrap();
             assert_eq!(count(&paths), Known::Yes(keys));
         }
+        fs::write_atomic(&path(&paths), b"{", 0o600).unwrap();
+        before_restore(&paths, &paths.root.join("snapshot")).unwrap();
+        assert_eq!(count(&paths), Known::Yes(0), "a damaged file is set aside, too");
         let cred = path(&paths).with_file_name("");
         let names = fs::known_names(&cred).yes().unwrap().clone();
         assert!(names.iter().any(|name| fs::read_text(&cred.join(name)).unwrap().unwrap() == ONE_KEY));

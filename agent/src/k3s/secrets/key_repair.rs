@@ -72,7 +72,7 @@ impl KeyRepair<'_> {
     /// This server's key file, if k3s made it here and the datastore does not have it.
     async fn own_key(&self) -> anyhow::Result<KeyFile> {
         let own = KeyFile::read(self.paths);
-        let is_first = key_file::state(self.paths).yes().is_some_and(|state| state.is_start());
+        let is_first = key_file::state(self.paths).into_result()?.is_some_and(|state| state.is_start());
         let own = match own {
             Known::Yes(own) if is_first && own.keys().next().is_some() => own,
             Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),

@@ -58,8 +58,8 @@ fn parents(proc: &Path) -> anyhow::Result<BTreeMap<i32, i32>> {
         fields.next().filter(|state| *state != "Z")?;
         Some((name.parse().ok()?, fields.next()?.parse().ok()?))
     };
-    let names = fs::known_names(proc);
-    let pids = names.yes().into_iter().flatten().filter(|name| name.parse::<i32>().is_ok());
+    let names = fs::known_names(proc).into_result()?;
+    let pids = names.iter().flatten().filter(|name| name.parse::<i32>().is_ok());
     let found: BTreeMap<i32, i32> = pids.filter_map(parent).collect();
     // A readable list has at least this process.
     ensure!(!found.is_empty(), "{} cannot be read", proc.display());
