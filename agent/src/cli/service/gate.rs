@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use crate::cli::args::GateRole;
 use crate::cli::{DONE, FAILED, Invocation};
 use crate::decide::gate::{may_start, may_start_watched};
+use crate::k3s::config::containerd;
 use crate::k3s::config::started::Started;
 use crate::k3s::gate::GateLedger;
 use crate::k3s::service::logtext::GATE_OPENED;
 use crate::k3s::service::proxy;
 use crate::k3s::{K3sRole, Paths, probe};
 use crate::ledger;
-use crate::types::Known;
+use crate::types::{Known, chain};
 
 pub(crate) fn gate(
     ctx: &Invocation,
@@ -45,6 +46,9 @@ pub(crate) fn gate(
             // At a terminal this is only a query, and k3s does not start.
             if !std::io::stdin().is_terminal() {
                 Started::note(&paths);
+                if !watched && let Err(error) = containerd::write_drop_in(&paths) {
+                    eprintln!("muster: images may not survive a power cut: {}", chain(&error));
+                }
                 eprintln!("{GATE_OPENED}");
                 if let Some(line) = proxy::line(&paths).filter(|_| role == K3sRole::Server) {
                     eprintln!("{line}");
