@@ -12,6 +12,7 @@ use super::heal::role;
 use super::{Scenario, upgrade};
 use crate::host::Host;
 use crate::lab::{self, Lab};
+use crate::pods;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("cuts-formation", "hosts lose power while they create their cluster", formation).long(),
@@ -22,6 +23,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("cuts-upgrade", "hosts lose power while k3s is upgraded", upgrades)
         .long()
         .with_next_release(),
+    Scenario::new("cuts-image", "a host loses power just after it has unpacked an image", image)
+        .long()
+        .real_only("the stand-in runs no pods"),
 ];
 
 /// How many times the power fails in each scenario.
@@ -151,4 +155,14 @@ fn upgrades(ctx: &mut Context) -> Result<()> {
     cut(ctx, &lab, &lab.hosts, 40)?;
     upgrade::reaches(ctx, &lab, &release, 400)?;
     recovered(ctx, &lab, 3)
+}
+
+fn image(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).losing_unsynced_data().up()?;
+    let host = &lab.hosts[0];
+    pods::start_web(&lab, host)?;
+    pods::web_answers(&lab, host, 1, ctx.limit(30))?;
+    host.power_cut()?;
+    lab.start(&lab.hosts)?;
+    pods::web_answers(&lab, host, 1, ctx.limit(30)).context("after the power cut").map(drop)
 }

@@ -356,7 +356,14 @@ mod tests {
         let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
         assert_eq!(
             skipped.map(|scenario| scenario.name).collect::<Vec<_>>(),
-            ["damage-each-empty", "damage-each-cut", "damage-each-overwritten", "token-new-cas", "budgets"]
+            [
+                "damage-each-empty",
+                "damage-each-cut",
+                "damage-each-overwritten",
+                "token-new-cas",
+                "budgets",
+                "cuts-image"
+            ]
         );
         let real = Binaries { real: true, ..stand_in };
         let obstacle = |name: &str| select(name).unwrap()[0].obstacle(&real);
