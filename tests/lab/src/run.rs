@@ -7,6 +7,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 /// How long an ordinary helper (`ip`, `nft`, `mount`) may take.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -193,6 +195,9 @@ fn wait_until(child: &mut Child, deadline: Instant) -> Result<Option<ExitStatus>
         if Instant::now() >= deadline {
             return Ok(None);
         }
+        // A host's shutdown stops all its processes for a moment. nsenter then stops itself, and the host cannot
+        // end before nsenter has collected its child.
+        kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGCONT).context("continue a child")?;
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(50));
     }
@@ -201,6 +206,11 @@ fn wait_until(child: &mut Child, deadline: Instant) -> Result<Option<ExitStatus>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_program_that_stops_itself_is_continued() {
+        assert_eq!(Run::new("sh").args(["-c", "kill -STOP $$; echo again"]).ok().unwrap(), "again\n");
+    }
 
     #[test]
     fn a_program_that_does_not_end_is_killed_at_its_deadline() {

@@ -35,7 +35,8 @@ pub(super) fn read(text: &str) -> Option<Advice> {
     let mut sentences = text.split(". ").flat_map(|sentence| sentence.split("; "));
     sentences.find_map(|sentence| {
         let start = ACTS.iter().filter_map(|act| sentence.find(act)).min()?;
-        if sentence.split(' ').any(|word| word.eq_ignore_ascii_case("if")) {
+        let is_optional = sentence.starts_with("To take the request back");
+        if is_optional || sentence.split(' ').any(|word| word.eq_ignore_ascii_case("if")) {
             return None;
         }
         let clause = sentence[start..].split(", ").next()?.trim_end_matches('.');
@@ -94,6 +95,7 @@ mod tests {
             "to join through another server: muster fold --into NODE",
             "muster recover shows how new its data is",
             "run muster why on node2",
+            "it remains a member. To take the request back: muster leave --cancel",
         ] {
             assert_eq!(command(text), None, "{text}");
         }

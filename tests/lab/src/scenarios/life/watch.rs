@@ -121,7 +121,12 @@ impl Life<'_> {
         if let Some(text) = lock(&self.shared.broken_budget).take() {
             bail!(text);
         }
-        let machines = self.machines();
+        let mut machines = self.machines();
+        // A machine whose leave is put off is still a member.
+        let stays = |host: &Host| {
+            host.status().is_some_and(|status| status.says("leave-refused") || status.says("leaving-waits"))
+        };
+        machines.extend(lock(&self.shared.leaving).clone().filter(stays));
         let acknowledged = self.backed_up.clone().unwrap_or_else(|| lock(&self.client.acknowledged).clone());
         let seen = self.client.observe(&machines, acknowledged, self.shared.volumes.as_ref());
         let is_server = |host: &&Host| seen.servers.iter().any(|server| server.name == host.name);
