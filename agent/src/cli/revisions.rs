@@ -239,7 +239,7 @@ fn change(
         (false, false) => println!("k3s does not restart."),
     }
     if servers && here.restart_stops_api() {
-        println!("With fewer than three servers, the API is down for some seconds.");
+        println!("With fewer than three running servers, the API is down for some seconds.");
     }
     let flags = Value::from_iter(settings.k3s.server_config.values().cloned()).to_string();
     if proposal.after.files.get(AUDIT) != before.files.get(AUDIT) && !flags.contains(AUDIT) {

@@ -45,7 +45,7 @@ impl<'a> ServingServer<'a> {
         let may = yes || !self.restart_stops_api();
         if !may {
             paragraph!(
-                "With fewer than three servers, the API is down for some seconds while k3s restarts. Pods keep running."
+                "With fewer than three running servers, the API is down for some seconds while k3s restarts. Pods keep running."
             );
             println!("Nothing was changed. To begin: {command} --yes");
         }

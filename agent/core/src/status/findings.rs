@@ -11,7 +11,7 @@ use super::Status;
 use super::headline::{Cluster, Silent};
 use crate::gossip::Role;
 use crate::profile::{Blocks, row};
-use crate::types::{Phase, ResolvedBy, Rule, Why, listed, span};
+use crate::types::{Phase, ResolvedBy, Rule, Why, brief, listed, span};
 
 /// After how many intervals a missing backup is a finding. After the first one, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
@@ -114,6 +114,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
     let lasting = [
         Rule::NodeOfOldName,
         Rule::RebootHeld,
+        Rule::LeaveRefused,
         Rule::MachineUnwell,
         Rule::K3sUpgradeHalted,
         Rule::K3sSettingsFailed,
@@ -229,6 +230,13 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         let detail = format!("{} is {}: {}", peer.name, peer.phase, peer.why);
         let next = format!("run muster why on {}", peer.name);
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next)));
+    }
+    for peer in status.peers.iter().filter(|peer| peer.live) {
+        if let Some(refusal) = peer.refusal.as_ref().filter(|refusal| refusal.rule == Rule::LeaveRefused) {
+            let detail = format!("{} was {}", peer.name, brief(&refusal.detail));
+            let why = Why::new(Rule::LeaveRefused, detail, format!("run muster why on {}", peer.name));
+            found.push(finding(FixedBy::You, None, why));
+        }
     }
     if let Some(floating) = status.floating_address.as_ref().filter(|floating| floating.holder.is_none()) {
         let detail = format!("no server is known to hold {}", floating.address);

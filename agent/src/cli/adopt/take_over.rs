@@ -45,7 +45,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     facts.admit().map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     ensure!(
         args.accept_outage || !here.restart_stops_api(),
-        "with fewer than three servers, the API is down for some seconds while k3s restarts. Nothing was changed. To \
+        "with fewer than three running servers, the API is down for some seconds while k3s restarts. Nothing was changed. To \
          begin: muster adopt --take-over --accept-outage"
     );
 

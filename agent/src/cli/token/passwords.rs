@@ -33,7 +33,7 @@ pub(crate) fn obstacle(server: &ServingServer<'_>, is_voter: impl Fn(&StatusPeer
 pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: bool) -> anyhow::Result<bool> {
     eprintln!("\nThe servers now restart k3s with new passwords, one at a time. Pods keep running.");
     if server.restart_stops_api() {
-        eprintln!("With fewer than three servers, the API is down for some seconds meanwhile.");
+        eprintln!("With fewer than three running servers, the API is down for some seconds meanwhile.");
     }
     eprintln!("Machines with a worker token need the new one. To print it: muster token worker");
     let changed = waits && {

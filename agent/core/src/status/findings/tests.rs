@@ -360,3 +360,14 @@ fn what_keeps_k3s_from_running_on_a_host_is_for_a_person_while_k3s_does_not_serv
         assert_eq!(one.map(|one| one.fixed_by), Some(by), "{phase}");
     }
 }
+
+#[test]
+fn a_refused_leave_is_a_finding_on_every_machine() {
+    let (mut here, mut elsewhere) = (well(), well());
+    here.why.push(Why::new(Rule::LeaveRefused, "asked to leave", ""));
+    let refusal = json!({ "rule": "leave-refused", "about": "node2", "detail": "asked to leave" });
+    elsewhere.peers[0].refusal = serde_json::from_value(refusal).unwrap();
+    for status in [here, elsewhere] {
+        assert_eq!(reported(&status, &context()), [("leave-refused".to_owned(), FixedBy::You)]);
+    }
+}
