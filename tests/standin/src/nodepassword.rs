@@ -27,6 +27,9 @@ fn rounds() -> NonZeroU32 {
 /// # Errors
 /// When the file cannot be read or written.
 pub fn ensure_file(dir: &Path) -> Result<String, String> {
+    // Several tasks of a server ask at its start, and all must get the same password.
+    static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _turn = TURN.lock();
     let file = dir.join("password");
     if file.exists() {
         return paths::read(&file).map(|text| text.trim().to_owned());

@@ -119,7 +119,9 @@ fn token(ctx: &mut Context) -> Result<()> {
     const FILE: &str = "/var/lib/muster/next-token.json";
     let lab = ctx.cluster().default_waits().up()?;
     let host = &lab.hosts[0];
-    let (old, new) = (host.shell("muster token show")?, run(host, "muster token rotate")?);
+    let old = host.shell("muster token show")?;
+    // The scenario before this one ends with a restart of k3s.
+    let new = ctx.until("the server takes the command", 60, || Ok(run(host, "muster token rotate").ok()))?;
     let uses = |token: &str| host.shell("muster token show").is_ok_and(|shown| shown == token);
     ctx.until("the server uses the new token", 30, || Ok(uses(&new).then_some(())))?;
     host.shell(&format!("systemctl stop muster && cp -p {FILE} /root/whole && truncate -s 20 {FILE}"))?;
