@@ -80,6 +80,11 @@ impl BackupMaker {
         // Room for the snapshot and for the backup.
         self.backup_dir.has_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
+        // The newest backup is found by its name, and the names of one second have a random order.
+        let this_second = clock::utc_short(clock::wall_seconds());
+        if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
         let taken_unix = clock::wall_seconds();
         let file = match self.datastore {
             Some(_) => None,

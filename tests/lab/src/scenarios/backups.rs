@@ -40,7 +40,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a backup is made, two others copy it, any machine checks and opens it; no secret of the cluster is in it",
         copies,
     ),
-    Scenario::new("backup-omissions", "a backup names each file that it leaves out", omissions),
+    Scenario::new("backup-order", "of backups in quick succession, the last one is the latest", order),
+    Scenario::new("backup-omissions", "a backup names each file that it leaves out", omissions)
+        .after("backup-order"),
 ];
 
 const SHELF: &str = "/var/lib/muster/backups";
@@ -454,5 +456,12 @@ fn omissions(ctx: &mut Context) -> Result<()> {
     let shown = host.shell(&format!("muster backup show {id} --output json"))?;
     let unnamed = paths.iter().filter(|path| !shown.contains(*path)).count();
     ensure!(unnamed == 0, "the backup neither holds nor names {unnamed} of {} files", paths.len());
+    Ok(())
+}
+
+fn order(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().default_waits().up()?;
+    let names = (0..8).map(|_| taken(ctx, &lab, &lab.hosts[0], 1)).collect::<Result<Vec<_>>>()?;
+    ensure!(names.is_sorted(), "an earlier backup counts as newer: {names:?}");
     Ok(())
 }
