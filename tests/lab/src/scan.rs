@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use memchr::memmem::Finder;
 use muster::identity::keys::ClusterKeys;
 use muster::types::Secret;
 
@@ -46,13 +47,17 @@ const LARGEST: u64 = 4 << 20;
 pub struct Needle {
     /// The name of the secret, for the report.
     pub name: &'static str,
-    forms: Vec<Vec<u8>>,
+    forms: Vec<Finder<'static>>,
 }
 
 impl Needle {
+    fn new(name: &'static str, forms: &[impl AsRef<[u8]>]) -> Self {
+        Self { name, forms: forms.iter().map(|form| Finder::new(form).into_owned()).collect() }
+    }
+
     fn text(name: &'static str, text: &str) -> Option<Self> {
         // A form this short would be found by chance.
-        (text.len() >= 16).then(|| Self { name, forms: vec![text.into(), STANDARD.encode(text).into()] })
+        (text.len() >= 16).then(|| Self::new(name, &[text, &STANDARD.encode(text)]))
     }
 
     /// A user-chosen password, also as it is escaped in a URL and in TOML or JSON.
@@ -60,19 +65,16 @@ impl Needle {
         let byte =
             |b: u8| if b.is_ascii_alphanumeric() { char::from(b).to_string() } else { format!("%{b:02X}") };
         let url: String = text.bytes().map(byte).collect();
-        Self {
-            name,
-            forms: vec![text.into(), STANDARD.encode(text).into(), url.to_lowercase().into(), url.into()],
-        }
+        Self::new(name, &[text, &STANDARD.encode(text), &url.to_lowercase(), &url])
     }
 
     fn key(name: &'static str, key: &[u8; 32]) -> Self {
-        Self { name, forms: vec![key.to_vec(), hex::encode(key).into(), STANDARD.encode(key).into()] }
+        Self::new(name, &[key.to_vec(), hex::encode(key).into(), STANDARD.encode(key).into()])
     }
 
     /// Whether `text` contains any of its forms.
     pub fn is_in(&self, text: &[u8]) -> bool {
-        self.forms.iter().any(|form| memchr::memmem::find(text, form).is_some())
+        self.forms.iter().any(|form| form.find(text).is_some())
     }
 }
 
