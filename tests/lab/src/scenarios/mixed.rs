@@ -20,8 +20,8 @@ use crate::lab::Lab;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation),
-    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)),
-    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)),
+    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long(),
+    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)).long(),
     Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long(),
     Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long(),
     Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long(),
