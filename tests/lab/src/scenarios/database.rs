@@ -246,6 +246,8 @@ pub(super) fn without_muster(ctx: &mut Context, kind: Kind) -> Result<()> {
     })?;
     ctx.fact_seconds("new_uid_seconds", began);
     ensure!(other != uid && probe::ca_hash(&lab.hosts[0]) == authority, "the authority changed as well");
+    // k3s stores the data only at its start, and restarts by itself only if it happens to lose a Lease.
+    lab.hosts[0].shell("systemctl restart --no-block k3s")?;
     ctx.until("the bootstrap data is back", 60, || {
         Ok((database.keys("/bootstrap/")?.len() == 1).then_some(()))
     })?;

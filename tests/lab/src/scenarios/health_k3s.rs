@@ -15,7 +15,7 @@ use crate::paths;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("health-certificate", "k3s signs for days, and Muster's restart did not help: said, and a restart by hand after the correction does", certificate).long(),
     Scenario::new("health-kubernetes", "no scheduler works, and a system pod has no machine: both are findings, and go away by their advice", kubernetes).long(),
-    Scenario::new("health-disk", "the disk below etcd takes 25 writes a second: said, and gone with a faster one", disk).long(),
+    Scenario::new("health-disk", "the disk below etcd takes 25 writes a second: said, and gone with a faster one", disk).long().alone(),
 ];
 
 const SETTINGS: &str = "/etc/muster/conf.d/60-k3s.toml";

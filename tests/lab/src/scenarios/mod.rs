@@ -80,6 +80,8 @@ pub struct Scenario {
     needs_real_k3s: Option<&'static str>,
     /// Whether it upgrades k3s, so that a real one needs a second release.
     upgrades: bool,
+    /// Whether it measures something that other scenarios would slow down, such as the disk.
+    runs_alone: bool,
     run: fn(&mut Context) -> Result<()>,
 }
 
@@ -109,6 +111,7 @@ impl Scenario {
             needs_stand_in: None,
             needs_real_k3s: None,
             upgrades: false,
+            runs_alone: false,
             run,
         }
     }
@@ -138,6 +141,10 @@ impl Scenario {
     /// and leave it intact.
     const fn after(self, other: &'static str) -> Self {
         Self { after: Some(other), ..self }
+    }
+
+    const fn alone(self) -> Self {
+        Self { runs_alone: true, ..self }
     }
 
     const fn long(self) -> Self {

@@ -76,8 +76,10 @@ pub fn run(
     jobs: usize,
     each: impl Fn(&Report) + Sync,
 ) -> Vec<Report> {
-    let queue = Mutex::new(VecDeque::from(by_cluster(scenarios)));
-    let (reports, again) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let (alone, together): (Vec<Scenario>, Vec<Scenario>) = scenarios.iter().partition(|one| one.runs_alone);
+    let queue = Mutex::new(VecDeque::from(by_cluster(&together)));
+    let alone = Mutex::new(alone.into_iter().map(|one| (one, None)).collect::<Vec<_>>());
+    let reports = Mutex::new(Vec::new());
     let fresh = |scenario: Scenario| {
         Context::new(binaries, rootfs, format!("s{}-{}", std::process::id(), scenario.name), seed)
     };
@@ -99,7 +101,7 @@ pub fn run(
                         "==> {} failed beside others, and is run again alone: {}",
                         scenario.name, report.why
                     );
-                    lock(&again).push((scenario, report.why));
+                    lock(&alone).push((scenario, Some(report.why)));
                 } else {
                     each(&report);
                     lock(&reports).push(report);
@@ -116,9 +118,9 @@ pub fn run(
         }
     });
     let mut reports = std::mem::take(&mut *lock(&reports));
-    for (scenario, why) in lock(&again).drain(..) {
+    for (scenario, first_failure) in lock(&alone).drain(..) {
         let mut report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
-        if report.passed {
+        if let Some(why) = first_failure.filter(|_| report.passed) {
             report.facts.insert("failed_beside_others".to_owned(), why.into());
         }
         each(&report);
