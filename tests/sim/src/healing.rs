@@ -224,7 +224,9 @@ fn peace(world: &mut World) -> (Option<f64>, bool) {
             continue;
         }
         let lost = world.lost_quorum() || world.voters().is_empty() || world.is_forgotten();
-        if lost && lost_since.replace(world.now).is_some() {
+        // A server whose k3s was stopped by hand says only that. It is judged after k3s is started again.
+        let is_any_stopped = world.machines.iter().any(|machine| machine.routine.stopped_until.is_some());
+        if lost && !is_any_stopped && lost_since.replace(world.now).is_some() {
             check_lost_quorum_is_told(world, each);
             return (None, true);
         }

@@ -76,7 +76,7 @@ fn histories_that_went_wrong_once_end_well() {
     .map(Script::of);
     let restoring = [867_903_409, 601_009_618_940, 601_009_634_618]
         .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
-    let healing = [713_975_932_168, 561_163_391_562, 1_239]
+    let healing = [713_975_932_168, 561_163_391_562, 337_585_043_526, 1_239]
         .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
     for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery) {
