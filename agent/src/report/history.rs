@@ -211,7 +211,7 @@ impl History {
             self.lacks_quorum = true;
             note("cluster", "quorum-lost", format!("{} found no quorum", status.node.name));
         } else if status.phase == Phase::Serving && std::mem::take(&mut self.lacks_quorum) {
-            note("cluster", "quorum-back", "the cluster had a quorum again".to_owned());
+            note("cluster", "quorum-back", format!("{} found a quorum again", status.node.name));
         }
         if !status.k3s.voters.keys().eq(&self.voters) {
             let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());

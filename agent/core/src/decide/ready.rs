@@ -63,7 +63,7 @@ pub(super) fn starting(seen: &Observed, role: Role) -> Why {
         _ => "its Kubernetes node is not Ready yet",
     };
     let nobody_votes = seen.record.served && seen.is_voteless() && !seen.other_servers().any(Claim::votes);
-    let advice = "no other server votes either. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
+    let advice = "no server is known to vote. If it lasts: docs/recovery.md#enough-servers-and-no-quorum";
     let detail = match k3s.not_ready.as_deref().filter(|reason| !reason.is_empty()) {
         Some(reason) => Cow::Owned(format!("{missing} (the kubelet reports: {reason})")),
         None => Cow::Borrowed(missing),

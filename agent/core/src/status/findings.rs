@@ -194,6 +194,11 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 let next = "no machine can take its place: start it, or add one with muster invite";
                 (FixedBy::You, format!("{next}. {}", destroyed(name)))
             }
+            // Only servers check whether k3s still runs on a silent machine.
+            _ if status.node.role != Role::Server => {
+                let next = "if it is down, the servers replace it. For details, on a server: muster status";
+                (FixedBy::Muster, next.to_owned())
+            }
             Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {} or later", span(left))),
             _ => (
                 FixedBy::Muster,
@@ -266,14 +271,15 @@ pub fn silent(status: &Status) -> Vec<Why> {
 /// The advice for a silent machine.
 fn destroyed(name: &str) -> String {
     format!(
-        "Its pods with a volume hang until it is back. Only if it is destroyed, on a server: muster recover --destroyed {name} --yes"
+        "If it is down, its pods with a volume hang. Only if it is destroyed, on a server: \
+         muster recover --destroyed {name} --yes"
     )
 }
 
 /// This machine cannot know whether the Node was deleted meanwhile. So after a long silence the machine
 /// counts as removed.
 fn away((name, seconds): Silent<'_>) -> Finding {
-    let next = format!("start it. {}", destroyed(name));
+    let next = format!("start it, or Muster on it. {}", destroyed(name));
     let lately = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
     finding(
         if lately { FixedBy::You } else { FixedBy::Nobody },

@@ -18,7 +18,8 @@ fn state(status: &Status) -> String {
     let (rule, detail) = status.why.first().map_or(("", ""), |why| (&*why.rule, &*why.detail));
     let name = &status.node.name;
     if *rule == Rule::QuorumLost {
-        return format!("The cluster has no quorum: {detail}");
+        // The other servers may have a quorum behind a broken network.
+        return format!("{name} finds no quorum: {detail}");
     }
     if *rule == Rule::NoServerLive && status.phase == Phase::Degraded {
         return detail.replacen("no server", "No server", 1);
@@ -31,7 +32,7 @@ fn state(status: &Status) -> String {
             let silent = cluster.silent_servers();
             match (status.phase, silent) {
                 (_, Some(silent)) => silent,
-                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} lacks something: {detail}"),
+                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} is degraded: {detail}"),
                 _ => cluster.counts(),
             }
         }
@@ -172,6 +173,7 @@ impl<'a> Cluster<'a> {
             }
             _ if self.status.paused().is_some() => who,
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
+            _ if self.status.node.role != Role::Server => who,
             Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {} or later", span(left)),
             _ => format!("{who}; {it} {is} replaced once Kubernetes agrees"),
         })

@@ -85,7 +85,7 @@ pub fn status(
             })
             .collect(),
         wanted: StatusWanted {
-            spares: seen.peers.live().filter(|claim| is_spare(claim)).count(),
+            spares: count_spares(seen, plan, settings),
             k3s: record.wanted().cloned(),
             muster: seen.heal.restart.muster.clone(),
             api: settings.api_addresses.clone(),
@@ -141,12 +141,14 @@ fn version_of(claim: &Claim) -> String {
     }
 }
 
-/// Whether an agent could become a server.
-fn is_spare(claim: &Claim) -> bool {
-    claim.role == Role::Agent
-        && claim.eligible
-        && claim.phase == Phase::Serving
-        && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
+/// The agents that could become servers, including this machine.
+fn count_spares(seen: &Observed, plan: &Plan, settings: &Settings) -> usize {
+    let peers = seen.peers.live().map(|claim| (claim.role, claim.phase, claim.wants, claim.eligible));
+    let all = peers.chain([(plan.role, plan.phase, settings.role, plan.eligible)]);
+    all.filter(|one| {
+        matches!(one, (Role::Agent, Phase::Serving, WantedRole::Auto | WantedRole::Server, true))
+    })
+    .count()
 }
 
 fn unit_state(unit: &Known<UnitSeen>) -> &'static str {

@@ -146,7 +146,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     says(ctx, one, &["Needs you", "has not answered for", "For you", &silent, "Who votes 2 of 3"], 60)?;
     // Without a quorum there is no API, but the page still works.
     two.power_cut()?;
-    says(ctx, one, &["Needs you", "The cluster has no quorum", "For you", "Who votes"], 60)?;
+    says(ctx, one, &["Needs you", "finds no quorum", "For you", "Who votes"], 60)?;
     for host in [two, three] {
         host.start()?;
     }

@@ -45,7 +45,8 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         return Some(Why::new(Rule::QuorumLost, detail, next));
     }
     let next = format!(
-        "start {} of them. Only if they are destroyed: muster recover. Muster changes nothing by itself",
+        "start {} of them, or check the network. Only if they are destroyed: muster recover. \
+         Muster changes nothing by itself",
         needed - there
     );
     Some(Why::new(Rule::QuorumLost, detail, next))

@@ -1,6 +1,7 @@
 //! Tests that ordinary events on a running cluster lose no data and do not repeat endlessly.
 
 use super::*;
+use crate::gossip::WantedRole;
 
 /// Node 1, a server that has served, with its data. Its k3s does not run, and node 2 serves.
 fn stopped_server(ours: &Settings) -> Observed {
@@ -208,4 +209,25 @@ fn nothing_continues_by_itself_next_to_a_fatal_error() {
     seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sContainerdTemplate, "".into())];
     let plan = decide(&seen, &ours);
     assert!(plan.why.iter().all(|why| !why.next.contains("continues by itself")), "{plan:?}");
+}
+
+#[test]
+fn the_only_spare_counts_itself_and_leaves_the_forecast_to_the_servers() {
+    use crate::status::{Timeline, headline::headline, status};
+    let on_agent = |role| {
+        let ours = Settings { role, ..settings(&[]) };
+        let (mut seen, born) = certified(&ours);
+        (3..=4).for_each(|n| hears(&mut seen, server(n, &born, &ours), &ours));
+        view(&mut seen).peers.get_mut(&id(4)).unwrap().live = false;
+        Arc::make_mut(&mut seen.heal).since.silent.insert(id(4), seen.now);
+        seen.now += Duration::from_secs(20);
+        record(&mut seen).data = Data::member(Role::Agent, &born);
+        record(&mut seen).served = true;
+        (seen.k3s.agent_unit, seen.k3s.ready) = (Known::Yes(UnitSeen::Active), Known::Yes(true));
+        let plan = decide(&seen, &ours);
+        let own = record(&mut seen).clone();
+        headline(&status(&seen, &plan, &own, &Timeline::default(), &ours, String::new()))
+    };
+    assert_eq!(on_agent(WantedRole::Auto), "node4 has not answered for 20 s");
+    assert!(on_agent(WantedRole::Agent).contains("no machine can take over"));
 }
