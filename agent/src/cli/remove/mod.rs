@@ -10,12 +10,14 @@ pub(super) mod leave;
 pub(super) mod reset;
 pub(super) mod wipe_check;
 
+use std::time::Duration;
+
 use anyhow::{anyhow, bail};
 use serde_json::json;
 
 use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
-use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
+use super::terminal::follow::{Ending, Progress, REFUSAL_PATIENCE, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
 use crate::decide::heal::admission::removal::{self, Removal, SilentNode, machine};
@@ -29,6 +31,9 @@ use crate::ledger::Record;
 use crate::report::{Status, StatusPeer, counted};
 use crate::types::labels::OUT_OF_SERVICE;
 use crate::types::{Known, Phase, Rule};
+
+/// How long a machine may take to find the order on its Node.
+const ORDER_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct RemoveArgs {
@@ -107,7 +112,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
             leave_order::order(identity, &status.node.name, clock::wall_seconds(), args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: order } } });
         runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?;
-        let code = follow(ctx, |status| progress(status, name, identity))?;
+        let code = follow(ctx, |status| progress(status, name, identity, args.ignore_budgets))?;
         if code != DONE {
             return Ok(code);
         }
@@ -156,7 +161,7 @@ fn plan(
     removal::plan(status, machine, silent, &node.addresses, record).map_err(anyhow::Error::msg)
 }
 
-fn progress(status: &Status, name: &str, identity: &str) -> Progress {
+fn progress(status: &Status, name: &str, identity: &str, ignores_budgets: bool) -> Progress {
     let one = status.peers.iter().find(|peer| peer.id == identity);
     let (step, ending) = match one {
         Some(one) if one.has_left() => (2, Some(Ending::new(DONE, ""))),
@@ -169,16 +174,19 @@ fn progress(status: &Status, name: &str, identity: &str) -> Progress {
                 }
                 ending
             };
-            (
-                usize::from(has_begun),
-                Ending::if_refused(status, &[Rule::LeaveRefused], Some(name)).map(with_flag),
-            )
+            let is_of_earlier_request = |ending: &Ending| {
+                one.why == Rule::Leaving || ignores_budgets && ending.text.contains(REFUSES_TO_EVICT)
+            };
+            let refusal = Ending::if_refused(status, &[Rule::LeaveRefused], Some(name))
+                .filter(|ending| !is_of_earlier_request(ending))
+                .map(|ending| with_flag(ending).after(ORDER_DELAY + REFUSAL_PATIENCE));
+            (usize::from(has_begun), refusal)
         }
         _ => {
             let text = format!(
                 "{name} has stopped answering. It leaves when it is back. To finish, run this command again"
             );
-            (0, Some(Ending::new(FAILED, text).after(super::terminal::follow::REFUSAL_PATIENCE)))
+            (0, Some(Ending::new(FAILED, text).after(REFUSAL_PATIENCE)))
         }
     };
     let steps = [format!("Tell {name} to leave"), "Move its pods away and stop k3s".to_owned()];
@@ -233,6 +241,22 @@ mod tests {
         assert!(consequence(&status, "node2").starts_with("2 running servers will be left. An agent then"));
         status.wanted.spares = 0;
         assert!(consequence(&status, "node2").ends_with("the API stops if one more server fails."));
+    }
+
+    #[test]
+    fn the_refusal_of_an_earlier_request_does_not_fail_this_one() {
+        let mut status = cluster();
+        status.peers[2].refusal = Some(Box::new(crate::gossip::RefusalClaim {
+            rule: Rule::LeaveRefused.name().to_owned(),
+            about: "node4".to_owned(),
+            detail: format!("asked to leave (muster uninstall), but {REFUSES_TO_EVICT} the pod a/b"),
+        }));
+        let ending =
+            |status: &Status, ignores_budgets| progress(status, "node4", "node4", ignores_budgets).ending;
+        assert!(ending(&status, false).unwrap().text.ends_with("--ignore-budgets"));
+        assert_eq!(ending(&status, true), None);
+        status.peers[2].why = Rule::Leaving.name().to_owned();
+        assert_eq!(ending(&status, false), None);
     }
 
     fn unheard(number: u8) -> NodeInfo {
