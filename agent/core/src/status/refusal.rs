@@ -24,6 +24,9 @@ pub fn refusal(own: &str, report: &Report, host: &[Why]) -> Option<Box<RefusalCl
         _ => None,
     });
     let reason = report.plan.why.iter().chain(host).find(|why| why.is_any(&REFUSALS));
-    let (rule, about, detail) = remedy.or(reason.map(|why| (&*why.rule, own, &*why.detail)))?;
+    // The server that gives out the turns reports this of another machine, whose name begins the text.
+    let held = report.plan.why.iter().find(|why| why.rule == Rule::RebootHeld);
+    let held = held.and_then(|why| Some((&*why.rule, why.detail.split_once(' ')?.0, &*why.detail)));
+    let (rule, about, detail) = remedy.or(reason.map(|why| (&*why.rule, own, &*why.detail))).or(held)?;
     Some(Box::new(RefusalClaim { rule: rule.to_owned(), about: about.to_owned(), detail: brief(detail) }))
 }

@@ -176,14 +176,15 @@ fn budgets(ctx: &mut Context) -> Result<()> {
     let replica =
         || server.shell("kubectl get pods -l app=last-replica -o 'jsonpath={.items[*].metadata.uid}'");
     let before = replica()?;
-    agent.shell("touch /run/reboot-required")?;
+    let reboot = server.inside(&["muster", "reboot", &agent.name, "--yes", "--wait"], ctx.limit(40))?;
+    ensure!(!reboot.success() && reboot.stderr.contains("keep-one"), "muster reboot: {}", reboot.stderr);
     let held = ctx.says(server, "reboot-held", 30)?.detail;
-    agent.shell("rm /run/reboot-required")?;
+    server.shell("muster reboot --cancel")?;
     ensure!(
         held.contains("default/last-replica") && held.contains("keep-one") && !held.contains("more"),
         "{held}"
     );
-    ctx.fact("reboot", held);
+    ctx.fact("reboot", reboot.stderr);
 
     let remove = format!("muster remove {} --yes", agent.address());
     for (host, command) in [(server, &*remove), (agent, "muster uninstall --yes")] {

@@ -180,6 +180,14 @@ fn a_held_reboot_is_reported_and_the_next_machine_goes() {
 }
 
 #[test]
+fn a_held_reboot_is_published_for_the_command_that_waits() {
+    let report = crate::decide::Report { plan: decide(&held(0), &settings(&[])), done: Vec::new() };
+    let refusal = crate::status::refusal("node1", &report, &[]).unwrap();
+    assert_eq!((&*refusal.rule, &*refusal.about), ("reboot-held", "node2"));
+    assert!(refusal.detail.contains("db-0"), "{refusal:?}");
+}
+
+#[test]
 fn a_held_reboot_is_retried_less_and_less_often() {
     for (earlier, seconds) in [(0, 300), (1, 600), (40, 3_600)] {
         let mut seen = held(earlier);
