@@ -70,11 +70,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         lives(ctx, &Around { files: PROXY, shell: REFUSES, after: Some(("k3s-proxy", SPARED)), ..BARE })
     })
     .nightly(),
+    // Not nightly: those run with the static program, which does not load faketime.
     Scenario::new("around-no-clock", "all clocks stand in 1970 at the boot, and are set when the network is there", |ctx| {
         let after = Some(("host.clock", "echo +0 >/etc/clock"));
         lives(ctx, &Around { package: Some("faketime"), files: CLOCK, after, ..BARE })
     })
-    .nightly(),
+    .long(),
     Scenario::new("around-balancer", "a load balancer runs before the servers, closes connections, then leads to the founder: one cluster", balancer).long(),
     Scenario::new("around-moved", "the only server gets another name and another address at once: it goes on, and its Node keeps its name", moved).long(),
     Scenario::new("around-read-only", "`/usr/local` is read-only: `muster up` puts the programs into `/opt/bin`", read_only).long(),
