@@ -32,7 +32,7 @@ fn state(status: &Status) -> String {
             let silent = cluster.silent_servers();
             match (status.phase, silent) {
                 (_, Some(silent)) => silent,
-                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} is degraded: {detail}"),
+                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} lacks something: {detail}"),
                 _ => cluster.counts(),
             }
         }
