@@ -19,8 +19,8 @@ write_files:
       set -eu
       from=https://downloads.example.com/muster
       case $(uname -m) in
-        x86_64) name=muster-0.3.0-linux-amd64.tar.gz sum="<sha256 of it>" ;;
-        aarch64) name=muster-0.3.0-linux-arm64.tar.gz sum="<sha256 of it>" ;;
+        x86_64) name=muster-0.4.0-linux-amd64.tar.gz sum="<sha256 of it>" ;;
+        aarch64) name=muster-0.4.0-linux-arm64.tar.gz sum="<sha256 of it>" ;;
         *) echo "muster: there is no archive for $(uname -m)" >&2; exit 1 ;;
       esac
       work=$(mktemp -d)
