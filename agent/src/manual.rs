@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-use crate::decide::heal::admission::{Hazard, Operation, Verdict};
+use crate::decide::admission::{Hazard, Operation, Verdict};
 use crate::edge::fs;
 use crate::types::SECTIONS;
 

@@ -8,7 +8,7 @@ use super::status::{self, log::milliseconds};
 use super::terminal::follow::reason;
 use super::terminal::screen;
 use super::{DONE, Invocation, PARKED, WAITING, print_json, require_root, runtime};
-use crate::decide::heal::admission::own;
+use crate::decide::admission::own;
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::gossip::Role;

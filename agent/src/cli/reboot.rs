@@ -11,7 +11,7 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::machines::reboots;
+use crate::decide::admission::machines::reboots;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::restart::reboot_order::{ANNOTATION, is_open};

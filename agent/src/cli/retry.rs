@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::terminal::screen;
 use super::{DONE, Invocation, require_root};
-use crate::decide::heal::daily_limit;
+use crate::decide::change::daily_limit;
 use crate::edge::{clock, fs};
 use crate::engine::restart::{recent_reboots, trial};
 use crate::engine::state_files::REPAIRS;

@@ -227,7 +227,7 @@ fn change(
     let (proposal, settings) = propose(ctx, &here, known.as_ref(), &overview, after).map_err(unchanged)?;
     let older = overview.machines.iter().filter(|one| one.revision.is_none());
     let older = Vec::from_iter(older.map(|one| (&*one.name, one.role)));
-    crate::decide::heal::admission::machines::refuse_revision(&older, agents).map_err(anyhow::Error::msg)?;
+    crate::decide::admission::machines::refuse_revision(&older, agents).map_err(anyhow::Error::msg)?;
     let names = listed(&Vec::from_iter(older.iter().map(|(name, _)| *name)));
 
     println!("Revision {}:", proposal.stamp.number);

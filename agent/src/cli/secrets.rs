@@ -7,10 +7,10 @@ use anyhow::{Context, bail};
 
 use super::rollout::{ServingServer, ask_agent};
 use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
-use crate::decide::heal::KeysRequest;
-use crate::decide::heal::admission::Operation;
-use crate::decide::heal::admission::own;
-use crate::decide::heal::admission::requirements::KeyRotation;
+use crate::decide::admission::Operation;
+use crate::decide::admission::own;
+use crate::decide::admission::requirements::KeyRotation;
+use crate::decide::change::KeysRequest;
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::engine::requests;

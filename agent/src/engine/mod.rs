@@ -86,7 +86,7 @@ pub struct Real {
     floating: address::floating::Floating,
     ready: Arc<Ready>,
     vitals: tasks::Probe<report::vitals::Vitals>,
-    check: tasks::Job<crate::decide::heal::Check>,
+    check: tasks::Job<crate::decide::change::Check>,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,
 }

@@ -47,7 +47,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::decide::heal::SettingsVerdict;
+    use crate::decide::change::SettingsVerdict;
     use crate::edge::fs;
     use crate::k3s::config::render::config_text;
     use crate::k3s::config::spec::K3sSpec;

@@ -3,7 +3,8 @@
 use super::Real;
 use super::heal::survey::Questions;
 use super::report::vitals::Vitals;
-use crate::decide::heal::{KeysRequest, ended, first_key_request, keys_are_rotated, passwords, wants_turn};
+use crate::decide::change::{KeysRequest, first_key_request, keys_are_rotated, passwords, wants_turn};
+use crate::decide::heal::ended;
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::service::permit;

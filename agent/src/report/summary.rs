@@ -125,7 +125,7 @@ fn entry(problem: &Finding, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::heal::admission::machines::takes_orders;
+    use crate::decide::admission::machines::takes_orders;
     use crate::report::pause::StatusPause;
     use crate::report::status_table;
     use crate::report::testing::cluster;

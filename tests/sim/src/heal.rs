@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::heal::{Holder, NodeSeen, Remedy, ended, keys_are_rotated, wants_turn};
+use muster_core::decide::change::{keys_are_rotated, wants_turn};
+use muster_core::decide::heal::{Holder, NodeSeen, Remedy, ended};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::decide::HealReadings;
-use muster_core::decide::heal::{KeysRequest, KeysSeen, Order};
+use muster_core::decide::change::{KeysRequest, KeysSeen};
+use muster_core::decide::heal::Order;
 use muster_core::engine::Outcome;
 use muster_core::types::{KeyState, KeyStep};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_core::decide::heal::passwords::{PasswordsSeen, to_configure};
+use muster_core::decide::change::passwords::{PasswordsSeen, to_configure};
 use muster_core::decide::{HealReadings, Observed, TokenStep};
 use muster_core::engine::Outcome;
 

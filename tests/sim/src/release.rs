@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::Readings;
-use muster_core::decide::heal::{ReleaseSeen, Wellness};
+use muster_core::decide::change::Wellness;
+use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{Aim, OwnRelease, choose};
 use muster_core::gossip::Unwell;
 use muster_core::types::Upgrade;

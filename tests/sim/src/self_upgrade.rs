@@ -1,7 +1,7 @@
 //! Muster's own upgrade on one machine. The new program behaves like the old one, so it must pass its trial.
 
-use muster_core::decide::heal::muster_trial::{MusterTrial, TrialStatus};
-use muster_core::decide::heal::{Installed, after_fetching};
+use muster_core::decide::change::muster_trial::{MusterTrial, TrialStatus};
+use muster_core::decide::change::{Installed, after_fetching};
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 
 use crate::machine::Crash;

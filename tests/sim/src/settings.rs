@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use muster_core::decide::heal::last_good::{self, WrittenFlags};
-use muster_core::decide::heal::{Check, SettingsVerdict};
+use muster_core::decide::change::last_good::{self, WrittenFlags};
+use muster_core::decide::change::{Check, SettingsVerdict};
 use muster_core::decide::{Readings, TrialReading};
 use muster_core::gossip::Role;
 use muster_core::types::Known;

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::admission::{self, Operation};
 use super::founding::trust;
-use super::heal::admission::{self, Operation};
 use super::join::server::stable_server;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, K3sWanted, Plan, STEADY_TICK, WAITING_TICK, acts, commits, waits};
 use super::ready::starting;
 use super::rules::{Case, RuleResult};
-use super::{by_hand, heal, member, parked};
+use super::{by_hand, change, heal, member, parked};
 use crate::config::Settings;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
@@ -191,7 +191,7 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
             "invite every machine, then run on a server: muster adopt --take-over",
         ),
         _ => {
-            let hold = held(seen, role).or_else(|| heal::waits_for_turn(seen, role, case.certificate));
+            let hold = held(seen, role).or_else(|| change::waits_for_turn(seen, role, case.certificate));
             let hold = hold.or_else(|| admission::waits(seen, Operation::TakeOver));
             let Some(hold) = hold else { return goes_to(case, adoption, Switching(Switch::Service)) };
             plan.wake = WAITING_TICK;

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::heal::admission::{Hazard, Moment, Operation, admit, hazard};
+use super::admission::{Hazard, Moment, Operation, admit, hazard};
 use super::heal::quorum::{lists, majority, voters};
 use super::heal::{is_spare, quorum_lost};
 use super::observed::Observed;

@@ -6,10 +6,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::change::{RENEW_NOW, is_back, settings_are_back};
 use super::database::{Blocker, bar};
 use super::heal::guard::needed;
 use super::heal::quorum::{MemberChange, needed as needed_of, voters};
-use super::heal::{NODELESS_ALONE, NodeSeen, RENEW_NOW, Reach, guard as remedy, is_back, settings_are_back};
+use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
 use super::observed::{Learner, Observed};
 use super::plan::{Act, K3sWanted};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::heal::admission::{Hazard, Operation, Refusal, admit_now, hazard};
+use super::admission::{Hazard, Operation, Refusal, admit_now, hazard};
 use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};

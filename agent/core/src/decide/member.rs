@@ -1,7 +1,7 @@
 //! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
 //! enabled, and report whether it serves.
 
-use super::heal::admission::{Operation, admit_now};
+use super::admission::{Operation, admit_now};
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
@@ -12,6 +12,7 @@ use super::ready::{starting, waits_to_run};
 use super::rules::{Case, RuleResult, Step, first};
 use super::{by_hand, damage, database, drill, leaves};
 use crate::config::{HealingMode, Settings};
+use crate::decide::change;
 use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Phase, Rule, Why};
@@ -34,8 +35,8 @@ const MEMBER: &[Step] = &[
     database::was_replaced,
     heal::was_promoted,
     drill::is_off,
-    heal::gives_up_release,
-    heal::tries_settings,
+    change::gives_up_release,
+    change::tries_settings,
     // A release or a setting that fails is no damage, so these come last.
     damage::rejoins,
     damage::restarts_hung,
@@ -115,15 +116,15 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
     }
-    heal::in_turn(seen, role, certificate, &mut plan);
+    change::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
     plan.acts.extend(frees_a_name(case));
     if let Some((why, act)) = heal::frees(seen, settings).filter(|_| case.is_server()) {
         plan.why.push(why);
         plan.acts.push(act);
     }
-    heal::fetches_muster(seen, role, &mut plan);
-    heal::passwords::change(seen, certificate, &mut plan);
+    change::fetches_muster(seen, role, &mut plan);
+    change::passwords::change(seen, certificate, &mut plan);
     plan.why.extend(notes);
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));
@@ -143,7 +144,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 /// The ledger update with the facts that a serving member has learned.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
-    let upgrade = heal::learns(seen, certificate).filter(|_| case.is_server());
+    let upgrade = change::learns(seen, certificate).filter(|_| case.is_server());
     let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
     let ran = ran.filter(|_| seen.heal.restart.wellness.unwell.is_none());
     if upgrade.is_none() && ran.is_none() {
@@ -172,8 +173,8 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     steps.extend(removed::asks(seen, certificate));
     let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
     heal::registers(seen, role, certificate, &mut plan);
-    heal::goes_back(seen, role, &mut plan);
-    plan.acts.extend(heal::restores_settings(seen, role));
+    change::goes_back(seen, role, &mut plan);
+    plan.acts.extend(change::restores_settings(seen, role));
     // Report a lost quorum first, because it explains everything else.
     let lost = match role {
         Role::Server => database::hinders(seen).or_else(|| heal::quorum_lost(seen)),
@@ -203,7 +204,7 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
 /// Servers that disagree about the members, or about the keys for Secrets.
 fn split(case: &Case<'_>) -> Option<Why> {
     case.is_server()
-        .then(|| heal::split(case.seen, case.certificate).or_else(|| heal::keys_differ(case.seen)))
+        .then(|| heal::split(case.seen, case.certificate).or_else(|| change::keys_differ(case.seen)))
         .flatten()
 }
 

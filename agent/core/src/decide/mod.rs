@@ -5,9 +5,11 @@
 //! reads the world through `view.rs`, and no rule calls another one.
 
 pub mod address;
+pub mod admission;
 pub mod adoption;
 mod backups;
 mod by_hand;
+pub mod change;
 pub(crate) mod damage;
 mod database;
 mod drill;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::adoption::AdoptionSeen;
-use super::heal::passwords::PasswordsSeen;
+use super::change::passwords::PasswordsSeen;
+use super::change::{Check, RebootHeld, SettingsTrial, SettingsVerdict, Trial, Untried, is_on_trial};
 use super::heal::{
-    Check, HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, RebootHeld, Requests, RestartSeen, RestoreSeen,
-    SettingsTrial, SettingsVerdict, TokenSeen, Trial, Untried, is_on_trial,
+    HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen, TokenSeen,
 };
 use super::pause::PauseTimer;
 use super::since::{Since, Watcher};

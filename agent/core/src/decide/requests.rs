@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::AnnulRequest;
 use super::adoption::AdoptRequest;
-use super::heal::KeysRequest;
+use super::change::KeysRequest;
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use crate::config::Settings;
-use crate::decide::{Observed, Plan, adoption, heal, permission_claim, release, requested_backup};
+use crate::decide::{Observed, Plan, adoption, change, permission_claim, release, requested_backup};
 use crate::gossip::{Ask, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
@@ -76,7 +76,7 @@ pub fn build_claim(
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
             retired: !certified && is_token_retired(plan),
-            password: heal::passwords::running(seen).filter(|_| server).map(str::to_owned),
+            password: change::passwords::running(seen).filter(|_| server).map(str::to_owned),
             ..own.token
         },
         pods_by_route: own.pods_by_route,
@@ -102,20 +102,20 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
     let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
     RestartClaim {
-        due: heal::is_due(seen),
+        due: change::is_due(seen),
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: release::halted(record, &seen.peers).cloned(),
-        unwell: heal::unwell_claim(seen, role),
-        agents_wait: heal::agents_wait_claim(seen),
+        unwell: change::unwell_claim(seen, role),
+        agents_wait: change::agents_wait_claim(seen),
         images: seen.heal.restart.images.clone(),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
         pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),
         revision: seen.heal.restart.revision.claim.clone().map(Box::new),
-        etcd: heal::etcd_claim(seen),
-        reboot: heal::asks_for_reboot(seen),
+        etcd: change::etcd_claim(seen),
+        reboot: change::asks_for_reboot(seen),
         forced: seen.heal.restart.reboot && seen.heal.restart.forced,
-        keys: heal::keys_claim(seen),
+        keys: change::keys_claim(seen),
         muster: seen.heal.restart.muster.clone().map(|mut own| {
             // Servers keep the claims of thousands of agents.
             own.release.sums.retain(|_, _| server);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::config::revisions::{Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use crate::decide::Observed;
-use crate::decide::heal::revision::{self, RevisionSeen, RevisionTrial};
+use crate::decide::change::revision::{self, RevisionSeen, RevisionTrial};
 use crate::ledger::Data;
 use crate::status::StatusRevision;
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Status;
 use crate::decide::Observed;
-use crate::decide::heal::admission::machines::takes_orders;
+use crate::decide::admission::machines::takes_orders;
 use crate::gossip::{Claim, Role};
 use crate::types::{Pause, Rule, Why, brief, listed, span};
 

@@ -9,10 +9,10 @@ use super::{
     StatusWanted, Timeline,
 };
 use crate::config::{FoundingMode, HealingMode, Settings};
+use crate::decide::admission::refused_requests;
+use crate::decide::admission::requirements::FIRST_VERSION;
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
-use crate::decide::heal::admission::refused_requests;
-use crate::decide::heal::admission::requirements::FIRST_VERSION;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen};
 use crate::gossip::{Claim, GossipCounters, Role, WantedRole};

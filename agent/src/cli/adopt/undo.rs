@@ -15,7 +15,7 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
-use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
+use crate::decide::admission::adoption::{OldFiles, admit_undo};
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};

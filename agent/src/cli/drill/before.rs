@@ -2,9 +2,9 @@
 
 use super::{Drill, DrillCommand};
 use crate::cli::status::cluster::ClusterHealth;
+use crate::decide::admission::own::{address_drill, drill_place};
+use crate::decide::admission::requirements::{DrillHealth, DrillOutage};
 use crate::decide::heal::Off;
-use crate::decide::heal::admission::own::{address_drill, drill_place};
-use crate::decide::heal::admission::requirements::{DrillHealth, DrillOutage};
 use crate::drill::shortfall;
 use crate::report::Status;
 use crate::report::findings::FixedBy;

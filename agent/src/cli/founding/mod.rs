@@ -8,8 +8,8 @@ use anyhow::{Context, bail};
 
 use super::{DONE, FAILED, Invocation, print_json, record, status};
 use crate::decide::AnnulRequest;
+use crate::decide::admission::own;
 use crate::decide::founding::annul::Objectors;
-use crate::decide::heal::admission::own;
 use crate::engine::requests;
 use crate::types::Rule;
 

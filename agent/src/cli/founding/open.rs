@@ -6,7 +6,7 @@ use crate::cli::backup::store;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
 use crate::database::{self, Keys};
-use crate::decide::heal::admission::own;
+use crate::decide::admission::own;
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
 use crate::founding::{NewestBackup, Permission};

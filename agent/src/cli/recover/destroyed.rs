@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use super::RecoverArgs;
 use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::removal::sign_of_life;
+use crate::decide::admission::removal::sign_of_life;
 use crate::edge::http::Http;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;

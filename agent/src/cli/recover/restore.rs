@@ -10,7 +10,7 @@ use crate::backup::pack::SNAPSHOT;
 use crate::backup::{rule, snapshot};
 use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, store};
 use crate::cli::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::requirements::Restore;
+use crate::decide::admission::requirements::Restore;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
-use crate::decide::heal::admission::own;
-use crate::decide::heal::admission::wipe::admit_deletion;
+use crate::decide::admission::own;
+use crate::decide::admission::wipe::admit_deletion;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::report::Status;

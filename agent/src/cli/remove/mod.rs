@@ -20,7 +20,7 @@ use super::rollout::ServingServer;
 use super::terminal::follow::{Ending, Progress, REFUSAL_PATIENCE, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::heal::admission::removal::{self, Removal, SilentNode, machine};
+use crate::decide::admission::removal::{self, Removal, SilentNode, machine};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;

@@ -17,7 +17,7 @@ use super::wipe_check::WipeCheck;
 use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
 use crate::config::sources::revision;
 use crate::config::{FoundingMode, Settings};
-use crate::decide::heal::admission::wipe::Wipe;
+use crate::decide::admission::wipe::Wipe;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::net::netif;

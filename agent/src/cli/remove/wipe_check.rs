@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::bail;
 
 use crate::cli::{Invocation, adopt};
-use crate::decide::heal::admission::wipe::{Wipe, WipeFacts};
-use crate::decide::heal::admission::{Operation, Verdict};
+use crate::decide::admission::wipe::{Wipe, WipeFacts};
+use crate::decide::admission::{Operation, Verdict};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif;

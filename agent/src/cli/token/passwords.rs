@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cli::rollout::ServingServer;
 use crate::cli::runtime;
 use crate::config::Settings;
-use crate::decide::heal::admission::requirements::PasswordChange;
+use crate::decide::admission::requirements::PasswordChange;
 use crate::edge::http::Http;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;

@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use super::{awaited_machines, request};
 use crate::cli::rollout::ServingServer;
 use crate::cli::{DONE, Invocation};
-use crate::decide::heal::admission::machines::{cancel_k3s, cancel_muster};
+use crate::decide::admission::machines::{cancel_k3s, cancel_muster};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::progress;
 use crate::report::Status;
@@ -51,7 +51,7 @@ fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<Mus
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::heal::{Installed, after_fetching};
+    use crate::decide::change::{Installed, after_fetching};
     use crate::report::testing::{K3S, cluster};
     use crate::types::{ClusterId, MusterRelease, MusterStage};
 

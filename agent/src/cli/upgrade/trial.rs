@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::config::Settings;
-use crate::decide::heal::muster_trial::{MusterTrial, TrialStatus};
+use crate::decide::change::muster_trial::{MusterTrial, TrialStatus};
 use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::stored;

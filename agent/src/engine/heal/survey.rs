@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::decide::heal::{Held, Holder, LeaveRequest, NodeSeen, Order, Reach, RebootHeld};
+use crate::decide::change::RebootHeld;
+use crate::decide::heal::{Held, Holder, LeaveRequest, NodeSeen, Order, Reach};
 use crate::decide::{Drains, SurveyReading};
 use crate::edge::clock;
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};

@@ -1,11 +1,11 @@
-//! Reads and changes k3s's passwords. `decide/heal/passwords.rs` decides each step.
+//! Reads and changes k3s's passwords. `decide/change/passwords.rs` decides each step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::K3s;
 use crate::decide::TokenStep;
-use crate::decide::heal::passwords::PasswordsSeen;
+use crate::decide::change::passwords::PasswordsSeen;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::Outcome;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
 use crate::config::sources::revision::FILE;
 use crate::config::{Env, Flags, Loaded, Settings, ShownSetting};
-use crate::decide::heal::revision;
+use crate::decide::change::revision;
 use crate::decide::{Fault, Observed};
 use crate::edge::fs;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};

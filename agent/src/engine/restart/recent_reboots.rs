@@ -1,4 +1,4 @@
-//! The file with the times of Muster's own reboots. `decide/heal/reboot.rs` limits them.
+//! The file with the times of Muster's own reboots. `decide/change/reboot.rs` limits them.
 
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::decide::heal::Check;
+use crate::decide::change::Check;
 use crate::decide::{Observed, TrialReading};
 use crate::edge::clock;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use hyper::{Request, Response};
 
-use crate::decide::heal::{Installed, after_fetching};
+use crate::decide::change::{Installed, after_fetching};
 use crate::edge::http::serve::Body;
 use crate::edge::http::{Http, HttpRequest};
 use crate::edge::{clock, fs};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use muster_core::decide::heal::admission::adoption::{OldFiles, admit_undo};
-use muster_core::decide::heal::admission::wipe::Wipe;
+use muster_core::decide::admission::adoption::{OldFiles, admit_undo};
+use muster_core::decide::admission::wipe::Wipe;
 use muster_core::decide::recover::RecoverRequest;
 use muster_core::types::recovery::number as number_of;
 use muster_core::types::{Known, MusterRelease, MusterStage, Phase, Rule, Secret};

@@ -82,7 +82,7 @@ fn a_server_that_is_ready_repairs_a_program_only_in_its_turn() {
     (seen.k3s.server_unit, seen.k3s.members) = (Known::Yes(UnitSeen::Active), seen.members.clone());
     let plan = decide(&seen, &ours);
     assert!(!repairs(&plan) && plan.why.iter().any(|why| why.rule == Rule::FilesDamaged), "{plan:?}");
-    assert!(crate::decide::heal::is_due(&seen) && !crate::decide::heal::is_due(&without_healing(&seen)));
+    assert!(crate::decide::change::is_due(&seen) && !crate::decide::change::is_due(&without_healing(&seen)));
 }
 
 #[test]

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use super::admission::{Operation, waits};
 use super::healer::{Advice, Healer};
 use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::shape::{surplus, vacancy};
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
-use super::{NodeSeen, Order, reboot, volumes};
+use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
+use crate::decide::admission::{Operation, waits};
+use crate::decide::change::reboot;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};

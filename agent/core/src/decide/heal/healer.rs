@@ -18,65 +18,66 @@ use crate::types::{MemberSeen, NodeId, Phase, Why};
 
 /// The server that holds the Lease, once it knows the members and their Nodes.
 #[derive(Clone, Copy)]
-pub(super) struct Healer<'a> {
-    pub(super) seen: &'a Observed,
-    pub(super) settings: &'a Settings,
-    pub(super) certificate: &'a Certificate,
+pub(in crate::decide) struct Healer<'a> {
+    pub(in crate::decide) seen: &'a Observed,
+    pub(in crate::decide) settings: &'a Settings,
+    pub(in crate::decide) certificate: &'a Certificate,
     /// The members, as the local etcd lists them.
-    pub(super) members: &'a [MemberSeen],
+    pub(in crate::decide) members: &'a [MemberSeen],
     /// The members' verdicts.
-    pub(super) judged: &'a [Judged],
+    pub(in crate::decide) judged: &'a [Judged],
 }
 
 /// The chosen remedy, or why there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Advice {
+pub(in crate::decide) struct Advice {
     /// The problems and why they are not acted on, most important first.
     pub why: Vec<Why>,
     pub remedy: Option<(Why, Remedy)>,
 }
 
 impl Advice {
-    pub(super) fn wait(why: Why) -> Self {
+    pub(in crate::decide) fn wait(why: Why) -> Self {
         Self { why: vec![why], remedy: None }
     }
 
-    pub(super) fn act(why: Why, remedy: Remedy) -> Self {
+    pub(in crate::decide) fn act(why: Why, remedy: Remedy) -> Self {
         Self { why: Vec::new(), remedy: Some((why, remedy)) }
     }
 }
 
 impl Healer<'_> {
     /// How long a server has had its verdict.
-    pub(super) fn age(&self, judged: &Judged) -> Duration {
+    pub(in crate::decide) fn age(&self, judged: &Judged) -> Duration {
         match self.seen.heal.since.verdicts.get(&judged.name) {
             Some((verdict, since)) if *verdict == judged.verdict => self.seen.age(*since),
             _ => Duration::ZERO,
         }
     }
 
-    pub(super) fn voters(&self) -> usize {
+    pub(in crate::decide) fn voters(&self) -> usize {
         voters(self.members).count()
     }
 
-    pub(super) fn node(&self, name: &str) -> Option<&NodeSeen> {
+    pub(in crate::decide) fn node(&self, name: &str) -> Option<&NodeSeen> {
         self.seen.heal.node(name)
     }
 
     /// Checks that a majority of voters is live both before and after a change.
-    pub(super) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
+    pub(in crate::decide) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
         allows(self.members, &self.seen.alive(self.certificate), change)
     }
 
     /// The cluster's other live machines.
-    pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
+    pub(in crate::decide) fn live(&self) -> impl Iterator<Item = &Claim> {
         self.seen.live_in(self.certificate)
     }
 
     /// Agents that may become servers, the fittest first.
-    pub(super) fn spares(&self) -> Vec<&Claim> {
+    pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
-        let is_ready = |claim: &Claim| is_spare(claim) && super::revision::is_current(self.seen, claim);
+        let is_ready =
+            |claim: &Claim| is_spare(claim) && crate::decide::change::revision::is_current(self.seen, claim);
         let mut spares: Vec<&Claim> =
             self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
@@ -88,7 +89,7 @@ impl Healer<'_> {
     }
 
     /// The number of live voters in each zone.
-    pub(super) fn zones(&self) -> Zones<'_> {
+    pub(in crate::decide) fn zones(&self) -> Zones<'_> {
         let servers = self.live().filter(|claim| claim.votes());
         Zones::of(
             servers
@@ -98,7 +99,7 @@ impl Healer<'_> {
     }
 
     /// Future servers that etcd does not list yet and that have not timed out. `there` filters them.
-    pub(super) fn coming(&self, there: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
+    pub(in crate::decide) fn coming(&self, there: impl Fn(&Peer) -> bool) -> Vec<&Claim> {
         let late = |name: &str| self.waited(name) >= self.settings.healing.patience;
         on_their_way(self.seen, self.certificate, self.members, there)
             .filter(|claim| claim.phase != Phase::Parked && !late(&claim.name))
@@ -106,7 +107,7 @@ impl Healer<'_> {
     }
 
     /// How long a machine has been joining as a server.
-    pub(super) fn waited(&self, name: &str) -> Duration {
+    pub(in crate::decide) fn waited(&self, name: &str) -> Duration {
         self.seen.age(self.seen.heal.since.on_way.get(name).copied())
     }
 }

@@ -166,7 +166,7 @@ pub struct ReleaseSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealSeen {
     /// k3s's passwords, if the token has more than one set.
-    pub passwords: Option<super::passwords::PasswordsSeen>,
+    pub passwords: Option<crate::decide::change::passwords::PasswordsSeen>,
     /// The healer's Lease.
     pub lease: Known<Holder>,
     /// The Lease of the one server that may restart now.
@@ -187,7 +187,7 @@ pub struct HealSeen {
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
     /// Machines whose pods held their last drain, for a reboot or for leaving, by name.
-    pub held: BTreeMap<String, super::RebootHeld>,
+    pub held: BTreeMap<String, crate::decide::change::RebootHeld>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
     pub judged: Option<Vec<super::Judged>>,
@@ -244,15 +244,15 @@ pub struct RestartSeen {
     pub past_reboots: Option<PastReboots>,
     /// How many servers the cluster should have.
     pub servers: usize,
-    pub wellness: super::Wellness,
-    pub settings: super::SettingsSeen,
-    pub revision: super::revision::RevisionSeen,
+    pub wellness: crate::decide::change::Wellness,
+    pub settings: crate::decide::change::SettingsSeen,
+    pub revision: crate::decide::change::revision::RevisionSeen,
     /// Why this host must not start the staged release.
     pub unfit: Option<String>,
     /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
     /// them.
     pub images: Option<String>,
-    pub keys: super::KeysSeen,
+    pub keys: crate::decide::change::KeysSeen,
     pub muster: Option<MusterProgress>,
 }
 
@@ -301,7 +301,7 @@ pub struct TokenChange {
 pub struct Requests {
     pub upgrade: Option<Upgrade>,
     pub pause: Option<Pause>,
-    pub keys: Option<super::KeysRequest>,
+    pub keys: Option<crate::decide::change::KeysRequest>,
     /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,
     /// A cloud's termination notice for this machine; `None` if the configuration ignores notices.

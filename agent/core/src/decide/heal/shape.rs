@@ -63,7 +63,7 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.settings.servers {
-        let Advice { why, remedy } = super::reboot::begins(healer);
+        let Advice { why, remedy } = crate::decide::change::reboot::begins(healer);
         return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
     }
     let detail = format!("{voters} of {} servers", healer.settings.servers);

@@ -112,7 +112,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
-    if let Some(why) = adoption::holds_members(seen).or_else(|| super::heal::revision::lacks(seen)) {
+    if let Some(why) = adoption::holds_members(seen).or_else(|| super::change::revision::lacks(seen)) {
         return waits(Phase::Joining, why, WAITING_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {

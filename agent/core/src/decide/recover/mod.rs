@@ -26,7 +26,7 @@ pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
 
 use crate::config::Settings;
-use crate::decide::heal::admission::{Operation, admit_now};
+use crate::decide::admission::{Operation, admit_now};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::ledger::{Data, Record, RecoveryStep};

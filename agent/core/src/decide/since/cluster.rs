@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{follow, lasts};
+use crate::decide::change::{RebootOrder, is_tried, keys_are_behind, rewrites_secrets, with_other_keys};
 use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
-    HealSeen, LeaveRequest, Order, OwnServer, RebootOrder, Verdict, is_tried, judge, keeps_place,
-    keys_are_behind, notice, on_their_way, rewrites_secrets, strangers, with_other_keys,
+    HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, notice, on_their_way, strangers,
 };
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;

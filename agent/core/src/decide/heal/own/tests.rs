@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::decide::Plan;
 use crate::decide::UnitSeen;
+use crate::decide::change;
 use crate::decide::heal::{self, HealSeen, Held, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
 use crate::decide::tests::{
     address, certified, claim, decide, heal_of, hears, record, rule, server, settings, view,
@@ -43,7 +44,7 @@ fn certificates_are_renewed_one_server_at_a_time() {
     heal_of(&mut vain).restart.restarted = Some(vain.now - std::time::Duration::from_secs(1));
     let reason = decide(&vain, &ours).why.into_iter().find(|why| why.rule == "certificate-renewal").unwrap();
     assert!(reason.next.contains("less than a day ago"), "{reason:?}");
-    assert!(!heal::wants_turn(&vain) && heal::wants_turn(&seen));
+    assert!(!change::wants_turn(&vain) && change::wants_turn(&seen));
     assert!(decide(&seen, &ours).why.iter().any(|why| why.rule == "certificate-renewal"));
     heal_of(&mut seen).turn = mine(&seen);
     assert!(restarts(&seen));

@@ -1,8 +1,8 @@
 //! A cluster's first key for Secrets, keys that differ, and a rewrite that stalls.
 
-use super::super::tests::{healer, node};
-use super::super::{Holder, NodeSeen};
 use super::*;
+use crate::decide::heal::tests::{healer, node};
+use crate::decide::heal::{Holder, NodeSeen};
 use crate::decide::tests::{decide, heal_of, hears, rule, server, settings, view};
 use crate::founding::testing::id;
 use crate::types::Known;

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::admission::{Moment, Operation, admit, hazard};
 use super::settings::{PROVEN_AFTER, limit_and_cause, may_have_changed};
 use super::upgrade::can_pass;
 use crate::config::revisions::{Failure, Progress, RevisionClaim, Stage, Stamp};
+use crate::decide::admission::{Moment, Operation, admit, hazard};
 use crate::decide::observed::Observed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -68,7 +68,7 @@ pub fn lacks(seen: &Observed) -> Option<Why> {
 }
 
 /// Whether a spare has the settings that it needs as a server.
-pub(super) fn is_current(seen: &Observed, spare: &Claim) -> bool {
+pub(in crate::decide) fn is_current(seen: &Observed, spare: &Claim) -> bool {
     let begun = |stamp: Option<&Stamp>| {
         stamp.map_or(0, |stamp| stamp.number.saturating_sub((stamp.stage == Stage::Proposed).into()))
     };

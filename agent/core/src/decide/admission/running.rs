@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
-use crate::decide::heal::due::{is_barred, just_restarted};
+use crate::decide::change::due::{is_barred, just_restarted};
+use crate::decide::change::secrets::{has_own_key, is_driven};
+use crate::decide::change::settings::may_have_changed;
+use crate::decide::change::upgrade::has_given_up;
 use crate::decide::heal::own::split;
 use crate::decide::heal::quorum::{self, MemberChange};
-use crate::decide::heal::secrets::{has_own_key, is_driven};
-use crate::decide::heal::settings::may_have_changed;
-use crate::decide::heal::upgrade::has_given_up;
 use crate::decide::observed::Observed;
 use crate::decide::pause;
 use crate::gossip::{Ask, Claim, Role};

@@ -16,8 +16,8 @@
 
 use std::collections::BTreeSet;
 
-use super::admission::{Operation, waits};
 use super::due::{Due, Patience, just_restarted};
+use crate::decide::admission::{Operation, waits};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, TokenStep, WAITING_TICK};
 use crate::founding::Certificate;

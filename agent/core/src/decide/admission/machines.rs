@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::requirements::FIRST_VERSION;
-use crate::decide::heal::too_few_servers;
+use crate::decide::change::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};

@@ -14,11 +14,12 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::admission::{Operation, waits_to_ask};
 use super::due::{Due, Patience, server_is_missing};
-use super::healer::{Advice, Healer};
-use super::quorum::{restart_stops_api, voters};
-use super::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict, trial};
+use super::trial;
+use crate::decide::admission::{Operation, waits_to_ask};
+use crate::decide::heal::healer::{Advice, Healer};
+use crate::decide::heal::quorum::{restart_stops_api, voters};
+use crate::decide::heal::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Role};
@@ -48,7 +49,7 @@ pub struct RebootHeld {
 
 impl RebootHeld {
     /// The time until the next attempt; `None` once that is due.
-    pub(super) fn wait(&self, now: Duration) -> Option<Duration> {
+    pub(in crate::decide) fn wait(&self, now: Duration) -> Option<Duration> {
         let pause = RETRY_AFTER.0.saturating_mul(1 << self.earlier.min(8)).min(RETRY_AFTER.1);
         (self.at + pause).checked_sub(now).filter(|left| !left.is_zero())
     }
@@ -159,7 +160,7 @@ fn ordered<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
 }
 
 /// Uncordons a machine that serves and no longer asks for a reboot.
-pub(super) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
+pub(in crate::decide) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
     let is_back = |name: &str| {
         let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
         if name == healer.seen.node.name {
@@ -174,7 +175,7 @@ pub(super) fn finishes(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 /// Gives the next machine its turn, servers first.
-pub(super) fn begins(healer: &Healer<'_>) -> Advice {
+pub(in crate::decide) fn begins(healer: &Healer<'_>) -> Advice {
     if let Some(NodeSeen { name, .. }) = ordered(healer).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));

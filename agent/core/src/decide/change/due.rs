@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::admission::Operation;
-use super::quorum::lists;
+use crate::decide::admission::Operation;
+use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::Role;
@@ -39,7 +39,7 @@ pub(super) enum Patience {
 }
 
 /// Why k3s would not start again with the current files.
-pub(super) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
     let hazard = seen.heal.restart.hazards.first().map(|hazard| hazard.rule());
     let hazard =
         hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
@@ -112,7 +112,7 @@ pub(super) fn leaves_it_to_a_person(seen: &Observed) -> Option<Cow<'static, str>
 }
 
 /// A restart is not repeated before it has become visible.
-pub(super) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
+pub(in crate::decide) fn just_restarted(seen: &Observed) -> Option<Cow<'static, str>> {
     restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
 }
 

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::HealSeen;
-use super::admission::Operation;
 use super::due::{Due, Patience, just_restarted};
-use super::quorum::{has_vote, lists, restart_stops_api, voters};
+use crate::decide::admission::Operation;
+use crate::decide::heal::HealSeen;
+use crate::decide::heal::quorum::{has_vote, lists, restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{KeysClaim, Role};
@@ -82,7 +82,7 @@ pub fn keys_are_rotated(seen: &Observed) -> bool {
 }
 
 /// Whether this server or another one drives a change.
-pub(super) fn is_driven(seen: &Observed) -> bool {
+pub(in crate::decide) fn is_driven(seen: &Observed) -> bool {
     seen.heal.requests.keys.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
 }
 
@@ -162,7 +162,7 @@ pub(in crate::decide) fn keys_differ(seen: &Observed) -> Option<Why> {
 }
 
 /// Whether this server has a key that another one lacks. That is unknown until the Nodes have caught up.
-pub(super) fn has_own_key(seen: &Observed) -> Known<Why> {
+pub(in crate::decide) fn has_own_key(seen: &Observed) -> Known<Why> {
     match (keys_differ(seen), &seen.heal.nodes) {
         (Some(why), _) => Known::Yes(why),
         (None, Known::Unknown(unread)) if seen.heal.restart.keys.count > Some(0) => {

@@ -4,8 +4,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::admission::Operation;
 use super::due::{Due, Patience, outside_its_slot};
+use crate::decide::admission::Operation;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::gossip::{Claim, Role};

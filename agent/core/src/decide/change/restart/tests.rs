@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use crate::decide::heal::passwords::PasswordsSeen;
+use crate::decide::change::passwords::PasswordsSeen;
+use crate::decide::change::{KeysRequest, KeysSeen, RebootHeld, RebootOrder, keys_are_rotated};
 use crate::decide::heal::tests::{healer, node};
-use crate::decide::heal::{
-    HealSeen, Holder, KeysRequest, KeysSeen, NodeSeen, Order, PastReboots, RebootHeld, RebootOrder, Remedy,
-    keys_are_rotated,
-};
+use crate::decide::heal::{HealSeen, Holder, NodeSeen, Order, PastReboots, Remedy};
 use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings, view};
 use crate::decide::{Act, Observed, UnitSeen};
 use crate::founding::testing::id;
@@ -493,7 +491,7 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
 
 #[test]
 fn the_survivor_of_a_recovery_keeps_its_ledger() {
-    use crate::decide::heal::admission::adoption::{OldFiles, admit_undo};
+    use crate::decide::admission::adoption::{OldFiles, admit_undo};
     use crate::types::{Adoption, AdoptionStep};
     let mut seen = in_its_turn();
     let may_undo = |ledger: &_| admit_undo(ledger, &Known::Yes(OldFiles::OfThisRole(Vec::new())));

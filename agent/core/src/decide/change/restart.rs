@@ -16,19 +16,19 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::admission::{Operation, waits, waits_to_ask};
 use super::due::{
     Due, Patience, just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within,
     server_is_missing, third_server_is_coming,
 };
 use super::passwords::password_changed;
-use super::quorum::{restart_stops_api, voters};
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
 use super::self_upgrade::other_muster;
 use super::settings::{may_have_changed, restores_settings, settings_are_back};
 use super::trial;
 use super::upgrade::{goes_back, has_given_up, is_back, other_release};
+use crate::decide::admission::{Operation, waits, waits_to_ask};
+use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::observed::{Binary, Observed};
 use crate::decide::plan::{Act, Plan, RepairCause};
 use crate::decide::ready::lacks_binary;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::RestartSeen;
 use super::due::{RESTART_TIMEOUT, is_barred, restarted_within};
 use super::upgrade::{READY_WITHIN, can_pass};
+use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::release::halted;
@@ -139,7 +139,7 @@ pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Optio
 }
 
 /// Whether a release or a revision waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
-pub(super) fn may_have_changed(seen: &Observed) -> bool {
+pub(in crate::decide) fn may_have_changed(seen: &Observed) -> bool {
     let RestartSeen { settings, release, revision, .. } = &seen.heal.restart;
     let is_awaited = revision.ordered || release.next.is_some();
     settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
@@ -164,8 +164,8 @@ pub(super) fn failure_claim(seen: &Observed) -> Option<Unwell> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decide::change::unwell_claim;
     use crate::decide::heal::tests::healer;
-    use crate::decide::heal::unwell_claim;
     use crate::decide::tests::{decide, heal_of, hears, server, settings, view};
     use crate::types::Known;
 

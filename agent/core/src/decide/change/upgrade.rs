@@ -7,13 +7,13 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::RestartSeen;
-use super::admission::Operation;
 use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
-use super::quorum::{majority, restart_stops_api, voters};
 use crate::config::revisions::Progress;
+use crate::decide::admission::Operation;
+use crate::decide::heal::RestartSeen;
+use crate::decide::heal::quorum::{majority, restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -140,7 +140,7 @@ pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
 }
 
 /// Whether the running release has failed its trial here.
-pub(super) fn has_given_up(seen: &Observed) -> bool {
+pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
     let runs = seen.heal.restart.release.runs.as_ref();
     halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{HealSeen, Order};
+use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
