@@ -39,6 +39,12 @@ variable "founding" {
   default     = "auto"
 }
 
+variable "allowed_cidrs" {
+  description = "Networks that may reach the API and SSH from outside, such as [\"203.0.113.7/32\"]"
+  type        = list(string)
+  default     = []
+}
+
 locals {
   example = file("${path.module}/user-data.yaml")
   founded = replace(local.example, "servers = 3", "servers = 3\n      founding = \"${var.founding}\"")
@@ -56,6 +62,20 @@ resource "hcloud_network_subnet" "muster" {
   ip_range     = "10.0.0.0/24"
 }
 
+# It filters only the public interface. Without a rule, nothing gets in there.
+resource "hcloud_firewall" "muster" {
+  name = "muster"
+  dynamic "rule" {
+    for_each = length(var.allowed_cidrs) > 0 ? ["22", "6443"] : []
+    content {
+      direction  = "in"
+      protocol   = "tcp"
+      port       = rule.value
+      source_ips = var.allowed_cidrs
+    }
+  }
+}
+
 resource "hcloud_placement_group" "muster" {
   name = "muster"
   type = "spread"
@@ -68,14 +88,17 @@ resource "hcloud_server" "muster" {
   location           = "nbg1"
   image              = var.image
   placement_group_id = hcloud_placement_group.muster.id
+  firewall_ids       = [hcloud_firewall.muster.id]
+  delete_protection  = true
+  rebuild_protection = true
   user_data          = replace(local.founded, "<replace this line: the output of muster token new>", var.token)
   network {
     network_id = hcloud_network.muster.id
     ip         = "10.0.0.1${count.index + 1}"
   }
-  # A server that runs is not replaced because the user-data of new ones changed.
+  # The provider would replace all servers at once for each of these. They apply to new servers only.
   lifecycle {
-    ignore_changes = [user_data]
+    ignore_changes = [user_data, image, location, ssh_keys]
   }
   depends_on = [hcloud_network_subnet.muster]
 }

@@ -72,8 +72,8 @@ resource "openstack_compute_instance_v2" "muster" {
   scheduler_hints {
     group = openstack_compute_servergroup_v2.muster.id
   }
-  # A server that runs is not replaced because the user-data of new ones changed.
+  # The provider would rebuild or replace all servers at once for each of these. They apply to new servers only.
   lifecycle {
-    ignore_changes = [user_data]
+    ignore_changes = [user_data, image_name, image_id, key_pair, availability_zone]
   }
 }

@@ -181,6 +181,10 @@ build {
     source      = "${path.root}/../systemd/muster-metadata.service"
     destination = "/var/tmp/muster-metadata.service"
   }
+  # Without the directory, the upload would succeed and leave one file of that name.
+  provisioner "shell" {
+    inline = ["mkdir -p /var/tmp/k3s"]
+  }
   provisioner "file" {
     source      = "${var.k3s_dir}/"
     destination = "/var/tmp/k3s"

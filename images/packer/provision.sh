@@ -29,7 +29,11 @@ for unit in muster.service muster-leave.service muster-metadata.service; do
   [ "$unit" = muster-metadata.service ] && [ ! -e "/var/tmp/$unit" ] && continue
   install -D -m 0644 "/var/tmp/$unit" "/etc/systemd/system/$unit"
 done
-if [ -d /var/tmp/k3s ]; then
+if [ -e /var/tmp/k3s ]; then
+  if [ ! -f /var/tmp/k3s/k3s ] && [ ! -f /var/tmp/k3s/k3s-arm64 ]; then
+    echo "provision.sh: /var/tmp/k3s must be a directory with k3s or k3s-arm64. Create it before the upload" >&2
+    exit 1
+  fi
   install -d -m 0755 /opt/muster/k3s
   for file in k3s k3s-arm64; do
     [ -f "/var/tmp/k3s/$file" ] || continue
