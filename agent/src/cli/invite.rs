@@ -16,7 +16,7 @@ use super::rollout::{ServingServer, refuse_old_machines};
 use super::up::METADATA_UNIT;
 use super::{DONE, FAILED, Invocation, output};
 use crate::config::sources::revision::is_for_workers;
-use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, plain_key};
+use crate::config::{Env, ExplicitSetting, Flags, describes_one_machine, explicit_settings, plain_key};
 use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
 use crate::gossip::Role;
@@ -26,20 +26,6 @@ use crate::types::Secret;
 const SCRIPT: &str = include_str!("invite.sh");
 const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const TOKEN_FILE: &str = "/etc/muster/token";
-/// The settings that describe one machine, or that the invitation sets itself.
-const NOT_COPIED: [&str; 9] = [
-    "node-name",
-    "node-ip",
-    "zone",
-    "role",
-    "founding",
-    "token-file",
-    "previous-token-file",
-    "state-dir",
-    "run-dir",
-];
-/// The flags of k3s that describe one machine.
-const FLAGS_NOT_COPIED: [&str; 3] = ["node-external-ip", "node-external-dns", "node-internal-dns"];
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct InviteArgs {
@@ -124,7 +110,8 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
 fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
-    settings.retain(|setting| !NOT_COPIED.contains(&setting.key));
+    // A machine without that interface stops, instead of joining through another network.
+    settings.retain(|setting| !setting.is_of_one_machine() || setting.key == "interface");
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
         [&mut table.value, &mut table.masked].into_iter().for_each(without_own_flags);
     }
@@ -147,7 +134,7 @@ fn without_own_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
     let is_own =
         |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));
-    flags.retain(|name, value| !FLAGS_NOT_COPIED.contains(&plain_key(name)) && !is_own(value));
+    flags.retain(|name, value| !describes_one_machine(name) && !is_own(value));
     flags.values_mut().filter_map(Json::as_array_mut).for_each(|list| list.retain(|one| !is_own(one)));
 }
 

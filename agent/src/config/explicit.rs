@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value as Json;
 
-use super::keys::Key;
+use super::keys::{Key, Scope};
 use super::load::unchecked;
 use super::merge::SetBy;
 use super::show::shown;
@@ -34,6 +34,10 @@ pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<Ex
 }
 
 impl ExplicitSetting {
+    pub(crate) fn is_of_one_machine(&self) -> bool {
+        Key::named(self.key).is_some_and(|key| key.scope() == Scope::Machine)
+    }
+
     /// The file that this setting names.
     pub(crate) fn file(&self) -> Option<&Path> {
         let names_file =

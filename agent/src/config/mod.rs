@@ -57,8 +57,8 @@ pub use discovery::*;
 pub(crate) use explicit::{ExplicitSetting, explicit_settings};
 pub(crate) use k3s_changes::Procedure;
 pub(crate) use k3s_flags::{
-    S3_SECRET, decides_cluster, hides_s3_secret, is_for_agents, is_for_operators, is_kept_for_life,
-    plain_key, procedures,
+    S3_SECRET, decides_cluster, describes_one_machine, hides_s3_secret, is_for_agents, is_for_operators,
+    is_kept_for_life, plain_key, procedures,
 };
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
 pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, networks, texts, unsettled};

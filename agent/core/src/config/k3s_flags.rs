@@ -212,6 +212,11 @@ pub fn is_for_agents(key: &str) -> bool {
     whose(key) == Some(Free)
 }
 
+/// Whether no two machines can share a value of this flag.
+pub fn describes_one_machine(key: &str) -> bool {
+    ["node-external-ip", "node-external-dns", "node-internal-dns"].contains(&plain_key(key))
+}
+
 /// Whether a key of a file, as written there, decides which cluster a node is in. Muster alone writes such
 /// keys; a drop-in that sets one is refused.
 ///

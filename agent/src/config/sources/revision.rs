@@ -8,8 +8,8 @@ use serde_json::Value as Json;
 
 use super::fingerprint::SourceStamps;
 use super::{Env, Places, SourceValues, fragment};
-use crate::config::k3s_flags::{Whose, whose};
-use crate::config::keys::{Key, Value, ValueKind};
+use crate::config::k3s_flags::{Whose, describes_one_machine, whose};
+use crate::config::keys::{Audience, Key, Scope, Value, ValueKind};
 use crate::config::merge::{Merged, SetBy};
 use crate::config::problem::ConfigError;
 use crate::config::revisions::Revisions;
@@ -25,12 +25,6 @@ pub(crate) const FILE: StateFile<Revisions> = StateFile::json(
 );
 const OVERRIDE: &str = "/etc/muster/override.toml";
 
-const OF_ONE_MACHINE: &str = "role zone founding node-name node-ip interface token-file previous-token-file \
-    state-dir run-dir node-external-ip node-external-dns node-internal-dns";
-const FOR_LIFE: &str = "cluster founders machines gossip-port k3s.data-dir k3s.cluster-cidr k3s.service-cidr \
-    k3s.cluster-dns k3s.cluster-domain k3s.token-file k3s.agent-token-file k3s.datastore.kind \
-    k3s.datastore.host k3s.datastore.port k3s.datastore.database";
-
 /// The key of a full name, and the flag if the name is of one entry in a table.
 fn split(name: &str) -> anyhow::Result<(Key, Option<&str>)> {
     let entry = name.rsplit_once('.').and_then(|(table, flag)| Some((Key::named(table)?, Some(flag))));
@@ -44,15 +38,14 @@ fn split(name: &str) -> anyhow::Result<(Key, Option<&str>)> {
 /// Refuses a key that a revision cannot have.
 pub(crate) fn check_key(name: &str) -> anyhow::Result<()> {
     let (key, flag) = split(name)?;
-    let is_in = |list: &str| list.split(' ').any(|one| one == flag.map_or(name, plain_key));
-    if is_in(OF_ONE_MACHINE) {
-        bail!("{name} belongs to one machine. Set it there, in /etc/muster/muster.toml");
-    } else if is_in(FOR_LIFE) {
-        bail!("{name} is fixed for the life of a cluster");
-    } else if key == Key::K3sVersion {
-        bail!("to change the release of k3s: muster upgrade k3s");
+    let scope = if flag.is_some_and(describes_one_machine) { Scope::Machine } else { key.scope() };
+
+    match scope {
+        Scope::Cluster => Ok(()),
+        Scope::Machine => bail!("{name} belongs to one machine. Set it there, in /etc/muster/muster.toml"),
+        Scope::ForLife => bail!("{name} is fixed for the life of a cluster"),
+        Scope::Upgrade => bail!("to change the release of k3s: muster upgrade k3s"),
     }
-    Ok(())
 }
 
 /// Whether a machine with a worker token gets a setting, one of `all`. It gets no secret of the servers, and no
@@ -61,10 +54,16 @@ pub(crate) fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a s
     if let Some(flag) = name.strip_prefix("k3s.server-config.") {
         return whose(plain_key(flag)) == Some(Whose::AllServers);
     }
+
+    let has_secret = |cloud| all.any(|one| one.starts_with(cloud) && audience_of(one) == Audience::Servers);
     let cloud = name.rsplit_once('.').map(|(table, _)| table).filter(|table| table.starts_with("discovery."));
-    let has_secret = |cloud| all.any(|one| one.starts_with(cloud) && one.ends_with("-file"));
-    !["k3s.token-file", "k3s.datastore.", "backup."].iter().any(|start| name.starts_with(start))
-        && !cloud.is_some_and(has_secret)
+    audience_of(name) == Audience::Workers && !cloud.is_some_and(has_secret)
+}
+
+/// A key of a newer version may be a secret.
+fn audience_of(name: &str) -> Audience {
+    let key = Key::named(name).or_else(|| Some(split(name).ok()?.0));
+    key.map_or(Audience::Servers, Key::audience)
 }
 
 /// Reads a value as it is typed on a command line: text needs no quotes, and a list no brackets.
@@ -234,5 +233,13 @@ mod tests {
             assert!(check_key(name).is_err(), "{name}");
         }
         assert_eq!(masked("k3s.server-config.etcd-s3-secret-key", &json!("hunter2")), "\"***\"");
+    }
+
+    #[test]
+    fn a_worker_gets_no_unknown_key_and_no_secret_but_its_own_password() {
+        let secrets = Key::ALL.iter().filter(|key| key.names_secret_file()).map(|key| key.name());
+        let given = secrets.chain(["newer.key"]).filter(|name| is_for_workers(name, [].into_iter()));
+
+        assert_eq!(Vec::from_iter(given), ["k3s.agent-token-file"]);
     }
 }

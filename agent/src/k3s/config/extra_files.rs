@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use muster_core::k3s::facts::ForeignKind;
 use serde_json::Value;
 
 use super::yaml;
 use crate::edge::fs;
-use crate::k3s::facts::ForeignKind;
 use crate::k3s::{K3sRole, Paths};
 use crate::types::{Known, try_known, try_yes};
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use muster_core::k3s::facts::ForeignKind;
 use serde_json::Value;
 
 use super::config_file::{ConfigFile, MARK, is_edited, is_musters, items, musters_keys, read_mapping};
@@ -15,7 +16,6 @@ use crate::config::{
 use crate::decide::K3sFileFault;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
-use crate::k3s::facts::ForeignKind;
 use crate::types::{Known, Why, brief};
 
 /// The name of the kept file, next to `config.yaml`. k3s does not read it.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
+use muster_core::k3s::facts::ForeignKind;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,7 +18,6 @@ use crate::decide::K3sFileFault;
 use crate::edge::fs;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::k3s::Paths;
-use crate::k3s::facts::ForeignKind;
 use crate::k3s::secrets::key_file;
 use crate::types::{KeyState, Known, Why, chain};
 

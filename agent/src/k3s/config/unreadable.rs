@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_core::k3s::facts::ForeignKind;
+
 use super::extra_files::{extra_config_files, text_for_k3s};
 use super::own::users_file;
 use super::{config_file, yaml};
 use crate::decide::K3sFileFault;
 use crate::edge::fs;
 use crate::k3s::Paths;
-use crate::k3s::facts::ForeignKind;
 use crate::k3s::trouble::Trouble;
 use crate::types::{Known, Unread, Why, try_known, try_yes};
 
