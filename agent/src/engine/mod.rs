@@ -162,7 +162,8 @@ impl World for Real {
         claim.generation = lock(&self.ledger).record().generation;
         let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);
         claim.counter = last.map_or(0, |last| last.counter);
-        self.ready.set(claim.takes_requests(), claim.asks().is_some() || claim.ending || self.is_rebooting());
+        let sends_clients_away = claim.sends_clients_away(self.view.borrow().live());
+        self.ready.set(claim.takes_requests(), sends_clients_away || self.is_rebooting());
         if self.claim.as_ref() == Some(&claim) {
             return;
         }

@@ -28,8 +28,8 @@ pub struct Event {
 fn reason(remedy: &Remedy) -> Option<&'static str> {
     Some(match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } => "ServerRemoved",
-        Remedy::Demote { .. } | Remedy::DrainSelf { .. } => "Leaving",
-        Remedy::Promote { .. } => "Promoting",
+        Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. } => "Leaving",
+        Remedy::Promote { .. } | Remedy::Appoint { .. } => "Promoting",
         Remedy::Reboot { .. } => "Rebooting",
         Remedy::Withdraw { .. } => "OrderWithdrawn",
         Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",

@@ -85,6 +85,7 @@ impl One<'_> {
         machine.healer.keep(serves, (ask, names), now);
         (heal.survey, heal.drains) = (machine.healer.reading(seen.now), machine.healer.drains());
         heal.requests.leave.clone_from(&machine.healer.leave);
+        heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
         heal.requests.fold = machine.words.folding(now, &seen.record);
         heal.restart.restarted = machine.healer.restarted;
@@ -184,7 +185,7 @@ impl One<'_> {
                 Removal::Dead
             }
             Remedy::RemoveMember { .. } => Removal::Nodeless,
-            Remedy::Demote { .. } if leaves => Removal::Leaves,
+            Remedy::Demote { .. } | Remedy::Resign { .. } if leaves => Removal::Leaves,
             Remedy::Demote { .. } => Removal::Surplus,
             _ => Removal::Dead,
         };
@@ -193,7 +194,9 @@ impl One<'_> {
             (Outcome::Refused(_), _) => self.world.coverage.remedy("refused"),
             (Outcome::Done, Remedy::Withdraw { .. }) => self.world.coverage.remedy("withdraw"),
             (Outcome::Done, Remedy::Settle { .. }) => self.world.coverage.remedy("settle"),
-            (Outcome::Done, Remedy::Promote { .. }) => self.world.coverage.remedy("promote"),
+            (Outcome::Done, Remedy::Promote { .. } | Remedy::Appoint { .. }) => {
+                self.world.coverage.remedy("promote")
+            }
             _ => {}
         }
         outcome
@@ -330,7 +333,10 @@ impl ClusterOps for InMemory<'_, '_> {
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
         match change {
-            NodeChange::Order(order) => self.one.change(cluster, &node.name, |node| node.order = Some(order)),
+            NodeChange::Order(order) => self.one.change(cluster, &node.name, |node| {
+                node.order = Some(order);
+                node.cordoned = true;
+            }),
             NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
             // No history asks for labels.
             NodeChange::Labels(_) => Outcome::Done,

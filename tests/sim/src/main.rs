@@ -20,6 +20,7 @@ mod door;
 mod facts;
 mod faults;
 mod gossip;
+mod hand_over;
 mod heal;
 mod healing;
 mod history;

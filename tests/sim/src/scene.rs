@@ -81,6 +81,10 @@ pub enum Scene {
     /// random, so a test requests it.
     #[cfg(test)]
     LeavesBesideALoss,
+    /// A group ends two servers at once.
+    ScaledIn,
+    /// A group ends all servers at once.
+    Refreshed,
     /// Another number of servers is wanted.
     Resized,
     /// The network is partitioned.
@@ -156,6 +160,7 @@ impl Scene {
         Scene::Leaves,
         Scene::Resized,
         Scene::Unfit,
+        Scene::Refreshed,
     ];
 
     pub fn word(self) -> &'static str {
@@ -175,6 +180,8 @@ impl Scene {
             Scene::LeavesTooLate => "leaves-beside-a-dead-server",
             #[cfg(test)]
             Scene::LeavesBesideALoss => "leaves-as-a-server-is-destroyed",
+            Scene::ScaledIn => "two-servers-end",
+            Scene::Refreshed => "all-servers-end",
             Scene::Resized => "other-number-wanted",
             Scene::Parted => "partition",
             Scene::OneWay => "asymmetric-partition",
@@ -343,6 +350,8 @@ impl World {
             }
             Scene::StoppedByHand => self.stop_by_hand(number),
             Scene::DiskLate => self.reboot_with_late_disk(number),
+            Scene::ScaledIn => self.end_servers(2),
+            Scene::Refreshed => self.end_servers(usize::MAX),
             Scene::Resized => self.resize(),
             Scene::Parted => {
                 let side = self.dice.next() as u32;

@@ -28,6 +28,8 @@ pub struct Healer {
     pub k3s: Option<(Duration, K3sSeen)>,
     /// A request to leave: on the disk, so that a restart keeps it.
     pub leave: Option<LeaveRequest>,
+    /// Whether its group ends it, and waits until it has left.
+    pub has_notice: bool,
     /// When the agent last restarted k3s.
     pub restarted: Option<Duration>,
     /// Its k3s cannot run as a server, and no check shows that in advance.
@@ -66,6 +68,7 @@ impl Healer {
     pub fn restart(&mut self) {
         let kept = std::mem::take(self);
         self.leave = kept.leave;
+        self.has_notice = kept.has_notice;
         self.unfit = kept.unfit;
         self.serves_since = kept.serves_since;
         self.served = kept.served;

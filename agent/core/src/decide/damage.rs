@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::admission::{Hazard, Moment, Operation, admit, hazard};
 use super::heal::quorum::{lists, majority, voters};
-use super::heal::{is_spare, quorum_lost};
+use super::heal::quorum_lost;
 use super::observed::Observed;
 use super::pause;
 use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_members, discards};
@@ -146,7 +146,7 @@ pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let useless = seen.age(seen.watch.useless_since);
     let is_due = useless >= settings.healing.grace.max(SHORTEST_GRACE) && seen.datastore() == Datastore::Etcd;
-    if !is_due || !seen.live_in(certificate).any(is_spare) {
+    if !is_due || !seen.live_in(certificate).any(|claim| claim.is_spare()) {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);

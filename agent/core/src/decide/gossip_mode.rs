@@ -63,14 +63,18 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return seen.peers.invited || (undecided && founds);
     }
     // Machines without a role must see each other.
-    undecided || !answered() || is_spare(seen, settings, live())
+    undecided || !answered() || ranks_among_gossiping_agents(seen, settings, live())
 }
 
 /// Whether this machine is one of the best spares, which are spread over the zones.
-fn is_spare<'a>(seen: &'a Observed, settings: &'a Settings, live: impl Iterator<Item = &'a Claim>) -> bool {
+fn ranks_among_gossiping_agents<'a>(
+    seen: &'a Observed,
+    settings: &'a Settings,
+    live: impl Iterator<Item = &'a Claim>,
+) -> bool {
     let quiet = |claim: &Claim| seen.peers.peers.get(&claim.owner).is_some_and(|peer| peer.quiet);
     let mut left: Vec<(&str, u8, &NodeId)> = live
-        .filter(|claim| claim.role == Role::Agent && claim.eligible && !quiet(claim))
+        .filter(|claim| claim.role == Role::Agent && claim.may_become_server() && !quiet(claim))
         .map(|claim| (claim.zone.as_str(), claim.fitness.class, &claim.owner))
         .chain([(seen.zone(settings), seen.node.fitness, &seen.node.id)])
         .collect();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::admission::{Hazard, Operation, Refusal, admit_now, hazard};
+use super::hand_over;
 use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
@@ -28,7 +29,9 @@ const SERVER: &[Step] = &[
     asks_whether_it_was_removed,
     // Its own API answers.
     is_not_listed,
+    hand_over::waits_for_successor,
     is_not_admitted,
+    resigns_its_vote,
     is_removed,
 ];
 
@@ -194,6 +197,32 @@ fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
     let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
     let next = format!("it remains a member; {}. To take the request back: muster leave --cancel", why.next);
     RuleResult::note(Why::new(Rule::LeaveRefused, detail, next))
+}
+
+/// Removes this server's member directly, where the deletion of its Node would be too slow or wrong.
+fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
+    let Case { seen, certificate, .. } = *case;
+    if seen.datastore() != Datastore::Etcd {
+        return None;
+    }
+
+    let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let next = if is_deleting && seen.heal.requests.leave.as_ref()?.unattended {
+        // k3s's controller may have run on the server that left before, and then needs a minute to move.
+        "its member is removed, then k3s is stopped here"
+    } else if hand_over::is_cluster_powering_off(seen) {
+        "its member is removed; its Node stays, because the whole cluster powers off"
+    } else if hand_over::is_short_of_time(seen) && !is_drained(case) {
+        // Deleting the Node would free the volumes of pods that still run.
+        "its member is removed before its pods have moved, because the machine ends soon"
+    } else {
+        return None;
+    };
+
+    let why = Why::new(Rule::Leaving, format!("this server leaves: {}", reason(case)), next);
+    let resign = Act::Heal { remedy: Remedy::Resign { name: seen.node.name.clone() }, why: why.clone() };
+    let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
+    RuleResult::plan(acts(Phase::Degraded, why, ask.into_iter().chain([resign]), WAITING_TICK))
 }
 
 fn is_removed(case: &Case<'_>) -> Option<RuleResult> {

@@ -10,7 +10,7 @@ use super::plan::{
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, RuleResult, Step, first};
-use super::{by_hand, damage, database, drill, leaves};
+use super::{by_hand, damage, database, drill, hand_over, leaves};
 use crate::config::{HealingMode, Settings};
 use crate::decide::change;
 use crate::gossip::{Role, WantedRole};
@@ -45,8 +45,16 @@ const MEMBER: &[Step] = &[
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
     let (plan, notes) = first(MEMBER.iter().map(|rule| rule(case)));
-    let goes_on =
-        || if case.seen.is_ready(case.role) { serves(case, notes) } else { comes_back(case, notes) };
+    let goes_on = || {
+        if case.seen.is_ready(case.role) {
+            serves(case, notes)
+        } else if case.seen.serves() && case.seen.heal.since.departure.deadline.is_some() && !notes.is_empty()
+        {
+            hands_over(case, notes)
+        } else {
+            comes_back(case, notes)
+        }
+    };
     let mut plan = plan.unwrap_or_else(goes_on);
     // In any state, a server may be the one that remains when the quorum is lost.
     if plan.commit.is_none() && case.is_server() {
@@ -115,6 +123,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if case.is_server() {
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
+        hand_over::drain_while_waiting(case, &mut plan);
     }
     change::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
@@ -138,6 +147,17 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
             format!("role = \"server\", and the cluster has all of its {} servers", settings.servers);
         plan.why.push(Why::new(Rule::ServersFull, detail, "this node serves as an agent"));
     }
+    plan
+}
+
+/// Plans for a departing server whose Node is not Ready, because its kubelet shuts down. It may hold the
+/// Lease, so it must still order the successors.
+fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
+    let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
+    plan.why.extend(notes);
+
+    heal::heals(case, &mut plan);
+    hand_over::drain_while_waiting(case, &mut plan);
     plan
 }
 

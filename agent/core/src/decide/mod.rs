@@ -19,6 +19,7 @@ pub mod founding;
 pub mod gate;
 mod gossip_mode;
 pub mod guard;
+pub(crate) mod hand_over;
 pub mod heal;
 mod join;
 mod k3s_file_fault;

@@ -9,7 +9,7 @@ use super::heal::quorum::{self, has_vote, voters};
 use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest};
-use crate::gossip::{Claim, NoVote, Role};
+use crate::gossip::{Claim, Departure, NoVote, Role};
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
@@ -89,7 +89,12 @@ impl Observed {
             .filter(|claim| claim.serves() && claim.is_of(&certificate.cluster_id) && self.is_current(claim))
             .filter(|claim| self.may_join_through(claim))
             .max_by_key(|claim| {
-                (has_new_password(self, claim), claim.owner == certificate.founder, Reverse(&claim.owner))
+                (
+                    has_new_password(self, claim),
+                    !claim.is_departing(),
+                    claim.owner == certificate.founder,
+                    Reverse(&claim.owner),
+                )
             })
     }
 
@@ -139,6 +144,11 @@ impl Observed {
     /// The other live servers of this machine's cluster.
     pub(super) fn other_servers(&self) -> impl Iterator<Item = &Claim> {
         self.live_in_own().filter(|claim| claim.role == Role::Server && self.is_current(claim))
+    }
+
+    /// The departure that the live machine of this name claims.
+    pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
+        self.live_in_own().find(|claim| claim.name == name)?.departure
     }
 
     /// Addresses of the cluster's live servers.
@@ -310,7 +320,9 @@ pub(super) fn is_server(record: &Record) -> bool {
 /// Whether a peer is a server, or a first server that has not taken its role yet.
 pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> bool {
     claim.role == Role::Server
-        || (claim.role == Role::Undecided && certificate.first_servers.contains(&claim.owner))
+        || (claim.role == Role::Undecided
+            && !claim.is_departing()
+            && certificate.first_servers.contains(&claim.owner))
 }
 
 /// Whether a claim shows that the machine has started k3s to join.

@@ -83,6 +83,8 @@ pub fn build_claim(
         balances: settings.balances && record.data == Data::None,
         answers: true,
         ending: seen.heal.requests.notice.is_some(),
+        departure: crate::decide::hand_over::claim_departure(seen, settings),
+        hands_over: true,
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
         adoption: adoption::claim(seen, record),

@@ -74,7 +74,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     let Some(node) = node else {
         return match remedy {
             // Its Node was deleted, but lacked k3s's label, so the member remained.
-            Remedy::Demote { .. } => remove_member(ops, name, None).await,
+            Remedy::Demote { .. } | Remedy::Resign { .. } => remove_member(ops, name, None).await,
             _ => Outcome::AlreadySo,
         };
     };
@@ -92,7 +92,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Remove { .. } => ops.delete_node(&node).await,
         Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
         Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
-        // An order on a Node without the cordon would never be listed, and never be lifted.
+        Remedy::Appoint { .. } => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
+        Remedy::Resign { .. } => remove_member(ops, name, None).await,
+        // Without its cordon, the machine may have new pods.
         Remedy::Reboot { .. } if drained && node.cordoned => {
             ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
         }

@@ -341,6 +341,12 @@ pub struct Claim {
     /// Whether its cloud has announced the machine's termination.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ending: bool,
+    /// Set from the first sign that the machine will leave.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub departure: Option<super::Departure>,
+    /// Whether its Muster takes part in a hand-over, as the healer or as a successor.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hands_over: bool,
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
@@ -406,6 +412,8 @@ impl Claim {
             restores: None,
             adoption: None,
             ending: false,
+            departure: None,
+            hands_over: false,
             balances: false,
             answers: false,
             why: "".into(),

@@ -1,6 +1,7 @@
 //! The data of gossip: claims, their signatures, and the view of the peers. `muster-gossip` sends them.
 
 mod claim;
+mod departure;
 pub mod recovery_signature;
 pub mod signed;
 #[doc(hidden)]
@@ -11,5 +12,6 @@ pub use claim::{
     AgentsWait, Ask, BackupClaim, Claim, Fitness, KeysClaim, NoVote, RefusalClaim, RestartClaim, Role,
     TokenClaim, Unwell, WantedRole, role_or_unknown,
 };
+pub use departure::Departure;
 pub use signed::Signer;
 pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};

@@ -15,7 +15,7 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen};
-use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
+use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Phase, Why, brief};
 
@@ -143,12 +143,9 @@ fn version_of(claim: &Claim) -> String {
 
 /// The agents that could become servers, including this machine.
 fn count_spares(seen: &Observed, plan: &Plan, settings: &Settings) -> usize {
-    let peers = seen.peers.live().map(|claim| (claim.role, claim.phase, claim.wants, claim.eligible));
-    let all = peers.chain([(plan.role, plan.phase, settings.role, plan.eligible)]);
-    all.filter(|one| {
-        matches!(one, (Role::Agent, Phase::Serving, WantedRole::Auto | WantedRole::Server, true))
-    })
-    .count()
+    let own = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
+
+    seen.peers.live().chain([&own]).filter(|claim| claim.is_spare()).count()
 }
 
 fn unit_state(unit: &Known<UnitSeen>) -> &'static str {

@@ -19,7 +19,7 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::taints;
 use crate::ledger::Data;
-use crate::types::labels::{IDENTITY, ORDER};
+use crate::types::labels::{CORDONED, IDENTITY, ORDER};
 use crate::types::{Known, MemberSeen, Why, chain, lock, try_yes};
 
 impl Real {
@@ -163,6 +163,9 @@ impl ClusterOps for Real {
     }
 
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+        if member.seen.node == self.node.name {
+            self.pass_leadership_on().await;
+        }
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
         let removed = async { etcd?.remove_member(member.id).await }.await;
@@ -175,6 +178,9 @@ impl ClusterOps for Real {
         // again.
         if node.name == self.node.name && !self.ready.may_stop() {
             return Outcome::Begun;
+        }
+        if node.name == self.node.name {
+            self.pass_leadership_on().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),
@@ -199,6 +205,10 @@ impl ClusterOps for Real {
         let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
         let result = match change {
             NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
+            // The healer lists Nodes by this label. The value leaves the Node's scheduling to the operator.
+            NodeChange::Order(order) if !node.cordoned => {
+                label(json!({ ORDER: order.word(), CORDONED: "operator" })).await
+            }
             NodeChange::Order(order) => label(json!({ ORDER: order.word() })).await,
             NodeChange::Labels(labels) => label(json!(labels)).await,
             NodeChange::Settle => api.uncordon(name, uid).await,

@@ -1,6 +1,7 @@
 //! Takes the readings for healing.
 
 pub(super) mod cluster;
+mod leadership;
 pub(crate) mod leave_order;
 pub(super) mod survey;
 

@@ -154,6 +154,11 @@ impl<'a> EtcdApi<'a> {
         }
     }
 
+    /// Makes another voter the leader. Only the leader accepts this.
+    pub async fn move_leader(&self, id: u64) -> anyhow::Result<()> {
+        self.post("maintenance/transfer-leadership", &json!({ "targetID": id.to_string() })).await.map(drop)
+    }
+
     /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
     pub async fn bootstrap_entries(&self) -> anyhow::Result<Entries> {
         let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));

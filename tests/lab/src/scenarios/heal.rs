@@ -331,7 +331,7 @@ pub(super) fn power_off(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
     one.shell("systemctl poweroff")?;
     let gone = |names: &[String]| !names.contains(&one.name);
-    voters(ctx, &rest, &gone, "its member is out", 60)?;
+    voters(ctx, &rest, &gone, "its member is out", FILLED + 60)?;
     ctx.fact_seconds("left_seconds", began);
     ctx.until("its pod is gone", 10, || Ok(pods_on(other, &one).ok().filter(Vec::is_empty)))?;
     let full = |names: &[String]| names.len() == 3 && !names.contains(&one.name);

@@ -22,6 +22,7 @@ mod firewall;
 mod first_boot;
 mod form;
 mod golden;
+mod hand_over;
 mod heal;
 mod heal_long;
 mod heal_shape;
@@ -200,6 +201,7 @@ const FILES: &[&[Scenario]] = &[
     database::SCENARIOS,
     routine::SCENARIOS,
     unreadable::SCENARIOS,
+    hand_over::SCENARIOS,
     heal::SCENARIOS,
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,

@@ -7,6 +7,7 @@ use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
 use super::remedy::Remedy;
 use super::shape::{surplus, vacancy};
+use super::succession::order_successor;
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
@@ -15,7 +16,7 @@ use crate::decide::change::reboot;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
-use crate::gossip::Ask;
+use crate::gossip::{Ask, Departure};
 use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
@@ -25,7 +26,9 @@ pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
-const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 8] = [
+const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 9] = [
+    // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
+    order_successor,
     is_draining,
     // Nothing may change while there may be two clusters.
     members_differ,
@@ -67,7 +70,8 @@ fn choose(healer: &Healer<'_>) -> Advice {
     let advice = admitted(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
-    let idle = drained.filter(|node| node.cordoned && node.order.is_none() && !node.deleting);
+    let idle = drained
+        .filter(|node| node.cordoned && node.order.is_none() && !node.deleting && !is_ending(healer, node));
     let is_over = |node: &&NodeSeen| match &advice.remedy {
         None => healer.seen.heal.draining.is_none(),
         Some((_, remedy)) => remedy.subject().0 != node.name,
@@ -82,9 +86,10 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let rule = match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Free { .. } => Rule::ServerSilent,
         Remedy::Demote { .. } => Rule::ServersSurplus,
-        Remedy::Promote { .. } => Rule::ServersMissing,
+        Remedy::Promote { .. } | Remedy::Appoint { .. } => Rule::ServersMissing,
         Remedy::Reboot { .. } => Rule::RebootDue,
         Remedy::DrainSelf { .. }
+        | Remedy::Resign { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Settle { .. }
@@ -93,6 +98,11 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };
     advice.why.push(Why::new(rule, why.detail.clone(), next));
     Advice { remedy: None, ..advice }
+}
+
+/// A machine that ends has drained itself, and must get no new pods.
+fn is_ending(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    healer.find_departure(&node.name).is_some_and(|departure| departure != Departure::Requested)
 }
 
 fn cordon_left(name: &str) -> (Why, Remedy) {
@@ -143,7 +153,10 @@ fn has_a_learner(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
-    (healer.voters() > healer.settings.servers).then(|| surplus(healer))
+    let staying =
+        quorum::voters(healer.members).filter(|member| healer.find_departure(&member.node).is_none());
+
+    (staying.count() > healer.settings.servers).then(|| surplus(healer))
 }
 
 /// Whether this verdict leads to a removal.
@@ -171,6 +184,11 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
             let why = Why::new(Rule::OrderDone, detail, "pods may run there again");
             return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
         }
+        if healer.find_departure(&node.name).is_some() {
+            let detail = format!("{} was told to become a server, and is leaving", node.name);
+            let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
+            return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
+        }
         let waited = healer.waited(&node.name);
         let listed = quorum::lists(healer.members, &node.name);
         // A machine that died while joining blocks all others, and so does a voter that never becomes Ready.
@@ -194,8 +212,9 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
     let leaves = |node: &&NodeSeen| {
         healer.live().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
     };
-    let cordoned =
-        nodes().find(|node| node.cordoned && node.order.is_none() && !leaves(node) && !drained(node))?;
+    let cordoned = nodes().find(|node| {
+        node.cordoned && node.order.is_none() && !leaves(node) && !is_ending(healer, node) && !drained(node)
+    })?;
     Some(Advice { why: Vec::new(), remedy: Some(cordon_left(&cordoned.name)) })
 }
 

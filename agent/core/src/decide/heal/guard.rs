@@ -71,8 +71,9 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         Remedy::Free { name, address, .. } => {
             address.map(Question::Reach).into_iter().chain([Question::Node(name.clone())]).collect()
         }
-        Remedy::Demote { .. } => vec![Question::Quorum],
+        Remedy::Demote { .. } | Remedy::Resign { .. } => vec![Question::Quorum],
         Remedy::Promote { .. }
+        | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
@@ -92,7 +93,8 @@ pub fn holds(
     node: &Known<NodeSeen>,
 ) -> Result<(), Refusal> {
     // A leaving machine handles itself. Everything else needs the healer's Lease.
-    let leaves = matches!(remedy, Remedy::Demote { name, .. } | Remedy::DrainSelf { name } if name == own);
+    let leaves = matches!(remedy, Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
+        && remedy.subject().0 == own;
     if !leaves && !heals {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
     }
@@ -112,7 +114,9 @@ pub fn holds(
             silent(name)?;
             needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
         }
-        Remedy::Demote { name, .. } => needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name)),
+        Remedy::Demote { name, .. } | Remedy::Resign { name } => {
+            needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name))
+        }
         Remedy::Free { name, uid, address, .. } => {
             let node = needed(node, "its Node")?;
             if node.uid != *uid || !node.is_left_behind() {
@@ -127,6 +131,7 @@ pub fn holds(
             }
         }
         Remedy::Promote { .. }
+        | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }

@@ -9,10 +9,11 @@ use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
 use super::remedy::Remedy;
 use super::verdict::Judged;
 use crate::config::Settings;
+use crate::decide::hand_over::claim_departure;
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
-use crate::gossip::{Ask, Claim, Peer, Role, WantedRole};
+use crate::gossip::{Claim, Departure, Peer, WantedRole};
 use crate::types::zones::Zones;
 use crate::types::{MemberSeen, NodeId, Phase, Why};
 
@@ -59,6 +60,15 @@ impl Healer<'_> {
         voters(self.members).count()
     }
 
+    /// The departure of this machine or of another one.
+    pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
+        if name == self.seen.node.name {
+            return claim_departure(self.seen, self.settings);
+        }
+
+        self.seen.find_departure(name)
+    }
+
     pub(in crate::decide) fn node(&self, name: &str) -> Option<&NodeSeen> {
         self.seen.heal.node(name)
     }
@@ -77,7 +87,7 @@ impl Healer<'_> {
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
         let is_ready =
-            |claim: &Claim| is_spare(claim) && crate::decide::change::revision::is_current(self.seen, claim);
+            |claim: &Claim| claim.is_spare() && crate::decide::change::revision::is_current(self.seen, claim);
         let mut spares: Vec<&Claim> =
             self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
@@ -112,17 +122,13 @@ impl Healer<'_> {
     }
 }
 
-/// Whether a machine is a working agent that may become a server.
-pub(in crate::decide) fn is_spare(claim: &Claim) -> bool {
-    let may_serve = claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
-    claim.role == Role::Agent && may_serve && claim.phase == Phase::Serving && claim.ready == Some(true)
-}
-
 /// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period
-/// as a member.
+/// as a member. One that had finished its join is missing from the members because it was removed.
 pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Duration>, now: Duration, grace: Duration) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
-    peer.live || now.saturating_sub(since) < grace
+    let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
+
+    peer.live || (!had_joined && now.saturating_sub(since) < grace)
 }
 
 /// Machines that are joining as servers, or about to, and that etcd does not list. `there` filters them.
@@ -140,5 +146,5 @@ pub fn on_their_way<'a>(
         .filter(|claim| claim.is_of(&certificate.cluster_id))
         .filter(|claim| is_to_be_a_server(claim, certificate))
         // A machine that is leaving does not count as joining.
-        .filter(move |claim| claim.asks() != Some(Ask::Leaving) && !lists(members, &claim.name))
+        .filter(move |claim| !claim.is_departing() && !lists(members, &claim.name))
 }

@@ -22,12 +22,13 @@ mod quorum_lost;
 mod remedy;
 mod seen;
 mod shape;
+mod succession;
 mod verdict;
 mod volumes;
 
 pub use choose::REMOVAL_TIMEOUT;
 pub(super) use choose::heals;
-pub(super) use healer::{is_spare, keeps_place, on_their_way};
+pub(super) use healer::{keeps_place, on_their_way};
 pub use hold::{Hold, Off};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
 #[cfg(test)]

@@ -25,9 +25,15 @@ pub fn follow(
         let detail = format!(
             "{notified} of {all} machines have a notice that they will be taken away (here: {notice}), which may be a false alarm"
         );
-        let next = "no machine leaves because of a notice while more than half of them have one; if it is true: muster leave --yes";
+        let next = "this machine stays until it is powered off; if the notice is true: muster leave --yes";
         return Err(Why::new(Rule::NoticesDoubted, detail, next));
     }
+
+    await_delay(notice, lasts)
+}
+
+/// Holds a notice back until the other machines have published theirs.
+pub fn await_delay(notice: &str, lasts: Duration) -> Result<(), Why> {
     match NOTICE_DELAY.checked_sub(lasts).filter(|left| !left.is_zero()) {
         Some(left) => {
             let next = format!("leaves in {} s, unless most machines have such a notice", left.as_secs() + 1);

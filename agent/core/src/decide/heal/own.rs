@@ -25,7 +25,8 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     // Another machine has taken the place. The healer withdraws the order.
-    if seen.other_servers().filter(|claim| claim.voter == Some(true)).count() >= settings.servers {
+    if seen.other_servers().filter(|claim| claim.votes() && !claim.is_departing()).count() >= settings.servers
+    {
         return None;
     }
     if let Some(why) = give_up::unfit(seen) {
@@ -51,7 +52,7 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
         return None;
     }
     let members = seen.members.yes()?;
-    let voters = voters(members).count();
+    let voters = voters(members).filter(|member| seen.find_departure(&member.node).is_none()).count();
     if voters < settings.servers || lists(members, &seen.node.name) {
         return None;
     }

@@ -37,13 +37,17 @@ pub enum Remedy {
     },
     /// Drain an agent and order it to become a server.
     Promote { name: String },
+    /// Order an agent to become a server at once, because a server's machine ends. Its pods stay.
+    Appoint { name: String },
+    /// Remove this server's own member from etcd, and keep its Node.
+    Resign { name: String },
     /// Drain a machine and order it to reboot.
     Reboot {
         name: String,
         /// Whether it reboots even if pods cannot move.
         forced: bool,
     },
-    /// Move this agent's own pods away before it leaves, by its kubelet's certificate.
+    /// Move this machine's own pods away before it leaves. An agent uses its kubelet's certificate.
     DrainSelf { name: String },
     /// Withdraw an order that was not carried out in time.
     Withdraw { name: String },
@@ -71,8 +75,8 @@ impl Remedy {
         match self {
             Remedy::Remove { name, .. } => (name, "remove-server"),
             Remedy::RemoveMember { name, .. } => (name, "remove-member"),
-            Remedy::Demote { name, .. } => (name, "demote-server"),
-            Remedy::Promote { name } => (name, "promote-agent"),
+            Remedy::Demote { name, .. } | Remedy::Resign { name } => (name, "demote-server"),
+            Remedy::Promote { name } | Remedy::Appoint { name } => (name, "promote-agent"),
             Remedy::Reboot { name, .. } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),

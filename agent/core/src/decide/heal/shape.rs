@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::healer::{Advice, Healer, is_spare, keeps_place};
+use super::healer::{Advice, Healer, keeps_place};
 use super::quorum::MemberChange;
 use super::remedy::Remedy;
 use super::verdict::Verdict;
 use crate::config::HealingMode;
 use crate::decide::rules::Case;
-use crate::gossip::{Ask, Claim, Peer, WantedRole};
+use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::labels::missing;
 use crate::types::{Rule, Why};
 
@@ -96,10 +96,11 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
 pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let Case { seen, settings, certificate, .. } = *case;
     let others = || seen.live_in(certificate);
-    let staying = others().filter(|claim| claim.votes() && claim.asks() != Some(Ask::Leaving)).count();
+    let staying = others().filter(|claim| claim.votes() && !claim.is_departing()).count();
     let has_spare =
-        if case.is_server() { others().any(is_spare) } else { settings.role != WantedRole::Agent };
-    let is_vacant = staying + usize::from(case.is_server()) < settings.servers;
+        if case.is_server() { others().any(Claim::is_spare) } else { settings.role != WantedRole::Agent };
+    let stays_itself = case.is_server() && seen.heal.since.departure.began.is_none();
+    let is_vacant = staying + usize::from(stays_itself) < settings.servers;
     settings.healing.mode != HealingMode::Off && is_vacant && has_spare
 }
 

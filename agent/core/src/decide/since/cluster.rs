@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{follow, lasts};
 use crate::decide::change::{RebootOrder, is_tried, keys_are_behind, rewrites_secrets, with_other_keys};
+use crate::decide::hand_over::{DepartureTimer, has_survivor};
 use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, notice, on_their_way, strangers,
@@ -41,6 +42,7 @@ pub struct Since {
     /// k3s rewrites all Secrets here.
     pub rewriting: Option<Duration>,
     pub reboot: RebootOrder,
+    pub departure: DepartureTimer,
     notice: Option<Duration>,
     too_many: bool,
     at: Duration,
@@ -63,6 +65,7 @@ impl Since {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);
         }
+        self.departure.update(seen, &heal.requests);
         lasts(&mut self.notice, now, heal.requests.notice.is_some());
         if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
@@ -73,6 +76,10 @@ impl Since {
                 _ => now.saturating_sub(since),
             };
             let follows = match &seen.record.certificate {
+                // A server loses nothing by a false alarm if another machine keeps the cluster.
+                Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
+                    notice::await_delay(notice, lasts)
+                }
                 Some(certificate) => notice::follow(notice, lasts, &certificate.cluster_id, peers),
                 None => Ok(()),
             };

@@ -821,12 +821,12 @@ rules! {
             | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
         LeavingWaits "leaving-waits" Muster:
-            "this machine will leave, and must wait: another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
+            "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
         NoticesDoubted "notices-doubted" Either:
-            "the cloud says that more than half of the machines will end, which may be a false alarm"
-            | "no machine leaves because of that notice"
+            "the cloud says that more than half of the machines, rounded up, will end, which may be a false alarm"
+            | "agents stay; servers leave only if a machine without a notice can keep the cluster"
             | "if it is true: `muster leave --yes` on the machines that will end";
         NodeDeleted "node-deleted" Muster:
             "somebody deleted this machine's Node while k3s runs"

@@ -1,0 +1,164 @@
+//! The hand-over: a successor votes before a departing server leaves.
+//!
+//! ```text
+//!  departing server                 healer                      spare
+//!  claims its departure  ------->   orders a successor  ----->  joins as a server
+//!  keeps serving and healing                                    votes
+//!  leaves, once enough servers stay  <------------------------------+
+//! ```
+//!
+//! Nothing is stored: each machine derives its next step from the claims. This file has the departing
+//! server's side, and `heal/succession.rs` the healer's.
+
+mod timer;
+
+use std::time::Duration;
+
+pub use timer::DepartureTimer;
+
+use super::admission::{Operation, admit_now};
+use super::heal::Remedy;
+use super::observed::Observed;
+use super::plan::{Act, Plan, WAITING_TICK};
+use super::rules::{Case, RuleResult};
+use crate::config::{HealingMode, Settings};
+use crate::gossip::{Claim, Departure};
+use crate::types::{Datastore, Phase, Rule, Why};
+
+/// The time that several servers need to leave one after the other, behind a join that has just begun.
+const REMOVAL_RESERVE: Duration = Duration::from_secs(45);
+/// The time that is kept for a final backup while the only successor still joins.
+const BACKUP_RESERVE: Duration = Duration::from_secs(25);
+/// How long a successor may be out of sight, as during a restart of its Muster. It is also how far apart the
+/// machines of a whole cluster may power off.
+const SUCCESSOR_GRACE: Duration = Duration::from_secs(15);
+/// How long a server that its group holds waits for a new machine to boot.
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// This machine's departure, as it publishes it.
+pub(crate) fn claim_departure(seen: &Observed, settings: &Settings) -> Option<Departure> {
+    let requests = &seen.heal.requests;
+
+    match &requests.leave {
+        Some(leave) if leave.unattended && is_overdue(seen, settings) => Some(Departure::Overdue),
+        Some(leave) if leave.unattended => Some(Departure::Ending),
+        _ if requests.notice.is_some() => Some(Departure::Ending),
+        Some(_) => Some(Departure::Requested),
+        None => None,
+    }
+}
+
+/// Whether the machine ends so soon that it must leave without a successor and without a drain.
+pub(super) fn is_short_of_time(seen: &Observed) -> bool {
+    seen.heal.since.departure.time_left(seen.now).is_some_and(|left| left <= REMOVAL_RESERVE)
+}
+
+fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
+    // One spare may fail, and the next one must still have its chance.
+    let limit = (settings.healing.drain + settings.healing.patience) * 2;
+
+    is_short_of_time(seen) || seen.age(seen.heal.since.departure.began) >= limit
+}
+
+/// The other servers that serve and will stay.
+fn list_staying_servers(seen: &Observed) -> impl Iterator<Item = &Claim> {
+    seen.other_servers().filter(|claim| claim.serves() && !claim.is_departing())
+}
+
+/// A spare, or a machine that still joins and may become a server.
+fn find_successor(seen: &Observed) -> Option<&Claim> {
+    let is_joining = |claim: &Claim| claim.phase == Phase::Joining && claim.may_become_server();
+
+    seen.live_in_own().find(|claim| claim.hands_over && (claim.is_spare() || is_joining(claim)))
+}
+
+/// Whether a machine without a notice could keep the cluster.
+pub(super) fn has_survivor(seen: &Observed) -> bool {
+    seen.live_in_own().any(|claim| claim.may_become_server())
+}
+
+/// Whether the whole cluster is being switched off. Its machines may be switched on again.
+pub(super) fn is_cluster_powering_off(seen: &Observed) -> bool {
+    is_unattended(seen) && seen.heal.requests.notice.is_none() && !has_survivor(seen)
+}
+
+fn is_unattended(seen: &Observed) -> bool {
+    seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
+}
+
+/// Keeps a departing server in the cluster until its successor votes.
+pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
+    let seen = case.seen;
+    let reason = &seen.heal.requests.leave.as_ref()?.reason;
+    if seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting) {
+        return None;
+    }
+
+    if expects_successor(case) {
+        let staying = list_staying_servers(seen).count();
+        let detail = format!("this server leaves: {reason}");
+        let next = format!(
+            "it votes until a successor does; without it, {staying} of {} servers would remain",
+            case.settings.servers
+        );
+        return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
+    }
+
+    // Shrinking to one server serves only the final backup. Without a store, every copy of the data counts.
+    let holds_last_copies = list_staying_servers(seen).next().is_none()
+        && seen.datastore() == Datastore::Etcd
+        && case.settings.backups.store.is_none();
+    if is_unattended(seen) && holds_last_copies {
+        let detail = format!("asked to leave ({reason}), but no working server would remain");
+        let next = "it remains a member and keeps its data. Start another machine to take the cluster over";
+        return RuleResult::note(Why::new(Rule::LeaveRefused, detail, next));
+    }
+
+    None
+}
+
+fn expects_successor(case: &Case<'_>) -> bool {
+    let Case { seen, settings, .. } = *case;
+    let timer = &seen.heal.since.departure;
+
+    let arrived = list_staying_servers(seen).filter(|claim| claim.phase != Phase::Joining).count();
+    if arrived >= settings.servers || !can_promote(case) {
+        return false;
+    }
+
+    let is_in_sight = timer.successor_seen.is_some_and(|at| seen.age(at) < SUCCESSOR_GRACE);
+    if is_overdue(seen, settings) {
+        let has_time = timer.time_left(seen.now).is_some_and(|left| left > BACKUP_RESERVE);
+        return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
+    }
+
+    let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { LAUNCH_TIMEOUT };
+    is_in_sight || (is_unattended(seen) && seen.age(timer.began) < patience)
+}
+
+/// Whether the healer orders successors. Any server may be the healer, also one with an older Muster.
+fn can_promote(case: &Case<'_>) -> bool {
+    case.settings.healing.mode != HealingMode::Off
+        && case.seen.other_servers().all(|claim| claim.hands_over)
+        && admit_now(case.seen, Operation::Heal).is_ok()
+}
+
+/// Lets a server with a deadline move its pods while it waits, because no time may be left afterwards.
+pub(super) fn drain_while_waiting(case: &Case<'_>, plan: &mut Plan) {
+    let seen = case.seen;
+    let Some(leave) = &seen.heal.requests.leave else { return };
+    plan.wake = plan.wake.min(WAITING_TICK);
+
+    let name = &seen.node.name;
+    let has_begun = seen.heal.draining.is_some() || seen.heal.drained.as_ref() == Some(name);
+    let has_deadline = leave.unattended && seen.heal.since.departure.deadline.is_some();
+    if has_begun || !has_deadline || !has_survivor(seen) {
+        return;
+    }
+
+    let why = Why::new(Rule::Leaving, format!("this server leaves: {}", leave.reason), "its pods move away");
+    plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,141 @@
+//! Node 1 is a server that holds the Lease, next to the servers 2 and 3.
+
+use super::*;
+use crate::decide::heal::tests::healer;
+use crate::decide::heal::{HealSeen, LeaveRequest};
+use crate::decide::tests::{claim, decide, heal_of, hears, server, settings, view};
+use crate::founding::testing::id;
+use crate::gossip::Role;
+use crate::types::Known;
+
+struct Cluster {
+    seen: Observed,
+    settings: Settings,
+}
+
+impl Cluster {
+    fn leaving(request: LeaveRequest) -> Self {
+        let settings = settings(&[]);
+        let (mut seen, _) = healer(&settings);
+        for peer in view(&mut seen).peers.values_mut() {
+            peer.claim_mut().hands_over = true;
+        }
+        heal_of(&mut seen).requests.leave = Some(request);
+
+        Self { seen, settings }
+    }
+
+    fn powering_off() -> Self {
+        Self::leaving(LeaveRequest::unattended("powered off"))
+    }
+
+    fn with_spare(mut self) -> Self {
+        let spare = Claim {
+            role: Role::Agent,
+            phase: Phase::Serving,
+            ready: Some(true),
+            eligible: true,
+            hands_over: true,
+            certificate: self.seen.record.certificate.clone(),
+            ..claim(4, &self.settings)
+        };
+        hears(&mut self.seen, spare, &self.settings);
+        self
+    }
+
+    fn peer(&mut self, number: u8) -> &mut Claim {
+        view(&mut self.seen).peers.get_mut(&id(number)).unwrap().claim_mut()
+    }
+
+    /// The remedies that node 1 plans so long after its departure began.
+    fn plan_after(&mut self, seconds: u64) -> Vec<Remedy> {
+        let mut heal = HealSeen::clone(&self.seen.heal);
+        let mut since = heal.since.clone();
+        for passed in [0, seconds] {
+            self.seen.now += Duration::from_secs(passed);
+            since.update(&self.seen, &mut heal, self.settings.servers, self.settings.healing.grace);
+        }
+        if let Known::Yes(lease) = &mut heal.lease {
+            lease.until = Some(self.seen.now + Duration::from_secs(5));
+        }
+        *heal_of(&mut self.seen) = heal;
+
+        let remedy = |act| if let Act::Heal { remedy, .. } = act { Some(remedy) } else { None };
+        decide(&self.seen, &self.settings).acts.into_iter().filter_map(remedy).collect()
+    }
+}
+
+#[test]
+fn a_server_that_a_person_removes_first_promotes_a_spare() {
+    let remedies = Cluster::leaving(LeaveRequest::new("workshop")).with_spare().plan_after(100);
+
+    assert_eq!(remedies, [Remedy::Promote { name: "node4".into() }]);
+}
+
+#[test]
+fn a_server_whose_kubelet_shuts_down_still_orders_its_successor() {
+    let mut cluster = Cluster::powering_off().with_spare();
+    cluster.seen.k3s.ready = Known::Yes(false);
+
+    let remedies = cluster.plan_after(30);
+
+    assert_eq!(
+        remedies,
+        [Remedy::Appoint { name: "node4".into() }, Remedy::DrainSelf { name: "node1".into() }]
+    );
+}
+
+#[test]
+fn a_server_leaves_when_its_successor_serves() {
+    let mut cluster = Cluster::powering_off().with_spare();
+    let born = cluster.seen.record.certificate.clone().unwrap();
+    *cluster.peer(4) = Claim { hands_over: true, ..server(4, &born, &cluster.settings) };
+
+    assert!(matches!(cluster.plan_after(1)[..], [Remedy::Demote { .. }]));
+}
+
+#[test]
+fn a_server_does_not_wait_for_a_successor_that_cannot_come() {
+    let obstacles: [fn(&mut Cluster); 4] = [
+        |cluster| cluster.peer(4).departure = Some(Departure::Ending),
+        |cluster| cluster.peer(4).hands_over = false,
+        |cluster| cluster.peer(2).hands_over = false,
+        |cluster| cluster.settings.healing.mode = HealingMode::Off,
+    ];
+
+    for (number, obstacle) in obstacles.iter().enumerate() {
+        let mut cluster = Cluster::leaving(LeaveRequest::new("workshop")).with_spare();
+        obstacle(&mut cluster);
+
+        assert!(matches!(cluster.plan_after(0)[..], [Remedy::Demote { .. }]), "obstacle {number}");
+    }
+}
+
+#[test]
+fn neither_a_late_drain_nor_a_late_successor_keeps_a_vote_past_the_deadline() {
+    let mut cluster = Cluster::powering_off().with_spare();
+    heal_of(&mut cluster.seen).draining = Some("node1".into());
+
+    assert_eq!(cluster.plan_after(180), [Remedy::Resign { name: "node1".into() }]);
+}
+
+#[test]
+fn a_whole_cluster_without_a_store_powers_off_with_all_of_its_members() {
+    for seconds in [0, 30, 210] {
+        let mut cluster = Cluster::powering_off();
+        cluster.peer(2).departure = Some(Departure::Ending);
+        cluster.peer(3).departure = Some(Departure::Ending);
+
+        assert_eq!(cluster.plan_after(seconds), [], "after {seconds} s");
+    }
+}
+
+#[test]
+fn a_removed_server_keeps_no_place_from_a_spare() {
+    let mut cluster = Cluster::powering_off().with_spare();
+    heal_of(&mut cluster.seen).requests.leave = None;
+    view(&mut cluster.seen).peers.get_mut(&id(3)).unwrap().live = false;
+    cluster.seen.k3s.members = Known::Yes(cluster.seen.own_members()[..2].to_vec());
+
+    assert_eq!(cluster.plan_after(5), [Remedy::Promote { name: "node4".into() }]);
+}

@@ -1,0 +1,48 @@
+//! The times of this machine's departure.
+
+use std::time::Duration;
+
+use super::find_successor;
+use crate::decide::heal::Requests;
+use crate::decide::observed::Observed;
+
+/// How long `muster-leave.service` delays a power-off.
+const POWER_OFF_PERIOD: Duration = Duration::from_secs(220);
+
+/// Times since boot. All are `None` while the machine stays.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DepartureTimer {
+    pub began: Option<Duration>,
+    /// When the machine ends, whether or not it has left.
+    pub deadline: Option<Duration>,
+    /// When a possible successor was last seen.
+    pub successor_seen: Option<Duration>,
+}
+
+impl DepartureTimer {
+    pub(in crate::decide) fn update(&mut self, seen: &Observed, requests: &Requests) {
+        if requests.leave.is_none() && requests.notice.is_none() {
+            *self = Self::default();
+            return;
+        }
+
+        self.began.get_or_insert(seen.now);
+        if find_successor(seen).is_some() {
+            self.successor_seen = Some(seen.now);
+        }
+
+        let announced = read_period(seen, requests).map(|period| seen.now + period);
+        self.deadline = announced.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    pub(super) fn time_left(&self, now: Duration) -> Option<Duration> {
+        self.deadline.map(|at| at.saturating_sub(now))
+    }
+}
+
+/// How long the machine lives after its end is announced; `None` if it lives until it has left.
+fn read_period(_seen: &Observed, requests: &Requests) -> Option<Duration> {
+    let is_powering_off = requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+
+    (is_powering_off || requests.notice.is_some()).then_some(POWER_OFF_PERIOD)
+}

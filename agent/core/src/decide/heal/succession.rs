@@ -1,0 +1,62 @@
+//! The healer's side of a hand-over: it orders a successor for each departing server.
+
+use super::Order;
+use super::healer::{Advice, Healer};
+use super::quorum::{lists, voters};
+use super::remedy::Remedy;
+use super::verdict::Verdict;
+use crate::gossip::{Ask, Departure};
+use crate::types::{Rule, Why};
+
+/// Orders the next successor. It does not wait for the previous one to vote: k3s needs seconds to start, and
+/// then waits for etcd's one place for a learner.
+pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
+    let departures: Vec<Departure> =
+        voters(healer.members).filter_map(|member| healer.find_departure(&member.node)).collect();
+    let staying = healer.members.len() - departures.len();
+    if departures.is_empty() || staying >= healer.settings.servers {
+        return None;
+    }
+
+    // A learner would hold up the removal of a server that has no time left.
+    let must_shrink = staying > 0 && departures.contains(&Departure::Overdue);
+    if must_shrink || is_membership_unsettled(healer) || is_successor_starting(healer) {
+        return None;
+    }
+
+    let name = healer.spares().into_iter().find(|claim| claim.hands_over)?.name.clone();
+    let detail = format!("{staying} of {} servers stay: {name} becomes a server", healer.settings.servers);
+
+    if departures.iter().any(|departure| *departure != Departure::Requested) {
+        // A drain would take time, and move pods to the machines that end.
+        let why = Why::new(Rule::SparePromoted, detail, "its pods keep running");
+        return Some(Advice::act(why, Remedy::Appoint { name }));
+    }
+
+    let has_open_order = healer.seen.heal.listed_nodes().any(|node| node.order.is_some());
+    if has_open_order || healer.seen.heal.draining.is_some() {
+        return None;
+    }
+
+    let why = Why::new(Rule::SparePromoted, detail, "its pods are moved away first");
+    Some(Advice::act(why, Remedy::Promote { name }))
+}
+
+/// etcd admits no member while one is silent, and a join fails if a member is removed during its start.
+fn is_membership_unsettled(healer: &Healer<'_>) -> bool {
+    let is_member = |name: &str| lists(healer.members, name);
+    let is_in_doubt = |verdict| matches!(verdict, Verdict::Dead | Verdict::Gone | Verdict::Stranger);
+
+    healer.judged.iter().any(|one| !one.name.is_empty() && is_in_doubt(one.verdict))
+        || healer.seen.heal.listed_nodes().any(|node| node.deleting && is_member(&node.name))
+        || healer.live().any(|claim| claim.asks() == Some(Ask::Leaving) && is_member(&claim.name))
+}
+
+/// Whether a live machine is becoming a server, and etcd does not list it yet.
+fn is_successor_starting(healer: &Healer<'_>) -> bool {
+    let is_ordered = |name: &str| healer.node(name).is_some_and(|node| node.order == Some(Order::Server));
+    let mut outsiders =
+        healer.live().filter(|claim| !claim.is_departing() && !lists(healer.members, &claim.name));
+
+    outsiders.any(|claim| is_ordered(&claim.name)) || !healer.coming(|peer| peer.live).is_empty()
+}

@@ -1,0 +1,49 @@
+//! The part of a claim that says whether its machine stays, and whether it can replace a server.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Ask, Claim, Role, WantedRole};
+use crate::types::Phase;
+
+/// How urgently a machine is leaving the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Departure {
+    /// A person asked for it, and the machine keeps running.
+    Requested,
+    /// The machine powers off, or its cloud ends it.
+    Ending,
+    /// The machine cannot wait for a successor any longer.
+    Overdue,
+    /// A value from a newer version. It counts like `Ending`.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Claim {
+    /// Whether the machine will leave, or has left. Versions before 0.4.0 claim no `departure`.
+    pub fn is_departing(&self) -> bool {
+        self.departure.is_some() || self.ending || self.asks() == Some(Ask::Leaving)
+    }
+
+    /// Whether balancers should avoid this server. One that ends keeps its clients until a staying server can
+    /// take them.
+    pub fn sends_clients_away<'a>(&self, mut live_peers: impl Iterator<Item = &'a Claim>) -> bool {
+        let is_ending = self.departure.is_some_and(|departure| departure != Departure::Requested);
+
+        self.asks().is_some()
+            || (is_ending && live_peers.any(|peer| peer.takes_requests() && !peer.is_departing()))
+    }
+
+    /// Whether its host and its settings allow a server, and it stays.
+    pub fn may_become_server(&self) -> bool {
+        self.eligible && matches!(self.wants, WantedRole::Auto | WantedRole::Server) && !self.is_departing()
+    }
+
+    /// Whether it is a working agent that may become a server.
+    pub fn is_spare(&self) -> bool {
+        let works = self.phase == Phase::Serving && self.ready == Some(true);
+
+        self.role == Role::Agent && works && self.may_become_server()
+    }
+}

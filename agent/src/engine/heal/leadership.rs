@@ -1,0 +1,36 @@
+//! Moves etcd's leadership away from a server that is about to leave, so that no write waits for an election.
+
+use crate::engine::Real;
+use crate::engine::k3s::member;
+use crate::k3s::etcd::EtcdApi;
+use crate::types::Known;
+
+impl Real {
+    /// A failure costs one election, so it does not stop the removal.
+    pub(super) async fn pass_leadership_on(&self) {
+        let Known::Yes(etcd) = EtcdApi::local(&self.http, &self.k3s.paths) else { return };
+
+        if self.settings.k3s.datastore.is_none()
+            && let Err(error) = self.transfer_leadership(&etcd).await
+        {
+            tracing::warn!(%error, "etcd's leadership was not moved before this server leaves");
+        }
+    }
+
+    async fn transfer_leadership(&self, etcd: &EtcdApi<'_>) -> anyhow::Result<()> {
+        let members = etcd.members().await?;
+        let find_id = |name: &str| members.iter().find(|one| member(one).node == name).map(|one| one.id);
+        if etcd.state().await?.leader != find_id(&self.node.name) {
+            return Ok(());
+        }
+
+        let view = self.view.borrow().clone();
+        let candidates = view.live().filter(|claim| claim.serves() && find_id(&claim.name).is_some());
+        let successor = candidates.min_by_key(|claim| claim.is_departing());
+
+        match successor.and_then(|claim| find_id(&claim.name)) {
+            Some(id) => etcd.move_leader(id).await,
+            None => Ok(()),
+        }
+    }
+}
