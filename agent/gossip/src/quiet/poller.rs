@@ -33,6 +33,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_DISCOVERED: usize = 64;
 /// The number of servers that get a new claim at once.
 const NEWS_FANOUT: usize = 5;
+/// How often a server gets a poll again that it has not answered.
+const MAX_REPEATS: u8 = 3;
 /// Maximum number of servers that are polled in turn.
 const MAX_SERVERS: usize = 12;
 
@@ -42,6 +44,8 @@ struct MemberPoller {
     met: VecDeque<SocketAddr>,
     /// Polls that await their reply, by number.
     open: BTreeMap<u64, (SocketAddr, Instant)>,
+    /// The servers whose last poll got no reply, and how often it has been repeated.
+    repeats: BTreeMap<SocketAddr, u8>,
     next: Instant,
     turn: usize,
     /// Consecutive unanswered polls.
@@ -74,6 +78,7 @@ pub(crate) async fn run(
         dice: Dice(run.dice),
         met: VecDeque::new(),
         open: BTreeMap::new(),
+        repeats: BTreeMap::new(),
         next: Instant::now(),
         turn: 0,
         failed: 0,
@@ -158,7 +163,9 @@ impl MemberPoller {
         let now = Instant::now();
         let late: Vec<u64> =
             self.open.iter().filter(|(_, (_, at))| *at + REPLY_TIMEOUT <= now).map(|(n, _)| *n).collect();
-        self.open.retain(|number, _| !late.contains(number));
+        let silent: Vec<SocketAddr> =
+            late.iter().filter_map(|number| Some(self.open.remove(number)?.0)).collect();
+        self.note_unanswered(&silent);
         if self.alone <= now && self.shared.set_unanswered(true) {
             tracing::info!("no member has answered this machine for a while");
             self.shared.show();
@@ -187,6 +194,30 @@ impl MemberPoller {
             self.turn = self.turn.wrapping_add(1);
             let tells = self.failed > 0;
             self.ask(targets[self.turn % targets.len()], tells).await;
+        }
+    }
+
+    fn note_unanswered(&mut self, silent: &[SocketAddr]) {
+        for at in silent {
+            self.repeats.entry(*at).or_default();
+        }
+
+        let servers = self.servers();
+        self.repeats.retain(|at, _| servers.contains(at));
+    }
+
+    /// Polls the servers again that missed a poll. Until its next turn, minutes later, such a server would have
+    /// an old claim, or count this machine as silent. This follows a reply, so an outage gets no extra traffic.
+    async fn repeat_unanswered(&mut self) {
+        for at in self.servers() {
+            let is_open = self.open.values().any(|(asked, _)| *asked == at);
+            if let Some(count) = self.repeats.get_mut(&at)
+                && *count < MAX_REPEATS
+                && !is_open
+            {
+                *count += 1;
+                self.ask(at, true).await;
+            }
         }
     }
 
@@ -231,9 +262,8 @@ impl MemberPoller {
     }
 
     async fn handle_reply(&mut self, from: SocketAddr, answer: &PollReply) {
-        if self.open.remove(&answer.n).is_none() {
-            return;
-        }
+        let Some((asked, _)) = self.open.remove(&answer.n) else { return };
+        self.repeats.remove(&asked);
         if answer.quiet {
             // The responder is not a member, but knows where members were.
             answer.list.iter().filter(|one| !one.quiet).for_each(|one| self.remember(one.at));
@@ -258,6 +288,7 @@ impl MemberPoller {
         if answer.tell || answer.more || lacks && !answer.values.is_empty() {
             self.ask(from, answer.tell).await;
         }
+        self.repeat_unanswered().await;
         self.next = Instant::now() + self.jittered(self.pace());
     }
 

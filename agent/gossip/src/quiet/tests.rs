@@ -104,6 +104,26 @@ async fn a_worker_that_knows_one_address_knows_the_servers_and_all_of_them_know_
 }
 
 #[tokio::test(start_paused = true)]
+async fn news_that_one_server_has_missed_reaches_it_within_seconds() {
+    for deaf in 1..=3 {
+        let network = MemoryNetwork::default();
+        let (servers, workers) = group(&network, 1).await;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+
+        let back = Instant::now() + Duration::from_secs(2);
+        network.set_fate(move |from, to, _| {
+            let is_lost = from == at(10) && to == at(deaf) && Instant::now() < back;
+            if is_lost { Vec::new() } else { vec![Duration::from_millis(1)] }
+        });
+        workers[0].publish(&said(&workers[0], 10, Role::Agent, 2), &parameters()).unwrap();
+
+        let has_news = |view: &PeerView| view.peers[workers[0].node_id()].claim.counter == 2;
+        let took = until(&servers[usize::from(deaf) - 1], "the news is there", has_news).await;
+        assert!(took < Duration::from_secs(10), "server {deaf}: {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_costs_next_to_nothing_and_nobody_takes_it_for_dead() {
     let network = MemoryNetwork::default();
     let (servers, workers) = group(&network, 2).await;
