@@ -89,13 +89,14 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
     }
     let after = command.get_after_help().map(|text| format!("{text}\n\n")).unwrap_or_default();
     command.after_long_help(format!(
-        "{after}Settings such as --config-dir can be given here, too: see muster --help."
+        "{after}Settings such as --config-dir can be given here, too: see muster help settings."
     ))
 }
 
 /// Parses this process's command line. Returns an exit code if it is wrong or only requests help.
 fn parsed() -> Result<Cli, ExitCode> {
-    let matches = command().try_get_matches().map_err(|error| match args::unknown::instead(&error) {
+    let command = args::help::add_settings_topic(command());
+    let matches = command.try_get_matches().map_err(|error| match args::unknown::instead(&error) {
         Some(instead) => {
             eprintln!("muster: {instead}");
             ExitCode::from(USAGE)

@@ -7,18 +7,7 @@ use crate::cli::DONE;
 /// Each task with its commands. The texts fit 80 columns; `muster COMMAND --help` has the full ones.
 const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
-        "Create and grow a cluster",
-        &[
-            ("up", "Create or join a cluster on this machine"),
-            ("invite", "Print a script that makes another machine a member"),
-            ("kubeconfig", "Print a kubeconfig that expires"),
-            ("token", "Make, show or change the cluster token"),
-            ("doctor", "Check whether this machine can run k3s"),
-            ("adopt", "Check a cluster that another tool has installed"),
-        ],
-    ),
-    (
-        "Watch it",
+        "Watch the cluster",
         &[
             ("status", "Show the machines and their problems"),
             ("why", "Show what this machine waits for, and what to do"),
@@ -31,6 +20,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
         "Maintain it",
         &[
+            ("config", "Show, check or change the settings"),
             ("upgrade", "Upgrade k3s or Muster on all machines"),
             ("pause", "Stop replacements, restarts and reboots for some time"),
             ("resume", "End a pause"),
@@ -43,6 +33,17 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     (
+        "Create and grow a cluster",
+        &[
+            ("up", "Create or join a cluster on this machine"),
+            ("invite", "Print a script that makes another machine a member"),
+            ("kubeconfig", "Print a kubeconfig that expires"),
+            ("token", "Make, show or change the cluster token"),
+            ("doctor", "Check whether this machine can run k3s"),
+            ("adopt", "Check a cluster that another tool has installed"),
+        ],
+    ),
+    (
         "Remove machines",
         &[
             ("remove", "Take any machine out of the cluster"),
@@ -51,7 +52,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     (
-        "Repair it",
+        "Repair a cluster",
         &[
             ("recover", "Recover from a lost quorum, or go back to a backup"),
             ("reset", "Make this machine a new node"),
@@ -62,9 +63,8 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     (
-        "Hosts, images and settings",
+        "Hosts and images",
         &[
-            ("config", "Show, check or change the settings"),
             ("plan", "Show what apply would change on this host"),
             ("apply", "Prepare this host for k3s"),
             ("revert", "Undo what Muster changed on this host"),
@@ -75,6 +75,11 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
 ];
+
+const OPTIONS: &str = "  --output json    Print for programs. MUSTER_OUTPUT=json does the same
+  -h, --help       Print help, also after a command
+  -V, --version    Print the version
+  For flags such as --servers and --token-file: muster help settings";
 
 /// Replaces the one list of commands by the groups.
 pub(crate) fn grouped(command: clap::Command) -> clap::Command {
@@ -87,8 +92,19 @@ pub(crate) fn grouped(command: clap::Command) -> clap::Command {
             let _ = writeln!(template, "  {literal}{name:<12}{literal:#}{text}");
         }
     }
-    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    let _ = write!(template, "\n{header}Options:{header:#}\n{OPTIONS}{{after-help}}");
     command.help_template(template)
+}
+
+/// Adds `muster help settings`. It is not a command, so manual pages and completions leave it out.
+pub(crate) fn add_settings_topic(command: clap::Command) -> clap::Command {
+    let topic = clap::Command::new("settings")
+        .about("Every command takes these flags. They override /etc/muster/muster.toml.")
+        .help_template("{about-with-newline}\n{all-args}")
+        .arg_required_else_help(true)
+        .hide(true);
+
+    command.subcommand(topic)
 }
 
 pub(crate) fn completion(shell: clap_complete::Shell) -> anyhow::Result<u8> {
@@ -115,10 +131,30 @@ mod tests {
         assert_eq!(grouped, shown);
     }
 
+    fn render_help(line: &str) -> String {
+        add_settings_topic(crate::cli::command())
+            .try_get_matches_from(line.split(' '))
+            .unwrap_err()
+            .to_string()
+    }
+
+    #[test]
+    fn the_first_page_fits_70_lines_of_80_columns() {
+        let help = render_help("muster --help");
+
+        assert!(help.lines().count() <= 70 && help.lines().all(|line| line.len() <= 80), "{help}");
+    }
+
+    #[test]
+    fn the_topic_of_settings_describes_them_in_plain_text() {
+        let help = render_help("muster help settings");
+
+        assert!(help.contains("Name of the cluster") && !help.contains('`'), "{help}");
+    }
+
     #[test]
     fn the_help_of_founders_shows_a_form_that_the_flag_takes() {
-        for help in [crate::cli::command().render_help(), crate::cli::command().render_long_help()] {
-            let help = help.to_string();
+        for help in ["muster up -h", "muster help settings"].map(render_help) {
             assert!(
                 help.contains("10.0.0.11,10.0.0.12,10.0.0.13") && !help.contains("[\"10.0.0.11\""),
                 "{help}"

@@ -24,7 +24,7 @@ use super::upgrade::UpgradeCommand;
 use super::{invite, kubeconfig, support, uninstall};
 use crate::config::Flags;
 
-/// Turns a group of machines into one highly available k3s cluster, and keeps it running.
+/// Turns machines into one highly available k3s cluster, and keeps it running.
 #[derive(Parser)]
 #[command(
     name = "muster",
@@ -584,7 +584,5 @@ mod tests {
         let mut found = Vec::new();
         undescribed(&crate::cli::command(), "muster", &mut found);
         assert_eq!(found, Vec::<String>::new());
-        let help = crate::cli::command().render_long_help().to_string();
-        assert!(help.contains("Name of the cluster") && !help.contains('`'), "{help}");
     }
 }
