@@ -94,3 +94,10 @@ jobs:
         run: |
           read -r -a arguments <<<"$ARGUMENTS"
           MUSTER_RELEASED=$PWD/target/released .ci/run "${arguments[@]}"
+      - uses: actions/upload-artifact@v6
+        if: always()
+        with:
+          name: logs-${{ job.container.id }}
+          path: |
+            target/test-logs
+            target/lab-logs

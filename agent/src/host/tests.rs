@@ -516,7 +516,7 @@ fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
     .join()
     .unwrap();
     let Some((prepared, set, bad, none, reverted, after)) = outcome else {
-        println!("no network namespace can be made here (not root): not run");
+        println!("NOT RUN: only root can make a network namespace");
         return;
     };
     assert_eq!(prepared.plan.steps, vec![]);

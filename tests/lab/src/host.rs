@@ -307,7 +307,10 @@ impl Host {
             }
             if Instant::now() > deadline {
                 self.kill_all(supply)?;
-                bail!("no systemd in it after 15 s");
+                bail!(crate::wait::Timeout {
+                    what: "systemd runs in it".to_owned(),
+                    waited: Duration::from_secs(15)
+                });
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -333,7 +336,10 @@ impl Host {
                 return Ok(word);
             }
             if Instant::now() > deadline {
-                bail!("{} is still `{word}` after {within:?}", self.name);
+                bail!(crate::wait::Timeout {
+                    what: format!("{} has booted; it is `{word}`", self.name),
+                    waited: within
+                });
             }
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -117,7 +117,7 @@ impl Run {
         let Some(status) = status else {
             drop(child.kill());
             drop(child.wait());
-            bail!("`{}` was still running after {:?}", self.text, self.deadline);
+            bail!(crate::wait::Timeout { what: format!("`{}` ends", self.text), waited: self.deadline });
         };
         // A daemon that the program left behind may hold the pipes open. The output so far is enough.
         let grace = Duration::from_secs(2);
@@ -159,7 +159,7 @@ impl Run {
         let Some(status) = wait_until(&mut child, Instant::now() + self.deadline)? else {
             drop(child.kill());
             drop(child.wait());
-            bail!("`{}` was still running after {:?}", self.text, self.deadline);
+            bail!(crate::wait::Timeout { what: format!("`{}` ends", self.text), waited: self.deadline });
         };
         if !status.success() {
             bail!("`{}`: {status}", self.text);
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn a_program_that_does_not_end_is_killed_at_its_deadline() {
         let error = Run::new("sleep").arg("60").within(Duration::from_millis(50)).output().unwrap_err();
-        assert!(error.to_string().contains("still running"), "{error}");
+        assert!(error.to_string().contains("not within"), "{error}");
     }
 
     #[test]

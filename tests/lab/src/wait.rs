@@ -6,6 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{SigSet, Signal};
 
+/// The time ran out. It is the only failure that a busy machine can excuse.
+#[derive(Debug, thiserror::Error)]
+#[error("not within {:.0} s: {what}", .waited.as_secs_f64())]
+pub struct Timeout {
+    pub what: String,
+    pub waited: Duration,
+}
+
 static STOP: AtomicBool = AtomicBool::new(false);
 
 /// Whether the user asked to stop (Ctrl-C or SIGTERM).
@@ -65,7 +73,7 @@ pub fn until<T>(
         let longer = crowded().saturating_sub(crowded_before).min(within * 2);
         let left = (within + longer).saturating_sub(began.elapsed());
         if left.is_zero() {
-            bail!("not within {:.0} s: {what}", began.elapsed().as_secs_f64());
+            bail!(Timeout { what: what.to_owned(), waited: began.elapsed() });
         }
         std::thread::sleep(every.min(left));
     }

@@ -53,7 +53,9 @@ impl ScenarioArgs {
         let (binaries, rootfs) = prepare(&self.source, &|text| eprintln!("==> {text}"))?;
         let json = self.output == Output::Json;
         chosen.retain(|scenario| {
-            let Some(why) = scenario.obstacle(&binaries) else { return true };
+            let Some(why) = scenario.obstacle(&binaries).or_else(|| scenario.lacks_released_program()) else {
+                return true;
+            };
             if json {
                 println!("{}", serde_json::json!({ "name": scenario.name, "skipped": why }));
             } else {
@@ -72,6 +74,9 @@ impl ScenarioArgs {
                 println!("{}", report.to_json());
             } else {
                 println!("{}", report.to_line());
+                if let Some(timeout) = &report.repeated_after {
+                    println!("repeated: {}, after a timeout: {timeout}", report.name);
+                }
             }
         });
         let failed = chosen.len() - reports.iter().filter(|report| report.passed).count();

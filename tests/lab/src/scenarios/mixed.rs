@@ -1,5 +1,5 @@
 //! Groups with two versions: some hosts run the released program, and others this one. The released program
-//! comes from the directory in `MUSTER_RELEASED`. Without it nothing is tested, and the report notes that.
+//! comes from the directory in `MUSTER_RELEASED`. Without it they are skipped.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,18 +18,20 @@ use crate::host::Host;
 use crate::lab::Lab;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade),
-    Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation),
-    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long(),
-    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)).long(),
-    Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long(),
-    Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long(),
-    Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long(),
-    Scenario::new("mixed-form-first", "as mixed-formation, with machines of the first release", formation_with_first).long(),
-    Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long(),
-    Scenario::new("mixed-heal-this", "the healer runs this program, the dead server and its spare the released one", healed_by_new).long(),
-    Scenario::new("mixed-recover-released", "the survivor of a lost quorum runs the released program, the servers that return run this one", recovered_by_old).long(),
-    Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long(),
+    Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
+    Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade-fourth", "as mixed-upgrade, from the fourth release", |ctx| upgrades(ctx, &FOURTH)).long().with_released(FOURTH.commit),
+    Scenario::new("mixed-form-fourth", "as mixed-formation, with machines of the fourth release", |ctx| founds(ctx, &FOURTH)).long().with_released(FOURTH.commit),
+    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long().with_released(THIRD.commit),
+    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)).long().with_released(THIRD.commit),
+    Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long().with_released(SECOND.commit),
+    Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long().with_released(SECOND.commit),
+    Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long().with_released(FIRST.commit),
+    Scenario::new("mixed-form-first", "as mixed-formation, with machines of the first release", formation_with_first).long().with_released(FIRST.commit),
+    Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long().with_released(LATEST.commit),
+    Scenario::new("mixed-heal-this", "the healer runs this program, the dead server and its spare the released one", healed_by_new).long().with_released(LATEST.commit),
+    Scenario::new("mixed-recover-released", "the survivor of a lost quorum runs the released program, the servers that return run this one", recovered_by_old).long().with_released(LATEST.commit),
+    Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long().with_released(LATEST.commit),
 ];
 
 /// A released program, by its commit.
@@ -40,7 +42,8 @@ struct Release {
 }
 
 /// The latest release, which mixed groups use.
-const LATEST: Release = Release { commit: "372f1c9", unit: THIRD.unit };
+const LATEST: Release = Release { commit: "ed035f2", unit: THIRD.unit };
+const FOURTH: Release = Release { commit: "372f1c9", unit: THIRD.unit };
 const THIRD: Release =
     Release { commit: "3784cd8", unit: include_str!("../../released/3784cd8/muster.service") };
 const SECOND: Release = Release {
@@ -80,22 +83,26 @@ impl Version {
     }
 }
 
-/// Both versions; none where the released one is missing.
-fn versions(ctx: &mut Context, release: &Release) -> Result<Option<[Version; 2]>> {
-    let Release { commit, unit: old_unit } = release;
-    let released =
+pub(super) fn find_released(commit: &str) -> Result<PathBuf> {
+    let program =
         std::env::var_os("MUSTER_RELEASED").map(|dir| PathBuf::from(dir).join(commit).join("muster"));
-    let Some(released) = released.filter(|program| program.is_file()) else {
-        ctx.fact("skipped", format!("MUSTER_RELEASED names no directory with {commit}/muster"));
-        return Ok(None);
-    };
+
+    program
+        .filter(|program| program.is_file())
+        .with_context(|| format!("MUSTER_RELEASED names no directory with {commit}/muster"))
+}
+
+/// The released version, and this one.
+fn versions(ctx: &mut Context, release: &Release) -> Result<[Version; 2]> {
+    let Release { commit, unit: old_unit } = release;
+    let released = find_released(commit)?;
     ctx.fact("released", *commit);
     let read =
         |path: &std::path::Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
     let unit = crate::setup::binaries::workspace().join("images/systemd/muster.service");
     let old = Version { program: read(&released)?, unit: (*old_unit).into() };
     let new = Version { program: read(&ctx.binaries.muster)?, unit: read(&unit)? };
-    Ok(Some([old, new]))
+    Ok([old, new])
 }
 
 /// A cluster with short waits of healing, of which some hosts run the released program from their first boot
@@ -110,7 +117,7 @@ fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) ->
 /// Both versions create and join a cluster, whichever is the founder. A later machine of each version joins
 /// too.
 fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
-    let Some([old, _]) = versions(ctx, release)? else { return Ok(()) };
+    let [old, _] = versions(ctx, release)?;
     let mut lab = formed(ctx, 4, &old, |host| host.index % 2 == 0)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let by = founder(&lab, &certificate)?;
@@ -156,7 +163,7 @@ fn client(servers: &[Host], stop: &AtomicBool) -> (u32, Duration) {
 /// A cluster of the released program is upgraded one machine at a time, while a client uses its API. Then one
 /// machine is rolled back, and one finds files from a future version.
 fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
-    let Some([old, new]) = versions(ctx, release)? else { return Ok(()) };
+    let [old, new] = versions(ctx, release)?;
     let lab = formed(ctx, 4, &old, |_| true)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
@@ -229,7 +236,7 @@ pub(super) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) 
         (&THIRD, Some("ledger-newer")),
         (&LATEST, None),
     ] {
-        let Some([old, new]) = versions(ctx, release)? else { return Ok(()) };
+        let [old, new] = versions(ctx, release)?;
         let serves = |ctx: &Context| {
             ctx.until("the server serves", 60, || {
                 Ok(server.status().filter(|status| status.phase == "serving").map(drop))
@@ -289,7 +296,7 @@ fn healer(lab: &Lab) -> Option<Host> {
 /// A healer of either version replaces a dead server of the other; the dead one returns; a server of each
 /// version leaves.
 fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
-    let Some([old, new]) = versions(ctx, &LATEST)? else { return Ok(()) };
+    let [old, new] = versions(ctx, &LATEST)?;
     let (one, other) = if by_new { (&new, &old) } else { (&old, &new) };
     let lab = formed(ctx, 5, &old, |_| true)?;
     if by_new {
@@ -343,7 +350,7 @@ pub(super) fn healed_by_new(ctx: &mut Context) -> Result<()> {
 
 /// Two of three servers are gone; the survivor runs one version, those that return and join run the other.
 fn recover(ctx: &mut Context, survivor_is_new: bool) -> Result<()> {
-    let Some([old, new]) = versions(ctx, &LATEST)? else { return Ok(()) };
+    let [old, new] = versions(ctx, &LATEST)?;
     let lab = formed(ctx, 4, &old, |_| true)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();

@@ -81,6 +81,8 @@ pub struct Scenario {
     needs_real_k3s: Option<&'static str>,
     /// Whether it upgrades k3s, so that a real one needs a second release.
     upgrades: bool,
+    /// The commit of the released program that it runs.
+    released: Option<&'static str>,
     /// Whether it measures something that other scenarios would slow down, such as the disk.
     runs_alone: bool,
     run: fn(&mut Context) -> Result<()>,
@@ -112,6 +114,7 @@ impl Scenario {
             needs_stand_in: None,
             needs_real_k3s: None,
             upgrades: false,
+            released: None,
             runs_alone: false,
             run,
         }
@@ -127,6 +130,15 @@ impl Scenario {
 
     const fn with_next_release(self) -> Self {
         Self { upgrades: true, ..self }
+    }
+
+    const fn with_released(self, commit: &'static str) -> Self {
+        Self { released: Some(commit), ..self }
+    }
+
+    /// Why its released program is not available.
+    pub fn lacks_released_program(&self) -> Option<String> {
+        mixed::find_released(self.released?).err().map(|error| error.to_string())
     }
 
     /// Why it cannot run with these programs.

@@ -21,6 +21,10 @@ use crate::{sweep, view, wait};
 pub struct Report {
     pub name: String,
     pub passed: bool,
+    /// Whether it failed only because a wait ran out.
+    pub timed_out: bool,
+    /// The timeout of its first run, if this is the second.
+    pub repeated_after: Option<String>,
     /// The duration, including setup and teardown.
     pub seconds: f64,
     /// Processor seconds that its hosts used.
@@ -36,7 +40,8 @@ impl Report {
     pub fn to_json(&self) -> Value {
         let tenths = |seconds: f64| (seconds * 10.0).round() / 10.0;
         json!({"name": self.name, "passed": self.passed, "seconds": tenths(self.seconds),
-               "processor_seconds": tenths(self.processor), "why": self.why, "facts": self.facts})
+               "processor_seconds": tenths(self.processor), "why": self.why, "facts": self.facts,
+               "repeated_after": self.repeated_after})
     }
 
     /// The report for people, on one line.
@@ -66,8 +71,7 @@ fn plain(value: &Value) -> String {
 }
 
 /// Runs scenarios, up to `jobs` at a time while the machine has capacity, and passes on each report as it
-/// arrives. A scenario that fails next to others is rerun alone. A second failure is the product's; if it
-/// passes, its report includes the first failure.
+/// arrives. A scenario that times out next to others is repeated alone. Any other failure is final.
 pub fn run(
     scenarios: &[Scenario],
     binaries: &Binaries,
@@ -96,9 +100,9 @@ pub fn run(
                 }
                 let report = play(scenario.name, &mut ctx, at + 1 < group.len(), scenario.run);
                 left = ctx.lab;
-                if !report.passed && jobs > 1 && !wait::stopping() {
+                if report.timed_out && jobs > 1 && !wait::stopping() {
                     eprintln!(
-                        "==> {} failed beside others, and is run again alone: {}",
+                        "==> {} timed out next to others, and is repeated alone: {}",
                         scenario.name, report.why
                     );
                     lock(&alone).push((scenario, Some(report.why)));
@@ -120,9 +124,7 @@ pub fn run(
     let mut reports = std::mem::take(&mut *lock(&reports));
     for (scenario, first_failure) in lock(&alone).drain(..) {
         let mut report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
-        if let Some(why) = first_failure.filter(|_| report.passed) {
-            report.facts.insert("failed_beside_others".to_owned(), why.into());
-        }
+        report.repeated_after = first_failure;
         each(&report);
         reports.push(report);
     }
@@ -146,6 +148,7 @@ pub fn play(
             result = Err(anyhow::anyhow!("invariant broken: {}", violations.join("; ")));
         }
     }
+    let timed_out = result.as_ref().is_err_and(|error| error.is::<wait::Timeout>());
     let mut why = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
     let processor = used(ctx) - used_before;
     if let Some(lab) = ctx.lab.take_if(|_| !is_followed || !why.is_empty()) {
@@ -162,6 +165,8 @@ pub fn play(
     Report {
         name: name.to_owned(),
         passed: why.is_empty(),
+        timed_out,
+        repeated_after: None,
         seconds: began.elapsed().as_secs_f64(),
         processor,
         why,
@@ -202,4 +207,52 @@ fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
         }
     }
     Ok(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    use super::*;
+
+    fn run_next_to_others(play: fn(&mut Context) -> Result<()>) -> Report {
+        let binaries = Binaries {
+            muster: PathBuf::new(),
+            k3s: PathBuf::new(),
+            version: String::new(),
+            real: false,
+            next: None,
+            images: Vec::new(),
+        };
+
+        run(&[Scenario::new("flaky", "", play)], &binaries, Path::new(""), 1, 2, |_| {}).remove(0)
+    }
+
+    #[test]
+    fn a_wrong_result_fails_although_a_second_run_would_pass() {
+        static HAS_RUN: AtomicBool = AtomicBool::new(false);
+
+        let report = run_next_to_others(|ctx| {
+            ctx.until("one cluster", 1, || {
+                anyhow::ensure!(HAS_RUN.swap(true, Ordering::Relaxed), "two clusters");
+                Ok(Some(()))
+            })
+        });
+
+        assert!(!report.passed && report.repeated_after.is_none(), "{report:?}");
+    }
+
+    #[test]
+    fn a_timeout_is_repeated_and_reported() {
+        static HAS_RUN: AtomicBool = AtomicBool::new(false);
+
+        let report = run_next_to_others(|ctx| {
+            ctx.until_every(Duration::ZERO, "one cluster", 0, || {
+                Ok(HAS_RUN.swap(true, Ordering::Relaxed).then_some(()))
+            })
+        });
+
+        assert!(report.passed && report.repeated_after.is_some_and(|why| why.contains("one cluster")));
+    }
 }
