@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
+mod access;
 pub mod adopt;
 pub mod backup;
 pub mod balance;

@@ -7,13 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
 use super::rollout::{ServingServer, refuse_old_machines};
-use super::up::METADATA_UNIT;
+use super::user_data::cloud_config::wrap_invitation;
 use super::{DONE, FAILED, Invocation, output};
 use crate::config::sources::revision::is_for_workers;
 use crate::config::{Env, ExplicitSetting, Flags, describes_one_machine, explicit_settings, plain_key};
@@ -24,8 +22,8 @@ use crate::k3s::config::config_file::digest_of;
 use crate::types::Secret;
 
 const SCRIPT: &str = include_str!("invite.sh");
-const CONFIG_FILE: &str = "/etc/muster/muster.toml";
-const TOKEN_FILE: &str = "/etc/muster/token";
+pub(super) const CONFIG_FILE: &str = "/etc/muster/muster.toml";
+pub(super) const TOKEN_FILE: &str = "/etc/muster/token";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct InviteArgs {
@@ -83,7 +81,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         files,
         adopts,
     });
-    print!("{}", *if args.cloud_init { user_data(&script) } else { script });
+    print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
     if let Some(cause) = output::lost() {
         eprintln!("muster: cannot write the invitation: {cause}");
         return Ok(FAILED);
@@ -115,9 +113,10 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
         [&mut table.value, &mut table.masked].into_iter().for_each(without_own_flags);
     }
-    if !worker {
-        return settings;
-    }
+    if worker { keep_for_workers(settings) } else { settings }
+}
+
+pub(super) fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetting> {
     let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
     settings.retain(|setting| is_for_workers(setting.key, all.iter().copied()));
     for ExplicitSetting { value, masked, .. } in
@@ -182,7 +181,7 @@ fn files(
 }
 
 /// Quotes a word for the shell.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
@@ -212,22 +211,6 @@ fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
         let _ = writeln!(puts, "  put {} <<'{end}'\n{text}\n{end}", quoted(&path.to_string_lossy()));
     }
     Zeroizing::new(template.replace("@FILES@", &puts))
-}
-
-/// Pods can read user-data from a cloud's metadata service, so that service is closed to them first.
-fn user_data(script: &str) -> Zeroizing<String> {
-    let file = |path: &str, mode: &str, text: &str| {
-        format!(
-            "  - path: {path}\n    permissions: \"{mode}\"\n    encoding: b64\n    content: {}\n",
-            STANDARD.encode(text)
-        )
-    };
-    Zeroizing::new(format!(
-        "#cloud-config\n# Made by muster invite. It contains a token: keep it secret.\nwrite_files:\n{}{}runcmd:\n  \
-         - [systemctl, enable, --now, muster-metadata.service]\n  - [sh, /run/muster-invite.sh]\n",
-        file("/etc/systemd/system/muster-metadata.service", "0644", METADATA_UNIT),
-        file("/run/muster-invite.sh", "0600", script),
-    ))
 }
 
 #[cfg(test)]
@@ -349,13 +332,5 @@ mod tests {
         )
         .await;
         assert_eq!(fs::read_text(&path).unwrap().as_deref(), Some(text));
-    }
-
-    #[test]
-    fn the_user_data_carries_the_script() {
-        let data: Json = serde_saphyr::from_str(&user_data("echo hello\n")).unwrap();
-        let file = &data["write_files"][1];
-        assert_eq!(STANDARD.decode(file["content"].as_str().unwrap()).unwrap(), b"echo hello\n");
-        assert_eq!(data["runcmd"][1], json!(["sh", file["path"]]));
     }
 }

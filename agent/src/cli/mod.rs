@@ -19,6 +19,7 @@ mod kubeconfig;
 mod pause;
 mod reboot;
 mod recover;
+mod remote;
 mod remove;
 mod retry;
 mod revisions;
@@ -32,6 +33,8 @@ mod token;
 mod uninstall;
 mod up;
 mod upgrade;
+mod user_data;
+mod workstation;
 
 use std::process::ExitCode;
 
@@ -76,7 +79,7 @@ pub fn command() -> clap::Command {
         .filter(|arg| arg.is_global_set() && arg.get_long() != Some("output"))
         .cloned()
         .collect();
-    command.mut_subcommands(|inner| with_settings(inner, &settings))
+    command.mut_subcommands(|inner| with_settings(remote::add_flag(inner), &settings))
 }
 
 /// Every command takes the settings, and only muster up shows them: the help of the others would be three
@@ -103,7 +106,8 @@ fn parsed() -> Result<Cli, ExitCode> {
         }
         None => error.exit(),
     })?;
-    Cli::from_arg_matches(&matches).map_err(|error| error.exit())
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    Ok(Cli { kubeconfig: remote::read_flag(&matches), ..cli })
 }
 
 /// Whether the output is meant for programs.
@@ -147,6 +151,9 @@ pub fn main() -> ExitCode {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
     }
+    if let Some(kubeconfig) = &cli.kubeconfig {
+        return exit_code(remote::run(ctx, kubeconfig, cli.command), only_shows);
+    }
     if cli.command.needs_own_k3s()
         && let Err(error) = adopt::refuse_if_watched(ctx)
     {
@@ -155,13 +162,14 @@ pub fn main() -> ExitCode {
     }
     let code = match cli.command {
         Command::Run => service::run::run(&ctx.flags),
-        Command::Up(detail) => up::up(ctx, detail),
+        Command::Up { detail, no_wait: true } => up::install_and_start(ctx, detail).map(|_| DONE),
+        Command::Up { detail, .. } => up::up(ctx, detail),
         Command::Adopt(args) => adopt::adopt(ctx, &args),
         Command::Plan(args) => host::plan(ctx, &args.root),
         Command::Apply(args) => host::apply(ctx, &args.root),
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
         Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
-        Command::Status(args) => status::status(ctx, args),
+        Command::Status(args) => status::show(ctx, status::Source::Local, args),
         Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(ctx),
@@ -170,6 +178,7 @@ pub fn main() -> ExitCode {
         Command::Leave { reason, ignore_budgets, yes, wait, .. } => {
             remove::leave::leave(ctx, &reason, ignore_budgets, yes, wait)
         }
+        Command::UserData(args) => user_data::print_user_data(ctx, &args),
         Command::Invite(args) => invite::invite(ctx, args),
         Command::Remove(args) => remove::remove(ctx, &args),
         Command::Uninstall(args) => uninstall::uninstall(ctx, args),
@@ -204,7 +213,7 @@ pub fn main() -> ExitCode {
         Command::Config(ConfigCommand::Cluster(command)) => revisions::run(ctx, command),
         Command::Config(ConfigCommand::Check) => config::check(ctx),
         Command::Token(TokenCommand::New { founds_for }) => config::new_token(ctx, founds_for),
-        Command::Token(TokenCommand::Worker) => config::worker_token(ctx),
+        Command::Token(TokenCommand::Worker) => workstation::print_worker_token(ctx),
         Command::Token(TokenCommand::Rotate(args)) => token::rotate(ctx, args),
         Command::Secrets(command) => secrets::secrets(ctx, command),
         Command::Token(TokenCommand::Show) => token::show(ctx),
@@ -220,7 +229,12 @@ pub fn main() -> ExitCode {
         Command::Completion { shell } => args::help::completion(shell),
         Command::Version => version(ctx),
     };
-    match code {
+    exit_code(code, only_shows)
+}
+
+/// Prints the error of a command, if it has one.
+fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
+    match result {
         // Lost output fails a query. A change has been made regardless.
         Ok(DONE) if only_shows && output::lost().is_some() => {
             eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());

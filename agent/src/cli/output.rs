@@ -6,6 +6,8 @@ use std::fmt::Arguments;
 use std::io::{self, Write};
 use std::sync::OnceLock;
 
+use nix::sys::stat::{Mode, fchmod, fstat};
+
 /// The first reason why something could not be printed.
 static LOST: OnceLock<String> = OnceLock::new();
 
@@ -35,6 +37,15 @@ pub(super) fn say(text: Arguments<'_>, end: &str) {
 /// Prints a line to standard error, if it can.
 pub(super) fn tell(text: Arguments<'_>) {
     let _ = write(&mut io::stderr().lock(), text, "\n");
+}
+
+/// Call this before printing a secret. A shell creates the file behind `>` readable by every user.
+pub(super) fn hide_from_other_users() {
+    let Ok(file) = fstat(io::stdout()) else { return };
+    let is_new_file = file.st_mode & libc::S_IFMT == libc::S_IFREG && file.st_size == 0;
+    if is_new_file && fchmod(io::stdout(), Mode::S_IRUSR | Mode::S_IWUSR).is_err() {
+        eprintln!("Warning: the output has a secret, and other users may be able to read its file.");
+    }
 }
 
 /// Why some of the output is missing, if it is.

@@ -86,12 +86,21 @@ pub async fn handle(shared: Arc<Shared>, request: Request) -> Response<Body> {
         "/cacerts" => return file(&shared, &request, "server-ca.crt"),
         _ => {}
     }
-    if path.starts_with("/static/") {
-        return http::text(404, "404 page not found\n");
+    if let Some(name) = path.strip_prefix("/static/") {
+        return static_file(&shared, name);
     }
     match path.strip_prefix("/v1-k3s/") {
         Some(name) => supervisor(&shared, &request, name).await,
         None => api(&shared, &request).await,
+    }
+}
+
+/// Serves `server/static` to anyone, through links. Unlike k3s, it lists no directory that lacks an index.
+fn static_file(shared: &Shared, name: &str) -> Response<Body> {
+    let index = if name.ends_with('/') { "index.html" } else { "" };
+    match std::fs::read(shared.paths.server(&format!("static/{name}{index}"))) {
+        Ok(content) if !name.contains("..") => http::text(200, content),
+        _ => http::text(404, "404 page not found\n"),
     }
 }
 

@@ -11,14 +11,15 @@
 //! | worker secret | `worker gossip sealing key` | 32 bytes that seal datagrams between workers and servers |
 //! | worker secret | `address exchange` | key that authenticates balancers' requests for the API's address |
 //! | a sealing key | `public key id` | 4 bytes that are in clear on every datagram |
+//! | cluster token | `access key` | the input of the names and keys in [`super::access`] |
 //! | cluster token | `backup key` | 32 bytes, the input of the following rows |
 //! | backup key | `backup file` | 32 bytes that seal one backup |
 //! | backup key | `backup store` | 4 bytes in the name of this cluster's folder in a store |
 //! | backup key | `backup age` | 4 bytes by which a backup names the token that opens it |
 //! | backup key | `backup exchange` | key of the proofs by which machines give each other backups |
 //!
-//! A token that [followed another one](super::successor) gives new keys for gossip and backups, and may give
-//! a new server password and worker token. Everything else is derived from the cluster's first token, and
+//! A token that [followed another one](super::successor) gives new keys for gossip, backups and access, and may
+//! give a new server password and worker token. Everything else is derived from the cluster's first token, and
 //! never changes.
 //!
 //! The salt is `muster/v1`; the info is the label, a zero byte and the cluster's name, so that one token used

@@ -6,6 +6,7 @@
 //!                                        worker gossip key, k3s agent password   (no way back)
 //! ```
 
+pub mod access;
 pub mod birth;
 mod group;
 pub mod hashes;

@@ -37,6 +37,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("up", "Create or join a cluster on this machine"),
             ("invite", "Print a script that makes another machine a member"),
+            ("user-data", "Print a file with which new machines create a cluster"),
             ("kubeconfig", "Print a kubeconfig that expires"),
             ("token", "Make, show or change the cluster token"),
             ("doctor", "Check whether this machine can run k3s"),

@@ -42,6 +42,9 @@ pub(super) struct Cli {
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
     #[arg(long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
+    /// The flag that `remote::add_flag` gives to some commands.
+    #[arg(skip)]
+    pub(super) kubeconfig: Option<PathBuf>,
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -67,7 +70,21 @@ pub(super) enum Command {
                       muster up --founders 10.0.0.11,10.0.0.12,10.0.0.13 --token-file /etc/muster/token\n\n\
                       Exit codes: 0 it serves, 1 failed, 3 it waits, 4 a person must act."
     )]
-    Up(Detail),
+    Up {
+        #[command(flatten)]
+        detail: Detail,
+        /// Return as soon as the service has started.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Print user-data with which new machines create a cluster by themselves. Run it on any machine, without root.
+    ///
+    /// --token-file names the cluster token here, and is created if it is missing. Settings such as --servers, --founders and --machines
+    /// go into the user-data. It contains the token: treat it as a secret.
+    #[command(after_help = "Examples:\n  \
+        muster user-data --token-file token --from https://example.com/muster \\\n      --floating-address 10.0.0.100 > user-data.yaml\n  \
+        muster user-data --token-file token --cloud aws --worker > workers.yaml")]
+    UserData(super::user_data::UserDataArgs),
     /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
     ///
     /// The script downloads Muster from this server, checks it, writes the settings and the token, and runs muster up. It contains the
@@ -288,9 +305,10 @@ pub(super) enum Command {
     /// Make a cluster token, or a token for workers.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Print a kubeconfig that expires. Run this on a server, as root.
+    /// Print a kubeconfig that expires. Run this on a server as root, or anywhere with --server and --token-file.
     #[command(
-        after_help = "Examples:\n  (umask 077; muster kubeconfig > admin.yaml)\n  (umask 077; muster kubeconfig --user ci --group deployers --days 7 > ci.yaml)"
+        after_help = "Examples:\n  muster kubeconfig --server https://10.0.0.100:6443 --token-file token > admin.yaml\n  (umask 077; muster kubeconfig > admin.yaml)\n  (umask 077; muster kubeconfig --user ci --group deployers --days 7 > ci.yaml)\n\n\
+                      Exit codes: 0 done, 1 failed or refused, 3 no server has answered in time."
     )]
     Kubeconfig(kubeconfig::KubeconfigArgs),
     /// Configure a load balancer for the API.

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use super::Source;
 use crate::balance::LOOKS_ONLY;
+use crate::cli::remote::Remote;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpRequest};
@@ -49,19 +51,35 @@ pub(crate) async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHea
 }
 
 pub(crate) fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
-    let ClusterHealth { status, old, found, .. } = runtime()?.block_on(check_cluster(ctx))?;
+    print_health(ctx, Source::Local, runtime()?.block_on(check_cluster(ctx))?)
+}
+
+/// A workstation reaches only the API, so it relies on what the servers report.
+pub(crate) fn check_remotely(ctx: &Invocation, remote: &Remote) -> anyhow::Result<u8> {
+    let status = remote.read_status()?;
+    let found =
+        findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
+    let health = ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() };
+    print_health(ctx, Source::Remote(remote), health)
+}
+
+fn print_health(ctx: &Invocation, source: Source<'_>, health: ClusterHealth) -> anyhow::Result<u8> {
+    let ClusterHealth { status, old, found, .. } = health;
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { code(&found) };
     if ctx.json {
         let line = headline(&status);
         print_json(&serde_json::json!({
-            "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found
+            "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found,
+            "stale": old
         }))?;
     } else {
-        if !status::warn_if_old(&status) {
-            paragraph!("{}", headline(&status));
+        match source.stale_warning(&status) {
+            Some(warning) => paragraph!("{warning}\n"),
+            None => paragraph!("{}", headline(&status)),
         }
         print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
+        print!("{}", source.footer(&status));
     }
     Ok(code)
 }

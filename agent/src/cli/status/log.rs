@@ -1,5 +1,7 @@
 //! `muster log`: reads the decision log, with or without a running agent.
 
+pub(crate) mod published;
+
 use std::io::IsTerminal;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -54,18 +56,40 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     if args.verify {
         return verify(older, newer, running.as_ref(), ctx.json);
     }
-    let only_events = args.kind.is_empty() && !ctx.json && !args.detail.is_verbose();
-    let kinds = if only_events { &[Kind::Cluster] } else { &*args.kind };
-    let wanted = |entry: &Entry| {
-        args.since.is_none_or(|since| entry.unix_ms >= since)
+    let wanted = |entry: &Entry| args.selects(entry, ctx.json);
+    let (shown, walked) = select(older, newer, 0, wanted);
+    print_entries(args, ctx.json, running.as_ref().map_or("this machine", |status| &status.node.name), shown);
+    if let Some(fault) = walked.faults.first() {
+        eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
+    }
+    if args.follow {
+        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, args.form(ctx.json)));
+    }
+    Ok(DONE)
+}
+
+impl LogArgs {
+    fn shows_only_events(&self, json: bool) -> bool {
+        self.kind.is_empty() && !json && !self.detail.is_verbose()
+    }
+
+    fn selects(&self, entry: &Entry, json: bool) -> bool {
+        let kinds = if self.shows_only_events(json) { &[Kind::Cluster] } else { &*self.kind };
+        self.since.is_none_or(|since| entry.unix_ms >= since)
             && (kinds.is_empty() || kinds.contains(&entry.decision.kind))
-    };
-    let form = match () {
-        () if ctx.json => Form::Json,
-        () if args.detail.is_verbose() && !std::io::stdout().is_terminal() => Form::Table,
-        () => Form::Sentences,
-    };
-    let (mut shown, walked) = select(older, newer, 0, wanted);
+    }
+
+    fn form(&self, json: bool) -> Form {
+        match () {
+            () if json => Form::Json,
+            () if self.detail.is_verbose() && !std::io::stdout().is_terminal() => Form::Table,
+            () => Form::Sentences,
+        }
+    }
+}
+
+fn print_entries(args: &LogArgs, json: bool, machine: &str, mut shown: Vec<ShownDecision>) {
+    let form = args.form(json);
     if let Some(lines) = args.lines {
         shown.drain(..shown.len().saturating_sub(lines));
     }
@@ -74,24 +98,14 @@ pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
         let rows: Vec<_> = std::iter::once(head).chain(shown.into_iter().map(|one| one.row)).collect();
         print!("{}", columns(&rows));
     } else {
-        if only_events {
-            paragraph!(
-                "What {} saw of the cluster (UTC). For its own decisions: muster log -v",
-                running.as_ref().map_or("this machine", |status| &status.node.name)
-            );
+        if args.shows_only_events(json) {
+            paragraph!("What {machine} saw of the cluster (UTC). For its own decisions: muster log -v");
         }
         shown.iter().for_each(|one| one.print(form));
         if form == Form::Sentences && shown.is_empty() && !args.follow {
             println!("Nothing was logged in that time.");
         }
     }
-    if let Some(fault) = walked.faults.first() {
-        eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
-    }
-    if args.follow {
-        return runtime()?.block_on(follow(&directory, walked.head.n, wanted, form));
-    }
-    Ok(DONE)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

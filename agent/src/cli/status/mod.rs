@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::Context;
 use console::Term;
 
+use super::remote::{Remote, describe_staleness};
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
@@ -37,15 +38,55 @@ pub(super) struct StatusArgs {
     detail: Detail,
 }
 
-pub(super) fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
+/// Where a status comes from.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Local,
+    Remote(&'a Remote),
+}
+
+impl Source<'_> {
+    /// The warning above a status that is too old.
+    fn stale_warning(self, status: &Status) -> Option<String> {
+        is_old(status).then(|| match self {
+            Self::Local => silent(status, age(status)),
+            Self::Remote(_) => format!("{}\nThis is what it said then:", describe_staleness(status)),
+        })
+    }
+
+    /// Says which machine "here" is in a status from elsewhere.
+    fn footer(self, status: &Status) -> String {
+        match self {
+            Self::Local => String::new(),
+            Self::Remote(_) => {
+                format!(
+                    "\nAs seen by {}, {} ago.\n",
+                    status.node.name,
+                    span(age(status).max(0).unsigned_abs())
+                )
+            }
+        }
+    }
+}
+
+pub(super) fn show(ctx: &Invocation, source: Source<'_>, args: StatusArgs) -> anyhow::Result<u8> {
     let path = ctx.status_path();
     let shown = || {
-        let status = read_at(&path)?;
-        Ok(if ctx.json {
-            serde_json::to_string(&status)? + "\n"
-        } else {
-            text(&status, args.detail.is_verbose())
-        })
+        let status = match source {
+            Source::Local => read_at(&path)?,
+            Source::Remote(remote) => remote.read_status()?,
+        };
+        if !ctx.json {
+            return Ok(text(source, &status, args.detail.is_verbose()) + &source.footer(&status));
+        }
+
+        let mut json = serde_json::to_string(&status)?;
+        if matches!(source, Source::Remote(_)) {
+            let mut object: serde_json::Value = serde_json::from_str(&json)?;
+            object["stale"] = is_old(&status).into();
+            json = object.to_string();
+        }
+        Ok(json + "\n")
     };
     if args.watch {
         return watch(ctx.json, shown);
@@ -54,9 +95,8 @@ pub(super) fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-pub(super) fn text(status: &Status, verbose: bool) -> String {
-    let warning = is_old(status).then(|| silent(status, age(status)));
-    let text = match warning {
+fn text(source: Source<'_>, status: &Status, verbose: bool) -> String {
+    let text = match source.stale_warning(status) {
         None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
         Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
         None => summary(status, screen::width()),

@@ -31,7 +31,8 @@ const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 
-pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
+/// Returns the path of the new agent's status.
+pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
     let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
     if ctx.flags.config_dir.is_some() {
@@ -46,16 +47,20 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     let status_file = crate::report::file::status_path(&loaded.settings.run_dir);
     // An old status must not be taken for the new agent's.
     fs::remove(&status_file)?;
-    let runtime = runtime()?;
-    runtime.block_on(start_service(verbose))?;
+    runtime()?.block_on(start_service(verbose))?;
+    Ok(status_file)
+}
+
+pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
+    let status_file = install_and_start(ctx, detail)?;
     if super::adopt::is_watched(ctx) {
         return super::adopt::follow_until_watched(ctx);
     }
-    if !verbose {
+    if !detail.is_verbose() {
         return arrival::follow_until_ready(ctx);
     }
     println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
-    runtime.block_on(print_reasons(&status_file))
+    runtime()?.block_on(print_reasons(&status_file))
 }
 
 /// Saves the flags for later boots, and keeps those saved earlier.

@@ -4,5 +4,6 @@ pub(super) mod decisions;
 pub(super) mod events;
 pub(crate) mod metrics;
 pub(super) mod page;
+mod publisher;
 pub(super) mod reporter;
 pub(super) mod vitals;

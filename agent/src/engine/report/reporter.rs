@@ -9,6 +9,8 @@ use std::time::Duration;
 use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
+use super::publisher::Publisher;
+use crate::access::offer::Offer;
 use crate::config::ConfigWatcher;
 use crate::decide::{Fault, Observed};
 use crate::edge::{clock, fs};
@@ -37,6 +39,8 @@ pub(crate) struct Reporter {
     metrics: Metrics,
     timeline: Timeline,
     events: EventWriter,
+    publisher: Publisher,
+    offer: Option<Offer>,
     /// The warnings that the edge found in this tick.
     pub(crate) warnings: Vec<Why>,
     /// Whether the cluster has other settings than this agent has started with.
@@ -181,7 +185,24 @@ impl Real {
         self.decisions.note_events(now, &mut status);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
+        self.serve_workstations(now, &status, &record);
         self.reporter.show(now, status, report, entered, &self.decisions);
+    }
+
+    /// On a server, keeps up what `muster kubeconfig --token-file` and the commands with `--kubeconfig` read.
+    fn serve_workstations(&mut self, now: Duration, status: &Status, record: &Record) {
+        let is_server =
+            matches!(record.data, Data::Member { role: Role::Server, .. }) && !status.only_watches();
+        let settings = &self.settings;
+
+        let token = if is_server { self.rotation.token_in_use() } else { None };
+        let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
+        self.reporter.offer.get_or_insert_with(new_offer).update(now, token);
+
+        if is_server {
+            let kube_client = self.kube_client();
+            self.reporter.publisher.update(now, status, shape(status), &settings.state_dir, kube_client);
+        }
     }
 
     /// The status of a tick, with the parts that come from neither the observation nor the plan.

@@ -162,6 +162,11 @@ impl Rotation {
         }
     }
 
+    /// The token that this machine sends with; none with a worker token.
+    pub(crate) fn token_in_use(&self) -> Option<Secret> {
+        self.next.as_ref().map(|next| next.tokens().0).or_else(|| self.began.clone())
+    }
+
     fn id(&self, token: &Secret) -> String {
         GroupToken::Cluster(token.clone()).id(&self.cluster)
     }

@@ -7,6 +7,7 @@
 pub mod drain;
 pub mod heal;
 pub(crate) mod objects;
+pub mod reports;
 pub mod snapshots;
 pub mod taints;
 pub mod workloads;
@@ -214,6 +215,11 @@ impl<'a> KubeApi<'a> {
     /// The API at an address, with an authority (PEM) and a client certificate.
     pub fn new(http: &'a Http, at: SocketAddr, ca: Vec<u8>, certificate: ClientCertificate) -> Self {
         Self { http, base: format!("https://{at}"), tls: MutualTls { trust: Trust::Only(ca), certificate } }
+    }
+
+    /// The API of a kubeconfig.
+    pub fn at_url(http: &'a Http, url: &str, tls: MutualTls) -> Self {
+        Self { http, base: url.to_owned(), tls }
     }
 
     pub(super) async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {

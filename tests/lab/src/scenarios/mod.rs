@@ -48,7 +48,9 @@ mod revisions;
 mod routine;
 pub mod runner;
 mod surroundings;
+mod terraform;
 mod token;
+mod unattended;
 mod unit;
 mod unreadable;
 mod upgrade;
@@ -79,6 +81,8 @@ pub struct Scenario {
     pub needs_stand_in: Option<&'static str>,
     /// Why it cannot run on the stand-in.
     needs_real_k3s: Option<&'static str>,
+    /// An environment variable without which it cannot run.
+    needs_variable: Option<&'static str>,
     /// Whether it upgrades k3s, so that a real one needs a second release.
     upgrades: bool,
     /// The commit of the released program that it runs.
@@ -113,6 +117,7 @@ impl Scenario {
             after: None,
             needs_stand_in: None,
             needs_real_k3s: None,
+            needs_variable: None,
             upgrades: false,
             released: None,
             runs_alone: false,
@@ -126,6 +131,10 @@ impl Scenario {
 
     const fn real_only(self, reason: &'static str) -> Self {
         Self { needs_real_k3s: Some(reason), ..self }
+    }
+
+    const fn with_variable(self, name: &'static str) -> Self {
+        Self { needs_variable: Some(name), ..self }
     }
 
     const fn with_next_release(self) -> Self {
@@ -143,6 +152,9 @@ impl Scenario {
 
     /// Why it cannot run with these programs.
     pub fn obstacle(&self, binaries: &Binaries) -> Option<String> {
+        if let Some(name) = self.needs_variable.filter(|name| std::env::var_os(name).is_none()) {
+            return Some(format!("it needs {name}"));
+        }
         let lacks_release = self.upgrades && binaries.next.is_none();
         let release = || lacks_release.then(|| "it needs a second release: --next-k3s PATH".to_owned());
         let stand_in = self.needs_stand_in.map(|reason| format!("it needs the stand-in: {reason}"));
@@ -231,6 +243,8 @@ const FILES: &[&[Scenario]] = &[
     invite::SCENARIOS,
     unit::SCENARIOS,
     divide::SCENARIOS,
+    unattended::SCENARIOS,
+    terraform::SCENARIOS,
     first_boot::SCENARIOS,
     golden::SCENARIOS,
     outside::SCENARIOS,

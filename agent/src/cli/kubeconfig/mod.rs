@@ -1,9 +1,12 @@
 //! `muster kubeconfig`: expiring credentials for one user.
 //!
 //! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no
-//! API is called, so it works while the API is down.
+//! API is called, so it works while the API is down. A workstation fetches that CA with the token.
+
+mod by_token;
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use base64::Engine as _;
@@ -17,9 +20,12 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
-use super::{DONE, Invocation};
+use super::{DONE, Invocation, WAITING, output, runtime, workstation};
+use crate::access::Authority;
+use crate::access::fetch::fetch_authority;
 use crate::edge::net::netif::is_private;
 use crate::edge::{clock, fs};
+use crate::identity::access::AccessKey;
 use crate::types::{server_url, url_host};
 
 /// The group that Kubernetes lets do everything.
@@ -27,6 +33,7 @@ const MASTERS: &str = "system:masters";
 const DAY: i64 = 86_400;
 /// Clocks of other machines may be behind.
 const BACKDATE: i64 = 3_600;
+const WHERE_IT_WORKS: &str = "Run this command on a server of the cluster, as root. Anywhere else, add --server URL and --token-file FILE";
 const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
 
 #[derive(Args)]
@@ -43,10 +50,68 @@ pub(super) struct KubeconfigArgs {
     /// The API's address. Without it: the first of api.addresses that the API's certificate names, else this server.
     #[arg(long, value_name = "URL")]
     server: Option<String>,
+    /// With --server and --token-file: how long to wait for a cluster that is still forming.
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    wait: u32,
 }
 
 pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
-    let settings = ctx.settings()?;
+    if let (Some(server), Some(token_file)) = (&args.server, &ctx.flags.token_file)
+        && !is_own_token_of_server(ctx)
+    {
+        return sign_by_token(ctx, args, server, Path::new(token_file));
+    }
+    sign_on_server(ctx, args)
+}
+
+/// Whether `--token-file` only repeats the token of this server, which then needs no network.
+fn is_own_token_of_server(ctx: &Invocation) -> bool {
+    let Ok(given) = ctx.settings() else { return false };
+    if Authority::read(&given.cluster, &given.k3s.data_dir).is_err() {
+        return false;
+    }
+
+    let flags = crate::config::Flags { token_file: None, ..ctx.flags.clone() };
+    match (Invocation { flags, json: ctx.json }).settings() {
+        Ok(own) => own.token == given.token,
+        // The service gets its token by the same flag.
+        Err(_) => ctx.record().is_ok(),
+    }
+}
+
+fn sign_by_token(
+    ctx: &Invocation,
+    args: &KubeconfigArgs,
+    server: &str,
+    token_file: &Path,
+) -> anyhow::Result<u8> {
+    let server = by_token::parse_server(server)?;
+    let token = workstation::read_cluster_token(token_file)?;
+    let key = AccessKey::derive(&token);
+
+    let patience = Duration::from_secs(args.wait.into());
+    let fetch = async || fetch_authority(&server, &key).await;
+    let waiting = by_token::wait_for_authority(&server, patience, workstation::expired_on(&token), fetch);
+    let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
+
+    if let Some(wanted) = &ctx.flags.cluster {
+        ensure!(
+            *wanted == authority.cluster,
+            "{server} belongs to the cluster {}, not {wanted}",
+            authority.cluster
+        );
+    }
+    output::hide_from_other_users();
+    print_kubeconfig(args, &server, &authority)
+}
+
+fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
+    let settings = match ctx.settings() {
+        Err(_) if fs::known_there(&ctx.state_dir()).is_absent() => {
+            bail!("Muster has not run here. {WHERE_IT_WORKS}")
+        }
+        settings => settings?,
+    };
     let tls = settings.k3s.data_dir.join("server/tls");
     let own = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
     let serving = fs::known_text(&tls.join("dynamic-cert.json"));
@@ -72,17 +137,18 @@ pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Res
             "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
         );
     }
+    let authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
+        .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
+    print_kubeconfig(args, server, &authority)
+}
+
+fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
     let (user, group) = match &args.user {
         Some(user) => (user.as_str(), args.group.as_deref()),
         None => ("muster-admin", Some(MASTERS)),
     };
-    let authority = CaFiles {
-        certificate: read(&tls.join("client-ca.crt"))?,
-        key: read(&tls.join("client-ca.key"))?,
-        server: read(&tls.join("server-ca.crt"))?,
-    };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
-    print!("{}", render(&settings.cluster, user, server, &authority.server, &client));
+    print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
     if args.user.is_some() && group.is_none() {
         eprintln!(
             "muster: {user} may do nothing until you give it rights, such as: \
@@ -119,26 +185,13 @@ fn names(certificate: &[u8], url: &str) -> bool {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<String> {
-    fs::read_text(path)?.with_context(|| {
-        format!("{} is not there. Run this command on a server of the cluster, as root", path.display())
-    })
-}
-
-/// What k3s keeps under `server/tls`, as text.
-struct CaFiles {
-    certificate: String,
-    key: String,
-    server: String,
-}
-
 /// A certificate with its chain, and its key, both PEM.
 struct UserCertificate {
     certificate: String,
     key: String,
 }
 
-impl CaFiles {
+impl Authority {
     /// Signs a client certificate for a new key.
     fn sign(&self, user: &str, group: Option<&str>, now: i64, days: i64) -> anyhow::Result<UserCertificate> {
         for name in group.into_iter().chain([user]) {
@@ -147,10 +200,10 @@ impl CaFiles {
                 "{name:?} cannot be the name of a user or group"
             );
         }
-        let own = pem(&self.certificate).context("the client CA's certificate cannot be read")?;
+        let own = pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&own.contents)
             .map_err(|error| anyhow::anyhow!("the client CA's certificate cannot be read: {error}"))?;
-        let key = pem(&self.key).context("the client CA's key cannot be read")?;
+        let key = pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
         let key = KeyPair::try_from(pkcs8(&key, parsed.public_key().raw)?)
             .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
         let issuer = Issuer::from_ca_cert_der(&own.contents.as_slice().into(), key)
@@ -173,7 +226,7 @@ impl CaFiles {
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
         // After `k3s certificate rotate-ca` the servers may know only the root above this CA.
-        Ok(UserCertificate { certificate: signed.pem() + &self.certificate, key: key.serialize_pem() })
+        Ok(UserCertificate { certificate: signed.pem() + &self.client_ca, key: key.serialize_pem() })
     }
 }
 
@@ -258,7 +311,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     /// A CA as k3s makes it, its key as k3s writes it or as PKCS #8.
-    fn authority(days: i64, sec1: bool) -> CaFiles {
+    fn authority(days: i64, sec1: bool) -> Authority {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(2020, 1, 1);
@@ -278,7 +331,12 @@ mod tests {
         } else {
             key.serialize_pem()
         };
-        CaFiles { server: "the server's CA\n".to_owned(), certificate, key }
+        Authority {
+            cluster: "lab".to_owned(),
+            server_ca: String::new(),
+            client_ca: certificate,
+            client_ca_key: key,
+        }
     }
 
     #[test]
@@ -286,7 +344,7 @@ mod tests {
         for (sec1, ca_days, days, wanted) in [(true, 3650, 30, 30), (false, 3650, 1, 1), (true, 10, 30, 10)] {
             let authority = authority(ca_days, sec1);
             let client = authority.sign("jane", Some("ops"), NOW, days).unwrap();
-            let (own, ca) = (pem(&client.certificate).unwrap(), pem(&authority.certificate).unwrap());
+            let (own, ca) = (pem(&client.certificate).unwrap(), pem(&authority.client_ca).unwrap());
             let (_, own) = x509_parser::parse_x509_certificate(&own.contents).unwrap();
             let (_, ca) = x509_parser::parse_x509_certificate(&ca.contents).unwrap();
             own.verify_signature(Some(ca.public_key())).unwrap();
@@ -305,7 +363,8 @@ mod tests {
         for key in
             ["", "nonsense", "-----BEGIN EC PRIVATE KEY-----\ncanary==\n-----END EC PRIVATE KEY-----\n"]
         {
-            let bad = CaFiles { key: key.to_owned(), ..authority(10, true) };
+            let mut bad = authority(10, true);
+            bad.client_ca_key = key.to_owned();
             let error = format!("{:?}", bad.sign("jane", None, NOW, 30).err().unwrap());
             assert!(!error.contains("canary"), "{error}");
         }
@@ -339,7 +398,7 @@ mod tests {
         let client = authority.sign("jane", None, NOW, 1).unwrap();
         let chain: Vec<_> = Pem::iter_from_buffer(client.certificate.as_bytes()).flatten().collect();
         assert_eq!(chain.len(), 2);
-        assert_eq!(chain[1].contents, pem(&authority.certificate).unwrap().contents);
+        assert_eq!(chain[1].contents, pem(&authority.client_ca).unwrap().contents);
     }
 
     #[test]

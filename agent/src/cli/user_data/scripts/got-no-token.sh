@@ -1,0 +1,8 @@
+#!/bin/sh
+# Fetches the token from the cloud's secret store, with this machine's identity.
+set -eu
+# shellcheck source=/dev/null
+. /var/lib/cloud/muster/functions
+umask 077
+retry "the secret ${secret:?}" /etc/muster/token fetch_token
+finish

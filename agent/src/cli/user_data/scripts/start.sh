@@ -1,0 +1,25 @@
+#!/bin/sh
+# Starts Muster, and reports a mistake in its settings.
+set -eu
+# shellcheck source=/dev/null
+. /var/lib/cloud/muster/functions
+[ ! -e "${0%/*}/muster-got-no-program" ] || exit 0
+has muster || fail "this image has no Muster. Make the user-data with --from URL"
+
+if systemctl cat muster.service >/dev/null 2>&1; then
+  systemctl enable --now --no-block muster.service
+else
+  muster up --no-wait
+fi
+
+for unit in ${units:-}; do
+  if [ "$unit" = muster-metadata.service ] && ! has nft; then
+    { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
+      zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2
+  fi
+  systemctl enable --now --no-block "$unit" || echo "muster: $unit was not enabled" >&2
+done
+
+sync
+rm -f "$0"
+exec muster config check

@@ -1,0 +1,152 @@
+//! Publishes one server's status and log in Kubernetes, for the commands with `--kubeconfig`. It is best
+//! effort, and no decision reads them.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::edge::fs;
+use crate::engine::heal::survey::Surveyor;
+use crate::engine::tasks::Job;
+use crate::gossip::Role;
+use crate::k3s::kube::reports::ReportKind;
+use crate::report::decisions::files;
+use crate::report::{Status, StatusPeer};
+
+/// An unchanged status is published this often, so that its age tells whether it is stale.
+const HEARTBEAT: Duration = Duration::from_secs(10);
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+/// An unchanged log is published this often. Somebody may have deleted it, or restored an older one.
+const LOG_REFRESH: Duration = Duration::from_secs(300);
+const LOG_BYTES: u64 = 128 * 1024;
+
+#[derive(Default)]
+pub(super) struct Publisher {
+    status: Option<Published>,
+    log: Option<Published>,
+    job: Job<anyhow::Result<()>>,
+}
+
+#[derive(Clone, Copy)]
+struct Published {
+    at: Duration,
+    /// Changes whenever the content does.
+    version: u64,
+}
+
+impl Published {
+    fn is_outdated(self, now: Duration, version: u64, max_age: Duration) -> bool {
+        let interval = if version == self.version { max_age } else { MIN_INTERVAL };
+        now.saturating_sub(self.at) >= interval
+    }
+}
+
+impl Publisher {
+    /// Starts a write if one is due. `shape` is a hash of what should be shown at once.
+    pub(super) fn update(
+        &mut self,
+        now: Duration,
+        status: &Status,
+        shape: u64,
+        state_dir: &Path,
+        kube_client: Surveyor,
+    ) {
+        if let Some(Err(error)) = self.job.poll() {
+            tracing::debug!("the status was not published: {error:#}");
+            self.log = None;
+        }
+        if self.job.runs() || self.status.is_some_and(|last| !last.is_outdated(now, shape, HEARTBEAT)) {
+            return;
+        }
+
+        self.status = Some(Published { at: now, version: shape });
+        if !is_publisher(status) {
+            self.log = None;
+            return;
+        }
+
+        let last_entry = status.decisions.last;
+        let is_log_due = self.log.is_none_or(|last| last.is_outdated(now, last_entry, LOG_REFRESH));
+        if is_log_due {
+            self.log = Some(Published { at: now, version: last_entry });
+        }
+
+        let content = serde_json::to_vec(status);
+        let server = status.node.name.clone();
+        let state_dir = state_dir.to_owned();
+        self.job.begin(&Arc::clone(&kube_client.wake), async move {
+            let api = kube_client.kube().required("there is no admin certificate")?;
+            api.publish_report(ReportKind::Status, &server, &content?).await?;
+            if is_log_due {
+                api.publish_report(ReportKind::Log, &server, &read_log_end(&state_dir, LOG_BYTES)?).await?;
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Whether this is the first of the live servers that can publish. Two publishers do no harm.
+fn is_publisher(status: &Status) -> bool {
+    let own = status.own();
+    let is_ahead = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
+    !status.peers.iter().any(|peer| can_publish(peer) && is_ahead(peer))
+}
+
+fn can_publish(peer: &StatusPeer) -> bool {
+    let is_older = |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|old| version.starts_with(old));
+    peer.live && peer.role == Role::Server && !peer.version.as_deref().is_none_or(is_older)
+}
+
+/// The last bytes of the log, across its two files. The first line may be incomplete.
+fn read_log_end(state_dir: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let newer = read_file_end(&state_dir.join(files::NEWER), max_bytes)?;
+    let mut end = read_file_end(&state_dir.join(files::OLDER), max_bytes - newer.len() as u64)?;
+    end.extend(newer);
+    Ok(end)
+}
+
+fn read_file_end(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut end = Vec::new();
+    if let Some(mut file) = fs::if_found(File::open(path))? {
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(max_bytes)))?;
+        file.take(max_bytes).read_to_end(&mut end)?;
+    }
+    Ok(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::{cluster, peer};
+    use crate::types::Phase;
+
+    #[test]
+    fn the_next_server_publishes_when_the_first_cannot() {
+        let publishes_beside = |other: StatusPeer| {
+            let mut status = Status { peers: vec![other], ..cluster() };
+            status.node.id = "node5".to_owned();
+            is_publisher(&status)
+        };
+        let first = || StatusPeer { version: Some("0.4.0".to_owned()), ..peer("node2", "server") };
+
+        assert!(!publishes_beside(first()));
+        assert!(publishes_beside(StatusPeer { id: "node6".to_owned(), ..first() }));
+        assert!(publishes_beside(StatusPeer { live: false, ..first() }));
+        assert!(publishes_beside(StatusPeer { role: Role::Agent, ..first() }));
+        assert!(publishes_beside(StatusPeer { phase: Phase::Degraded, ready: Some(false), ..first() }));
+        assert!(publishes_beside(StatusPeer { version: Some("0.3.0".to_owned()), ..first() }));
+    }
+
+    #[test]
+    fn the_end_of_the_log_spans_a_rotation() {
+        let state = tempfile::tempdir().unwrap();
+        std::fs::write(state.path().join(files::NEWER), "c\nd\n").unwrap();
+        assert_eq!(read_log_end(state.path(), 6).unwrap(), b"c\nd\n");
+
+        std::fs::write(state.path().join(files::OLDER), "a\nb\n").unwrap();
+        assert_eq!(read_log_end(state.path(), 6).unwrap(), b"b\nc\nd\n");
+        assert_eq!(read_log_end(state.path(), 2).unwrap(), b"d\n");
+    }
+}
