@@ -92,7 +92,7 @@ fn number_of(revision: &[u8]) -> Option<u64> {
 const KEY: u64 = 1;
 const VALUE: u64 = 5;
 
-fn key_of(message: &[u8]) -> Option<&[u8]> {
+pub(super) fn key_of(message: &[u8]) -> Option<&[u8]> {
     field_of(message, KEY)
 }
 
@@ -132,7 +132,7 @@ fn varint(mut number: u64) -> Vec<u8> {
 
 /// The kind of an object by its key: `/registry/pods/default/web` is one of `pods`, and those of an extended
 /// API group are one level deeper.
-fn kind(key: &[u8]) -> Option<String> {
+pub(super) fn kind(key: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
     let mut parts = text.split('/');
     let first = parts.next()?;

@@ -92,6 +92,7 @@ impl Real {
                 Some(role) => self.stop_in_turn(role).await,
                 None => undecided(),
             },
+            Act::FreeSpace { step } => self.etcd_space.begin_step(step, self.surveyor()),
             Act::Reboot { role } => self.reboot(role).await?,
             Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
             Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),

@@ -10,6 +10,7 @@ mod adopt;
 mod backup;
 mod database;
 pub(crate) mod drill;
+mod etcd_space;
 pub(crate) mod heal;
 mod host;
 mod k3s;
@@ -86,6 +87,7 @@ pub struct Real {
     floating: address::floating::Floating,
     ready: Arc<Ready>,
     vitals: tasks::Probe<report::vitals::Vitals>,
+    etcd_space: etcd_space::EtcdSpace,
     check: tasks::Job<crate::decide::change::Check>,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,

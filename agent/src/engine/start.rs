@@ -132,6 +132,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         floating,
         ready,
         vitals: Probe::new(&wake),
+        etcd_space: super::etcd_space::EtcdSpace::new(&wake),
         check: Job::default(),
         decisions,
         reporter: Reporter::new(&settings.run_dir, started),

@@ -6,6 +6,7 @@
 //! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
+//! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s near the quota | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |

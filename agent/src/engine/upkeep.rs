@@ -54,6 +54,7 @@ impl Real {
         };
         self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
+        self.etcd_space.steer_probe(seen, &surveyor);
         self.survey.run_if(surveys, surveyor, questions);
         self.survey.follow_leave(&self.node.name, seen.heal.requests.leave.as_ref());
         if !seen.heal.needs_own_drain() {

@@ -50,6 +50,7 @@ impl Whole {
                 | Act::HoldAddress { .. }
                 | Act::FetchK3s
                 | Act::Backup { .. }
+                | Act::FreeSpace { .. }
                 | Act::Check { .. }
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }

@@ -241,6 +241,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::SystemPodsMissing, REPORT),
     (Rule::KubernetesIdle, REPORT),
     (Rule::CertificateEnds, REPORT),
+    (Rule::CertificateExpired, Restores),
+    (Rule::CaEnds, REPORT),
     (Rule::EtcdFull, REPORT),
     (Rule::EtcdNearlyFull, REPORT),
     (Rule::EtcdDamaged, REPORT),

@@ -357,7 +357,7 @@ impl Door for One<'_> {
         self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
-            Act::Backup { .. } => Outcome::Begun,
+            Act::Backup { .. } | Act::FreeSpace { .. } => Outcome::Begun,
             Act::HoldAddress { may } => {
                 self.world.hold_address(number, may);
                 Outcome::Done

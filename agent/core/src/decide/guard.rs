@@ -89,6 +89,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::HoldAddress { .. }
         | Act::FetchK3s
         | Act::Backup { .. }
+        | Act::FreeSpace { .. }
         | Act::FetchMuster { .. }
         | Act::TryMuster
         | Act::ChangeToken { .. }
@@ -154,6 +155,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::Seal { .. } => Ok(()),
         // Pruning deletes only expired backups, and never the newest.
         Act::Backup { .. } => Ok(()),
+        // It changes no current value.
+        Act::FreeSpace { .. } => ledger(record.is_member_server()),
         // k3s's own gate checks the ledger at every start.
         Act::Enable { .. } => Ok(()),
         // Write `cluster-init` only if the ledger allows it.

@@ -209,6 +209,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let follows = |why: &Why| lost.is_some() && why.is_any(&FOLLOW_A_LOST_QUORUM);
     let trouble: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
     plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(earlier).chain(notes).collect();
+    change::expired::renew_certificates(case, &mut plan);
     plan
 }
 

@@ -109,6 +109,9 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
     let backup = backups::next_step(seen, settings, &plan);
     plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
+    if plan.commit.is_none() {
+        plan.acts.splice(0..0, change::etcd_space::next_step(seen).map(|step| Act::FreeSpace { step }));
+    }
     plan
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::change::etcd_space::SpaceStep;
 use super::heal::Remedy;
 use super::observed::Observed;
 use crate::config::Stage;
@@ -145,6 +146,8 @@ pub enum Act {
     Adopt { wanted: K3sWanted },
     /// Stop a k3s that serves, once its clients have moved away.
     StopInTurn { role: Role },
+    /// Begin a step that keeps etcd below its quota.
+    FreeSpace { step: SpaceStep },
     /// Reboot this machine.
     Reboot { role: Role },
     /// Have k3s take a step towards a new key for Secrets.

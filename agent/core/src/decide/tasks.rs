@@ -4,6 +4,7 @@ use super::{K3sSeen, Observed};
 use crate::config::Settings;
 use crate::gossip::{PeerView, Role, WantedRole};
 use crate::ledger::Record;
+use crate::types::Datastore;
 
 /// Whether this machine surveys the cluster, competes for the healer's Lease and answers balancers.
 pub fn surveys(seen: &Observed) -> bool {
@@ -13,6 +14,11 @@ pub fn surveys(seen: &Observed) -> bool {
 /// Whether this machine reads etcd's metrics.
 pub fn reads_vitals(seen: &Observed) -> bool {
     seen.record.is_member_server() && seen.k3s.voter.yes().is_some()
+}
+
+/// Whether it reads the size of etcd's database. A full etcd answers even while k3s cannot start.
+pub fn reads_etcd_space(seen: &Observed) -> bool {
+    seen.record.is_member_server() && seen.datastore() == Datastore::Etcd && seen.runs(Role::Server)
 }
 
 /// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.

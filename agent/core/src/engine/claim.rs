@@ -115,6 +115,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),
         revision: seen.heal.restart.revision.claim.clone().map(Box::new),
         etcd: change::etcd_claim(seen),
+        defragmentation: change::etcd_space::claim(seen),
         reboot: change::asks_for_reboot(seen),
         forced: seen.heal.restart.reboot && seen.heal.restart.forced,
         keys: change::keys_claim(seen),

@@ -131,6 +131,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::RemoveNode { .. } => Rule::NodeRemovalRefused,
         Act::Retire { .. } => Rule::ChangingRole,
         Act::Restart { .. } => Rule::K3sRestartWaits,
+        Act::FreeSpace { .. } => Rule::EtcdDefragmentation,
         Act::Reboot { .. } => Rule::RebootDue,
         Act::ChangeKeys { .. } => Rule::SecretsKeyChanging,
         Act::FetchMuster { .. } | Act::TryMuster => Rule::MusterUpgrade,

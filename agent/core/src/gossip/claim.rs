@@ -151,6 +151,8 @@ pub struct RestartClaim {
     /// The minor version of etcd's cluster as this server reads it, while another server is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub defragmentation: Option<Defragmentation>,
     /// Whether it asks for its turn to reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot: bool,
@@ -174,6 +176,17 @@ pub struct RestartClaim {
     pub pause: Option<Box<Pause>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Box<RevisionClaim>>,
+}
+
+/// Orders the defragmentation of running members, which cannot take a Lease while etcd is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Defragmentation {
+    Waits,
+    Runs,
+    /// A value from a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Why a machine is not known to work, regardless of its Node's status.

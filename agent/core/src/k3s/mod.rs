@@ -1,5 +1,6 @@
 //! The k3s types that the rules use: roles, releases, tokens, Leases, and the facts for the gate.
 
+pub mod authority;
 pub mod balancer;
 pub mod damage;
 pub mod facts;

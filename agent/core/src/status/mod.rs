@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 pub use refusal::refusal;
 pub use tick::{status, stuck};
 pub use timeline::{PhaseTime, Timeline};
-pub use vitals::{Discarded, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
+pub use vitals::{Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
 
 use self::pause::StatusPause;
 use crate::config::revisions::Change;

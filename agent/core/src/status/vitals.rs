@@ -68,10 +68,27 @@ pub struct StatusEtcd {
     /// The bytes that hold data.
     pub in_use_bytes: Option<u64>,
     pub quota_bytes: Option<u64>,
+    /// Whether Muster expects to free enough space by itself.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub frees_space: bool,
+    /// Why its last attempt to free space failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_freed: Option<String>,
+    /// The largest kinds of object, while the data itself is near the quota.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub largest: Vec<KindSize>,
     /// The 99th percentile of the disk writes in the last minutes, in seconds.
     pub write_p99_seconds: Option<f64>,
     /// The limit from `host.max-fsync-ms`, in seconds.
     pub write_limit_seconds: Option<f64>,
+}
+
+/// The space that one kind of object takes in etcd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KindSize {
+    /// Such as `events` or `example.com/things`.
+    pub kind: String,
+    pub bytes: u64,
 }
 
 /// A workload that lacks pods.

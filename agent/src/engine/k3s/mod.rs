@@ -364,7 +364,10 @@ impl K3s {
     /// Reads the certificates now and then: they change only when k3s restarts.
     pub(super) fn check_certificates(&mut self, now: Duration) {
         let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
-        let often = if ending { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
+        let is_ready = self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
+        let ca_ends = self.certificates().iter().any(|one| one.is_ca_ending(clock::wall_seconds()));
+        let often =
+            if ending || ca_ends || !is_ready { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
         if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {
             return;
         }
@@ -376,14 +379,15 @@ impl K3s {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }
 
-    /// Seconds until the first certificate expires. Unknown if the clock was never set.
+    /// Seconds until the first certificate expires that a restart renews. Unknown if the clock was never set.
     pub(super) fn leaf_ends(&self) -> Known<i64> {
         let wall = clock::wall_seconds();
         match &self.certificates {
             _ if wall < EARLIEST_VALID_TIME => Known::unknown("k3s's certificates", "the clock is not set"),
-            Some((_, seen)) => seen
-                .as_ref()
-                .map(|seen| seen.iter().map(|one| one.ends).min().map_or(i64::MAX, |ends| ends - wall)),
+            Some((_, seen)) => seen.as_ref().map(|seen| {
+                let leaves = seen.iter().filter(|one| !one.is_ca());
+                leaves.map(|one| one.ends - wall).min().unwrap_or(i64::MAX)
+            }),
             None => Known::unknown("k3s's certificates", "not looked at yet"),
         }
     }

@@ -240,6 +240,7 @@ impl Real {
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
         };
+        self.etcd_space.add_to_status(seen, &mut status.vitals);
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status

@@ -47,6 +47,7 @@ impl Real {
             restarted: self.k3s.restarted,
             leads: leader.as_ref() == Some(&self.node.name),
             etcd: self.vitals.get(now).etcd_version(),
+            space: self.etcd_space.observe(now),
             release,
             changed: self.k3s.changed.clone(),
             // They are about files that Muster writes.

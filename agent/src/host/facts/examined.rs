@@ -1,6 +1,7 @@
 //! Facts that take longer than reading files: measurements, peers, certificates.
 
 use anyhow::Context;
+use muster_core::k3s::authority;
 use serde::Serialize;
 use x509_parser::pem::Pem;
 
@@ -78,6 +79,16 @@ pub struct CertificateSeen {
     pub begins: i64,
     /// The end of the validity, in seconds since 1970.
     pub ends: i64,
+}
+
+impl CertificateSeen {
+    pub fn is_ca(&self) -> bool {
+        authority::is_ca(&self.path)
+    }
+
+    pub fn is_ca_ending(&self, now_unix: i64) -> bool {
+        self.is_ca() && self.ends - now_unix < authority::CA_WARNING_SECONDS
+    }
 }
 
 /// The validity of the first certificate of a PEM file, in seconds since 1970.

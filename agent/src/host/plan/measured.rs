@@ -82,9 +82,12 @@ fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> Row
 
 fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Option<RowResult> {
     let (seen, now) = (try_fact!(*seen)?, *try_fact!(*clock)?);
-    let first = seen.iter().min_by_key(|certificate| certificate.ends)?;
+    let is_ending =
+        |one: &CertificateSeen| one.is_ca_ending(now) || one.ends - now < RENEW_DAYS * SECONDS_PER_DAY;
+    let first = seen.iter().min_by_key(|certificate| (!is_ending(certificate), certificate.ends))?;
     let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
-    let next = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
+    let restart = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
+    let next = if first.is_ca() { muster_core::k3s::authority::CA_ADVICE } else { restart };
     if first.ends <= now {
         return Some(RowResult::missing(format!("{} expired {} days ago", first.path, -days - 1), next));
     }
@@ -94,7 +97,7 @@ fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Optio
             "set the clock",
         ));
     }
-    if days < RENEW_DAYS {
+    if is_ending(first) {
         return Some(RowResult::missing(format!("{} expires in {days} days", first.path), next));
     }
     Some(RowResult::ok(format!("{} of them; the first expires in {days} days", seen.len())))

@@ -3,6 +3,7 @@
 pub mod bootstrap;
 pub mod learner;
 pub(super) mod parts;
+mod space;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -204,10 +205,20 @@ impl<'a> EtcdApi<'a> {
         &self,
         path: &str,
         body: &Value,
+        sink: Option<BodySink<'_>>,
+    ) -> anyhow::Result<(SocketAddr, HttpResponse)> {
+        let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
+        self.send_within(deadline, path, body, sink).await
+    }
+
+    async fn send_within(
+        &self,
+        deadline: Duration,
+        path: &str,
+        body: &Value,
         mut sink: Option<BodySink<'_>>,
     ) -> anyhow::Result<(SocketAddr, HttpResponse)> {
         let mut failed = anyhow!("no address of etcd is known");
-        let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
         for at in &self.at {
             let (url, body) = (format!("https://{at}/{path}"), body.to_string().into_bytes());
             let ask = self.tls.request(&url, deadline, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });

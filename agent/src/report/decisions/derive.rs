@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Decision, Kind};
+use crate::decide::change::etcd_space::SpaceStep;
 use crate::decide::{Act, Outcome, Report};
 use crate::founding::{Ballot, Certificate};
 use crate::gossip::Role;
@@ -351,6 +352,13 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         }
         Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
         Act::Repair { role, why, .. } => step(&k3s(role), "repair", &format!("{}: {}", why.rule, why.detail)),
+        Act::FreeSpace { step: SpaceStep::Compact } => step("etcd", "compact", "drop etcd's old revisions"),
+        Act::FreeSpace { step: SpaceStep::Defragment } => {
+            step("etcd", "defragment", "drop etcd's old revisions, and shrink its file")
+        }
+        Act::FreeSpace { step: SpaceStep::Disarm { member } } => {
+            step("etcd", "clear-alarm", &format!("clear the alarm NOSPACE of member {member:x}"))
+        }
         Act::Reboot { .. } => step("machine", "reboot", "reboot this machine in its turn"),
         Act::ChangeKeys { step: change } => {
             step("k3s server", "change-keys", &format!("change the keys for Secrets: {change:?}"))
@@ -384,6 +392,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         | Act::ChangeToken { .. }
         | Act::FetchK3s
         | Act::Backup { .. }
+        | Act::FreeSpace { step: SpaceStep::Measure }
         | Act::FetchMuster { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }

@@ -7,25 +7,17 @@ use serde_json::Value;
 
 use super::Scenario;
 use super::context::Context;
-use super::heal::{FILLED, NOTICED, quick, role};
+use super::heal::{FILLED, NOTICED, role};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::prometheus::{self, Prometheus};
 use crate::run::Run;
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "health-cluster",
-        "a real Prometheus and muster health --all: silent machines and a lost quorum are findings, and go away with their causes",
-        cluster,
-    ),
-    Scenario::new(
-        "health-database-full",
-        "a full etcd is no lost quorum: it is named, and the advice makes the cluster take changes again",
-        database_full,
-    )
-    .long(),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "health-cluster",
+    "a real Prometheus and muster health --all: silent machines and a lost quorum are findings, and go away with their causes",
+    cluster,
+)];
 
 /// The exit code, and the rules that fire.
 fn asked(host: &Host) -> Result<(i64, Vec<String>)> {
@@ -87,43 +79,6 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     for host in &lab.hosts {
         says(ctx, host, 0, &[], 90)?;
     }
-    Ok(())
-}
-
-/// etcd's database reaches its limit. That is not a lost quorum, and the finding's advice fixes it.
-pub(super) fn database_full(ctx: &mut Context) -> Result<()> {
-    const SETTINGS: &str = "/etc/muster/conf.d/60-etcd.toml";
-    let others = quick(&ctx.conf().kubelet_args);
-    let limit = |mib: u64| format!("{others}etcd-arg = [\"quota-backend-bytes={}\"]\n", mib << 20);
-    let lab = ctx.cluster().servers(3).file(SETTINGS, limit(32)).up()?;
-    let one = &lab.hosts[0];
-    let write = |text: &str| {
-        format!(
-            "x={text}$(head -c 100000 /dev/zero | tr '\\0' x); kubectl annotate node {} --overwrite lab/one=$x lab/two=$x",
-            one.name
-        )
-    };
-    // A real kubectl takes most of a second.
-    let fill = format!("for i in $(seq 40); do {} >/dev/null 2>&1 || exit 0; done; exit 1", write("$i"));
-    ctx.until("the database is full", 120, || Ok(one.shell(&fill).is_ok().then_some(())))?;
-    // k3s exits when its controllers cannot renew their Lease, and reports why it does not start again.
-    let named = |rules: &[String]| rules.iter().any(|rule| rule == "etcd-full" || rule == "k3s-etcd-alarm");
-    for host in &lab.hosts {
-        ctx.until(&format!("{} names the full database", host.name), 90, || {
-            let (code, rules) = asked(host)?;
-            ensure!(!rules.iter().any(|rule| rule == "quorum-lost"), "{}: {rules:?}", host.name);
-            Ok((code == 4 && named(&rules)).then_some(()))
-        })?;
-    }
-    ctx.fact("line", one.shell("muster health --all; true")?.lines().nth(1).unwrap_or_default());
-    for host in &lab.hosts {
-        host.write(SETTINGS, limit(512))?;
-        host.shell("systemctl restart muster && systemctl restart --no-block k3s")?;
-    }
-    for host in &lab.hosts {
-        says(ctx, host, 0, &[], 180)?;
-    }
-    one.shell(&write("last")).context("a change after it")?;
     Ok(())
 }
 

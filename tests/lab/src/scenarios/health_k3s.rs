@@ -25,7 +25,7 @@ const WRITES: u32 = 25;
 const ADDON: &str = "/root/addon.json";
 
 /// The finding of a rule, when the machine has it.
-fn finding(host: &Host, rule: &str) -> Result<Option<Value>> {
+pub(super) fn finding(host: &Host, rule: &str) -> Result<Option<Value>> {
     let said = host.shell("muster health --all --output json; true")?;
     let said: Value = serde_json::from_str(&said).with_context(|| said.clone())?;
     let findings = said["findings"].as_array().context("no findings")?;
@@ -33,7 +33,7 @@ fn finding(host: &Host, rule: &str) -> Result<Option<Value>> {
 }
 
 /// Waits for the finding, notes it, and makes sure that it gives this advice.
-fn told(ctx: &mut Context, host: &Host, rule: &str, advice: &str, seconds: u64) -> Result<()> {
+pub(super) fn told(ctx: &mut Context, host: &Host, rule: &str, advice: &str, seconds: u64) -> Result<()> {
     let began = Instant::now();
     let found = ctx.until(&format!("{} says {rule}", host.name), seconds, || finding(host, rule))?;
     ctx.fact(rule, found["detail"].clone());
@@ -45,7 +45,7 @@ fn told(ctx: &mut Context, host: &Host, rule: &str, advice: &str, seconds: u64) 
     Ok(())
 }
 
-fn gone(ctx: &Context, host: &Host, rule: &str, seconds: u64) -> Result<()> {
+pub(super) fn gone(ctx: &Context, host: &Host, rule: &str, seconds: u64) -> Result<()> {
     ctx.until(&format!("{rule} goes away with its cause"), seconds, || {
         Ok(finding(host, rule)?.is_none().then_some(()))
     })

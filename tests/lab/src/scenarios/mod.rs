@@ -18,6 +18,8 @@ mod discover;
 mod divide;
 mod drill;
 mod encryption;
+mod etcd_space;
+mod expiry;
 mod firewall;
 mod first_boot;
 mod form;
@@ -216,6 +218,8 @@ const FILES: &[&[Scenario]] = &[
     address_balancers::SCENARIOS,
     health::SCENARIOS,
     health_k3s::SCENARIOS,
+    etcd_space::SCENARIOS,
+    expiry::SCENARIOS,
     drill::SCENARIOS,
     page::SCENARIOS,
     maintenance::SCENARIOS,

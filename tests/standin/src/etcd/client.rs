@@ -353,6 +353,14 @@ impl Client {
         self.call("maintenance/alarm", &body, limit).await.map(|_| ())
     }
 
+    /// Shrinks the file of the first member.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn defragment(&self, limit: Duration) -> Result<(), String> {
+        self.call("maintenance/defragment", &json!({}), limit).await.map(|_| ())
+    }
+
     /// The whole database of the first member: a snapshot as `etcdctl snapshot restore` reads it.
     ///
     /// # Errors

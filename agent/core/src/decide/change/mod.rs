@@ -2,6 +2,8 @@
 //! same turn (`restart.rs`), and is checked before the next one begins (`trial.rs`).
 
 pub(super) mod due;
+pub mod etcd_space;
+pub(super) mod expired;
 pub mod last_good;
 pub mod muster_trial;
 pub mod passwords;

@@ -20,6 +20,7 @@ use super::due::{
     Due, Patience, just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within,
     server_is_missing, third_server_is_coming,
 };
+use super::etcd_space::file_is_fragmented;
 use super::passwords::password_changed;
 use super::reboot::system_wants_reboot;
 use super::secrets::keys_change;
@@ -46,6 +47,7 @@ const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
     other_release,
     keys_change,
     password_changed,
+    file_is_fragmented,
     other_muster,
     system_wants_reboot,
 ];
@@ -235,4 +237,4 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -228,6 +228,7 @@ pub struct RestartSeen {
     pub leads: bool,
     /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
     pub etcd: Option<u32>,
+    pub space: crate::decide::change::etcd_space::SpaceSeen,
     pub release: ReleaseSeen,
     /// The settings that have changed since k3s started.
     pub changed: Vec<String>,

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{follow, lasts};
-use crate::decide::change::{RebootOrder, is_tried, keys_are_behind, rewrites_secrets, with_other_keys};
+use crate::decide::change::{
+    RebootOrder, expired, is_tried, keys_are_behind, rewrites_secrets, with_other_keys,
+};
 use crate::decide::hand_over::{DepartureTimer, has_survivor};
 use crate::decide::heal::quorum::voters;
 use crate::decide::heal::{
@@ -39,6 +41,10 @@ pub struct Since {
     pub keys_behind: Option<Duration>,
     /// Another server has unrelated keys.
     pub keys_differ: Option<Duration>,
+    /// Whether no server had unrelated keys when the Nodes were last read.
+    pub keys_agreed: bool,
+    /// k3s runs with an expired certificate, and is not Ready.
+    pub expired: Option<Duration>,
     /// k3s rewrites all Secrets here.
     pub rewriting: Option<Duration>,
     pub reboot: RebootOrder,
@@ -61,9 +67,11 @@ impl Since {
         lasts(&mut self.rewriting, now, rewrites_secrets(seen, heal));
         self.reboot = self.reboot.next(heal, now);
         lasts(&mut self.tried, now, is_tried(seen, &heal.restart));
+        lasts(&mut self.expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);
+            self.keys_agreed = self.keys_differ.is_none();
         }
         self.departure.update(seen, &heal.requests);
         lasts(&mut self.notice, now, heal.requests.notice.is_some());

@@ -1,12 +1,17 @@
 //! Findings about a running k3s.
 
+use std::collections::BTreeMap;
+
 use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
+use crate::k3s::authority::{CA_ADVICE, CA_WARNING_SECONDS, is_ca};
 use crate::status::{Status, StatusEtcd};
 use crate::types::{Rule, Why, mebibytes, span};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
+/// The largest quota that etcd recommends.
+const MAX_QUOTA: u64 = 8 << 30;
 /// Pods are missing for a moment whenever a machine is restarted.
 const MISSING_POD_GRACE_SECONDS: u64 = 300;
 /// How many minor releases an agent may be older than the servers.
@@ -32,45 +37,69 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         );
         found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
     }
-    if let Some((file, ends)) = seen.certificates.iter().min_by_key(|(_, ends)| **ends) {
-        let left = ends - now_unix;
-        if now_unix > 0 && left < CERTIFICATE_WARNING_SECONDS {
-            let when = if left <= 0 {
-                format!("ended {} ago", span(left.unsigned_abs()))
-            } else {
-                format!("ends in {}", span(left.unsigned_abs()))
-            };
-            let next = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
-            let why = Why::new(Rule::CertificateEnds, format!("{file} {when}"), next);
-            found.push(finding(FixedBy::You, None, why));
-        }
-    }
+    found.extend(of_certificates(&seen.certificates, now_unix));
     versions(status, found);
 }
 
-fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
-    let mut put = |fixed_by, why| found.push(finding(fixed_by, None, why));
+/// The first CA and the first other certificate that expire soon.
+fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<Item = Finding> {
+    let describe_first = |of_ca: bool, within: i64| {
+        let (file, ends) =
+            all.iter().filter(|(file, _)| is_ca(file) == of_ca).min_by_key(|(_, ends)| **ends)?;
+        let left = ends - now_unix;
+        if now_unix <= 0 || left >= within {
+            return None;
+        }
+        let time = span(left.unsigned_abs());
+        Some(if left <= 0 { format!("{file} ended {time} ago") } else { format!("{file} ends in {time}") })
+    };
+
+    let restart = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
+    let ca = describe_first(true, CA_WARNING_SECONDS).map(|detail| Why::new(Rule::CaEnds, detail, CA_ADVICE));
+    let leaf = describe_first(false, CERTIFICATE_WARNING_SECONDS)
+        .map(|detail| Why::new(Rule::CertificateEnds, detail, restart));
+    ca.into_iter().chain(leaf).map(|why| finding(FixedBy::You, None, why))
+}
+
+fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
     let room = etcd.bytes.zip(etcd.quota_bytes);
-    let size = room.map_or_else(String::new, |(bytes, quota)| {
-        format!(" ({} of {})", mebibytes(bytes), mebibytes(quota))
-    });
-    let (full, damaged): (Vec<&String>, Vec<&String>) =
-        etcd.alarms.iter().partition(|alarm| *alarm == "NOSPACE");
-    if !full.is_empty() {
-        let detail = format!("the database of etcd is full{size}: the cluster takes no changes");
-        let next = "give it more room: docs/troubleshooting.md#a-full-database";
-        put(FixedBy::You, Why::new(Rule::EtcdFull, detail, next));
-    } else if let Some((bytes, quota)) = room.filter(|(bytes, quota)| *bytes > quota / 5 * 4) {
-        let free = etcd.in_use_bytes.is_some_and(|in_use| in_use < bytes / 2);
-        let next = if free {
-            "most of it is free: restart k3s on one server after the other, and etcd gives it back"
-        } else {
-            "at its limit the cluster takes no changes: docs/troubleshooting.md#a-full-database"
-        };
-        let (bytes, quota) = (mebibytes(bytes), mebibytes(quota));
-        put(FixedBy::You, Why::new(Rule::EtcdNearlyFull, format!("etcd uses {bytes} of {quota}"), next));
+    let size = room.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
+    let (rule, mut detail) = if etcd.alarms.iter().any(|alarm| alarm == "NOSPACE") {
+        let size = size.map_or_else(String::new, |size| format!(" ({size})"));
+        (Rule::EtcdFull, format!("the database of etcd is full{size}: the cluster takes no changes"))
+    } else if room.is_some_and(|(bytes, quota)| bytes > quota / 5 * 4) {
+        (Rule::EtcdNearlyFull, format!("etcd uses {}", size?))
+    } else {
+        return None;
+    };
+    if etcd.frees_space {
+        let next = "Muster drops old revisions, and defragments one server at a time";
+        return Some(finding(FixedBy::Muster, None, Why::new(rule, detail, next)));
     }
-    if let Some(alarm) = damaged.first() {
+
+    let kinds: Vec<String> =
+        etcd.largest.iter().map(|one| format!("{} ({})", one.kind, mebibytes(one.bytes))).collect();
+    if !kinds.is_empty() {
+        detail += &format!(". The largest kinds of object: {}", kinds.join(", "));
+    }
+    if let Some(cause) = &etcd.not_freed {
+        detail += &format!(". Muster could not free space: {cause}");
+    }
+
+    let next = match etcd.quota_bytes {
+        Some(quota) if quota < MAX_QUOTA => format!(
+            "delete objects, or raise the limit: muster config set k3s.server-config.etcd-arg+ quota-backend-bytes={}",
+            MAX_QUOTA.min(2 * quota)
+        ),
+        _ => "delete objects: docs/troubleshooting.md#a-full-database".to_owned(),
+    };
+    Some(finding(FixedBy::You, None, Why::new(rule, detail, next)))
+}
+
+fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
+    found.extend(of_space(etcd));
+    let mut put = |fixed_by, why| found.push(finding(fixed_by, None, why));
+    if let Some(alarm) = etcd.alarms.iter().find(|alarm| *alarm != "NOSPACE") {
         let (of, next) = match etcd.damaged.first() {
             // One at a time, because two at once may break the quorum.
             Some(server) => (
@@ -174,6 +203,9 @@ mod tests {
                 Some("certificate-ends"),
             ),
             (json!({"certificates": {"a.crt": NOW - 60}}), Some("certificate-ends")),
+            (json!({"certificates": {"server-ca.crt": NOW + 366 * 86_400}}), None),
+            (json!({"certificates": {"server-ca.crt": NOW + 364 * 86_400}}), Some("ca-ends")),
+            (json!({"certificates": {"root-ca.crt": NOW + 10 * 86_400}}), Some("ca-ends")),
         ] {
             let text = vitals.to_string();
             assert_eq!(rules(vitals), expected.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{text}");

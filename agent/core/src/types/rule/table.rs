@@ -688,6 +688,14 @@ rules! {
             "k3s's certificates on this machine expire within 30 days"
             | "restarts k3s, which renews them; one server at a time"
             | "";
+        CertificateExpired "certificate-expired" Either:
+            "a certificate of k3s has expired while k3s ran, and this machine is not Ready"
+            | "restarts k3s, which renews it. An agent first waits for a server"
+            | "if it lasts, check the clock, then `systemctl restart k3s`, on an agent `k3s-agent`";
+        EtcdDefragmentation "etcd-defragmentation" Muster:
+            "etcd's file has reached 80 % of its limit, and much of it is free"
+            | "defragments one server at a time. With three or more servers it restarts k3s for that"
+            | "";
         K3sSettingsChanged "k3s-settings-changed" Either:
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
@@ -1169,7 +1177,7 @@ rules! {
             | "give it its old address back; otherwise it joins again as a new node when a server answers";
         K3sCertificateTime "k3s-certificate-time" Either:
             "the clock is more than an hour off, or a certificate of k3s has expired"
-            | "set the clock. An expired certificate: `systemctl restart k3s`, on an agent `k3s-agent`, renews it";
+            | "set the clock. Muster renews an expired certificate, unless it is a CA: `muster doctor` names it";
         K3sClockUnset "k3s-clock-unset" Either:
             "the clock shows a day before 1980"
             | "set the clock: k3s starts by itself then";
@@ -1226,7 +1234,7 @@ rules! {
             | "add a default route, or set `interface`";
         K3sEtcdAlarm "k3s-etcd-alarm" Person:
             "etcd raised an alarm: its database is full, or data is damaged"
-            | "if k3s says `NOSPACE` or `space exceeded`, give etcd more room: `docs/troubleshooting.md#a-full-database`. If it says `CORRUPT`, `muster health --all` on another server names the damaged one";
+            | "if k3s says `NOSPACE` or `space exceeded`, Muster frees what it can. If that is not enough: `docs/troubleshooting.md#a-full-database`. If it says `CORRUPT`, `muster health --all` on another server names the damaged one";
         K3sSlowDisk "k3s-slow-disk" Person:
             "the disk is too slow for etcd"
             | "move `/var/lib/rancher` to a faster disk";
@@ -1310,12 +1318,12 @@ rules! {
             | "back the database up, and end that job with `muster backup note`. If its provider makes backups: set `k3s.datastore.backup-within-h = 0`";
         EtcdFull "etcd-full" Either:
             "the database of etcd has reached its limit, 2 GiB by default: nothing can be changed in the cluster"
-            | "keeps everything as it is"
-            | "[give it more room](#a-full-database)";
+            | "drops old revisions, defragments one server at a time, and clears the alarm"
+            | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdNearlyFull "etcd-nearly-full" Either:
             "the database of etcd has reached 80 % of its limit"
-            | "reports it"
-            | "[give it more room](#a-full-database), or delete what fills it";
+            | "drops old revisions, and defragments one server at a time"
+            | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdDamaged "etcd-damaged" Either:
             "etcd reports damaged data on one server"
             | "keeps everything as it is"
@@ -1328,6 +1336,10 @@ rules! {
             "a certificate of k3s expires within 15 days, or has expired"
             | "renews certificates 30 days before they expire, one server at a time"
             | "`systemctl restart k3s`, on an agent `k3s-agent`";
+        CaEnds "ca-ends" Either:
+            "a CA of k3s expires within a year, or has expired. The cluster stops without it"
+            | "reports it. A restart does not renew a CA"
+            | "[renew the CAs](ageing.md#renew-the-cas)";
         SystemPodsMissing "system-pods-missing" Either:
             "a workload in `kube-system` has lacked pods for 5 minutes"
             | "nothing: Kubernetes starts them"

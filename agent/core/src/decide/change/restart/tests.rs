@@ -13,10 +13,10 @@ use crate::gossip::{Claim, KeysClaim, Role};
 use crate::ledger::Data;
 use crate::types::{KeyState, KeyStep, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule};
 
-type Obstacle = (&'static str, fn(&mut Observed));
+pub(in crate::decide) type Obstacle = (&'static str, fn(&mut Observed));
 
 /// Node 1 holds both Leases, next to two healthy servers.
-fn in_its_turn() -> Observed {
+pub(in crate::decide) fn in_its_turn() -> Observed {
     let ours = settings(&[]);
     let (mut seen, born) = healer(&ours);
     for number in [2, 3] {
@@ -27,11 +27,11 @@ fn in_its_turn() -> Observed {
     seen
 }
 
-fn acts(seen: &Observed) -> Vec<Act> {
+pub(in crate::decide) fn acts(seen: &Observed) -> Vec<Act> {
     decide(seen, &settings(&[])).acts
 }
 
-fn peer(seen: &mut Observed, number: u8) -> &mut Claim {
+pub(in crate::decide) fn peer(seen: &mut Observed, number: u8) -> &mut Claim {
     view(seen).peers.get_mut(&id(number)).unwrap().claim_mut()
 }
 
@@ -41,7 +41,11 @@ fn node3(seen: &mut Observed) -> &mut NodeSeen {
 }
 
 #[track_caller]
-fn happens_unless(seen: &Observed, is_it: impl Fn(&Act) -> bool, obstacles: &[Obstacle]) {
+pub(in crate::decide) fn happens_unless(
+    seen: &Observed,
+    is_it: impl Fn(&Act) -> bool,
+    obstacles: &[Obstacle],
+) {
     assert!(acts(seen).iter().any(&is_it), "{:?}", decide(seen, &settings(&[])));
     for (what, change) in obstacles {
         let mut seen = seen.clone();
@@ -50,10 +54,12 @@ fn happens_unless(seen: &Observed, is_it: impl Fn(&Act) -> bool, obstacles: &[Ob
     }
 }
 
-const PAUSED: Obstacle = ("the cluster is paused", |seen| heal_of(seen).pause = pause());
-const SILENT: Obstacle =
+pub(in crate::decide) const PAUSED: Obstacle =
+    ("the cluster is paused", |seen| heal_of(seen).pause = pause());
+pub(in crate::decide) const SILENT: Obstacle =
     ("a server is silent", |seen| view(seen).peers.get_mut(&id(3)).unwrap().live = false);
-const NO_TURN: Obstacle = ("it is not its turn", |seen| heal_of(seen).turn = Known::Absent);
+pub(in crate::decide) const NO_TURN: Obstacle =
+    ("it is not its turn", |seen| heal_of(seen).turn = Known::Absent);
 
 #[test]
 fn the_healer_orders_one_reboot_at_a_time() {

@@ -1,0 +1,250 @@
+//! Keeps etcd below its quota. Compaction drops old revisions on all members. Defragmentation then shrinks the
+//! file of one member, which answers nobody meanwhile. Neither changes a current value.
+//!
+//! Defragmentation waits for the usual turn. Under the alarm `NOSPACE` no Lease can be written, so the claims
+//! give the order. Kubernetes cannot end that alarm by itself, because its own compaction begins with a write.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::due::{Due, Patience, restarted_within};
+use crate::decide::admission::Operation;
+use crate::decide::heal::quorum::{restart_stops_api, voters};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::gossip::{Claim, Defragmentation, Role};
+use crate::types::{Rule, mebibytes};
+
+// These shares are in percent of the quota.
+const NEARLY_FULL: u64 = 80;
+/// Above this, the next writes would raise the alarm again.
+const FULL: u64 = 95;
+/// The growth after which a step is repeated.
+const GROWTH: u64 = 5;
+/// The free space that justifies a defragmentation.
+const WORTH_FREEING: u64 = 10;
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// etcd reuses free pages, so a busy cluster needs no more than one turn a day.
+const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
+/// How soon objects that were deleted under the alarm are freed.
+const ALARM_INTERVAL: Duration = Duration::from_secs(120);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The size of the local member's database, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    pub file: u64,
+    /// Without free pages. Under the alarm it may be too high, because only writes update it.
+    pub in_use: u64,
+    pub quota: u64,
+    pub revision: u64,
+}
+
+impl Usage {
+    fn percent(self, share: u64) -> u64 {
+        self.quota / 100 * share
+    }
+
+    pub fn is_nearly_full(self) -> bool {
+        self.file > self.percent(NEARLY_FULL)
+    }
+
+    pub fn has_much_data(self) -> bool {
+        self.in_use > self.percent(NEARLY_FULL)
+    }
+
+    fn free(self) -> u64 {
+        self.file.saturating_sub(self.in_use)
+    }
+
+    fn is_fragmented(self) -> bool {
+        self.is_nearly_full() && self.free() >= self.percent(WORTH_FREEING)
+    }
+}
+
+/// One member's alarm `NOSPACE`. It stops the writes of all members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Alarm {
+    pub member: u64,
+    /// `None` if the member was removed.
+    pub node: Option<String>,
+}
+
+/// It runs in the background, and never fails a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SpaceStep {
+    Compact,
+    /// Compact, then defragment the local member.
+    Defragment,
+    Disarm {
+        member: u64,
+    },
+    /// Find the largest kinds of object.
+    Measure,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Defragmented {
+    at: Duration,
+    to: Usage,
+}
+
+/// etcd's space, and this agent's recent steps.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SpaceSeen {
+    pub usage: Option<Usage>,
+    pub alarms: Vec<Alarm>,
+    pub running: Option<SpaceStep>,
+    /// The fewest bytes in use since the last compaction.
+    compacted_to: Option<u64>,
+    defragmented: Option<Defragmented>,
+    measured: Option<Duration>,
+    failed: Option<Duration>,
+}
+
+impl SpaceSeen {
+    pub fn has_alarm(&self) -> bool {
+        !self.alarms.is_empty()
+    }
+
+    pub fn record_reading(&mut self, usage: Option<Usage>, alarms: Vec<Alarm>) {
+        self.usage = usage;
+        self.alarms = alarms;
+
+        if let Some(usage) = usage {
+            self.compacted_to = self.compacted_to.map(|least| least.min(usage.in_use));
+        }
+    }
+
+    /// Ends the running step, with the usage that it has left.
+    pub fn record_success(&mut self, now: Duration, usage: Usage) {
+        match self.running.take() {
+            Some(SpaceStep::Compact) => {
+                self.compacted_to = Some(usage.in_use);
+                self.measured = None;
+            }
+            Some(SpaceStep::Defragment) => {
+                self.compacted_to = Some(usage.in_use);
+                self.defragmented = Some(Defragmented { at: now, to: usage });
+                self.measured = None;
+            }
+            Some(SpaceStep::Measure) => self.measured = Some(now),
+            Some(SpaceStep::Disarm { .. }) | None => {}
+        }
+    }
+
+    pub fn record_failure(&mut self, now: Duration) {
+        self.running = None;
+        self.failed = Some(now);
+    }
+}
+
+/// Whether Muster frees space on this machine, or only reports.
+pub fn is_enabled(seen: &Observed) -> bool {
+    seen.record.is_member_server() && seen.record.adopting().is_none() && !seen.k3s.damage.only_reports
+}
+
+/// The usage, unless no step may begin now.
+fn usage_to_act_on(seen: &Observed) -> Option<Usage> {
+    let space = &seen.heal.restart.space;
+    let backs_off = space.failed.is_some_and(|at| seen.age(at) < RETRY_DELAY);
+    if !is_enabled(seen) || space.running.is_some() || backs_off {
+        return None;
+    }
+    space.usage
+}
+
+/// The next step that needs no turn. k3s need not be Ready: under the alarm it exits again and again.
+pub(in crate::decide) fn next_step(seen: &Observed) -> Option<SpaceStep> {
+    let space = &seen.heal.restart.space;
+    let usage = usage_to_act_on(seen)?;
+
+    if is_urgent(seen, usage) {
+        let goes_first = |other: &Claim| match other.restart.defragmentation {
+            Some(Defragmentation::Waits) => other.owner < seen.node.id,
+            Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
+            None => false,
+        };
+        return (!seen.other_servers().any(goes_first)).then_some(SpaceStep::Defragment);
+    }
+    if let Some(alarm) = find_alarm_to_clear(seen, usage) {
+        return Some(SpaceStep::Disarm { member: alarm.member });
+    }
+    if !usage.has_much_data() {
+        return None;
+    }
+
+    // Clients that lag behind a compaction must list again, so large data alone does not repeat it.
+    if space.compacted_to.is_none_or(|least| usage.in_use >= least + usage.percent(GROWTH)) {
+        return Some(SpaceStep::Compact);
+    }
+    space.measured.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
+}
+
+/// Whether the alarm is raised, and a defragmentation here may help.
+fn is_urgent(seen: &Observed, usage: Usage) -> bool {
+    let space = &seen.heal.restart.space;
+    if !space.has_alarm() || !usage.is_nearly_full() {
+        return false;
+    }
+    let Some(last) = space.defragmented else { return true };
+
+    let has_grown = usage.file >= last.to.file + usage.percent(GROWTH);
+    let has_changed = usage.revision != last.to.revision && seen.age(last.at) >= ALARM_INTERVAL;
+    has_grown || has_changed || usage.is_fragmented()
+}
+
+/// Each server clears its own alarm, and those of members that are away. A member that is still full raises its
+/// alarm again.
+fn find_alarm_to_clear(seen: &Observed, usage: Usage) -> Option<&Alarm> {
+    let others_work = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
+    if others_work || usage.file > usage.percent(FULL) {
+        return None;
+    }
+
+    let is_of_another_voter = |alarm: &Alarm| {
+        seen.other_servers().any(|other| other.votes() && alarm.node.as_ref() == Some(&other.name))
+    };
+    seen.heal.restart.space.alarms.iter().find(|alarm| !is_of_another_voter(alarm))
+}
+
+pub fn claim(seen: &Observed) -> Option<Defragmentation> {
+    if seen.heal.restart.space.running == Some(SpaceStep::Defragment) {
+        return Some(Defragmentation::Runs);
+    }
+    is_urgent(seen, usage_to_act_on(seen)?).then_some(Defragmentation::Waits)
+}
+
+/// k3s defragments at every start, and a restart moves the clients away first. With fewer than three voters the
+/// API would be down for all of that start, so the running member is defragmented instead.
+pub(super) fn file_is_fragmented(seen: &Observed, _: Role) -> Option<Due> {
+    let space = &seen.heal.restart.space;
+    let usage = usage_to_act_on(seen)?;
+    let had_its_turn = restarted_within(seen, TURN_INTERVAL)
+        || space.defragmented.is_some_and(|last| seen.age(last.at) < TURN_INTERVAL);
+    if !usage.is_fragmented() || space.has_alarm() || had_its_turn {
+        return None;
+    }
+
+    let keeps_running = restart_stops_api(voters(seen.own_members()).count());
+    let busy = seen.other_servers().find(|other| other.restart.defragmentation.is_some());
+    Some(Due {
+        operation: Operation::Restart,
+        rule: Rule::EtcdDefragmentation,
+        detail: format!(
+            "{} of the {} in etcd's file are free",
+            mebibytes(usage.free()),
+            mebibytes(usage.file)
+        ),
+        cure: "Muster defragments it; pods keep running",
+        hold: busy.map(|other| format!("waits until {} is defragmented", other.name).into()),
+        patience: Patience::All,
+        act: keeps_running.then_some(Act::FreeSpace { step: SpaceStep::Defragment }),
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+use super::*;
+use crate::decide::change::restart::tests::{
+    NO_TURN, PAUSED, SILENT, acts, happens_unless, in_its_turn, peer,
+};
+use crate::decide::tests::{etcd_voter, heal_of, view};
+use crate::founding::testing::id;
+use crate::types::Known;
+
+const DEFRAGMENT: Act = Act::FreeSpace { step: SpaceStep::Defragment };
+
+fn usage(file: u64, in_use: u64) -> Usage {
+    Usage { file, in_use, quota: 100, revision: 1 }
+}
+
+fn space(seen: &mut Observed) -> &mut SpaceSeen {
+    &mut heal_of(seen).restart.space
+}
+
+/// `alarms` has the numbers of the servers that have raised one.
+fn read(seen: &mut Observed, usage: Usage, alarms: &[u64]) {
+    let alarm = |&member: &u64| Alarm { member, node: Some(format!("node{member}")) };
+    space(seen).record_reading(Some(usage), alarms.iter().map(alarm).collect());
+}
+
+#[track_caller]
+fn expect_step(seen: &mut Observed, step: SpaceStep, leaves: Usage) {
+    assert!(acts(seen).contains(&Act::FreeSpace { step }), "{:?}", acts(seen));
+    space(seen).running = Some(step);
+    assert_eq!(next_step(seen), None);
+
+    let now = seen.now;
+    space(seen).record_success(now, leaves);
+    space(seen).usage = Some(leaves);
+}
+
+#[test]
+fn history_is_compacted_before_the_quota_and_again_only_after_growth() {
+    let mut seen = in_its_turn();
+    read(&mut seen, usage(80, 80), &[]);
+    assert_eq!(next_step(&seen), None);
+
+    read(&mut seen, usage(85, 85), &[]);
+    expect_step(&mut seen, SpaceStep::Compact, usage(85, 84));
+    expect_step(&mut seen, SpaceStep::Measure, usage(85, 84));
+    assert_eq!(next_step(&seen), None);
+
+    read(&mut seen, usage(85, 20), &[]);
+    read(&mut seen, usage(85, 82), &[]);
+    assert_eq!(next_step(&seen), Some(SpaceStep::Compact));
+}
+
+#[test]
+fn a_fragmented_file_waits_for_the_usual_turn() {
+    let mut seen = in_its_turn();
+    read(&mut seen, usage(85, 20), &[]);
+    happens_unless(
+        &seen,
+        |act| matches!(act, Act::Restart { .. }),
+        &[
+            SILENT,
+            NO_TURN,
+            PAUSED,
+            ("little is free", |seen| read(seen, usage(85, 78), &[])),
+            ("it has just restarted", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+        ],
+    );
+
+    seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
+    view(&mut seen).peers.clear();
+    happens_unless(&seen, |act| *act == DEFRAGMENT, &[NO_TURN, PAUSED]);
+}
+
+#[test]
+fn under_the_alarm_the_claims_give_the_order_and_k3s_need_not_serve() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).turn = Known::Absent;
+    seen.k3s.api = Known::Yes(false);
+    read(&mut seen, usage(100, 100), &[1]);
+    peer(&mut seen, 2).restart.defragmentation = Some(Defragmentation::Waits);
+    assert_eq!(claim(&seen), Some(Defragmentation::Waits));
+    happens_unless(
+        &seen,
+        |act| *act == DEFRAGMENT,
+        &[
+            ("another one has begun", |seen| {
+                peer(seen, 3).restart.defragmentation = Some(Defragmentation::Runs)
+            }),
+            ("a lower identity waits", |seen| seen.node.id = id(9)),
+            ("healing is off", |seen| seen.k3s.damage.only_reports = true),
+            ("it has just failed", |seen| space(seen).failed = Some(seen.now)),
+        ],
+    );
+
+    expect_step(&mut seen, SpaceStep::Defragment, usage(20, 20));
+    assert_eq!(next_step(&seen), None, "node2 is still full");
+    peer(&mut seen, 2).restart.defragmentation = None;
+    assert_eq!(next_step(&seen), Some(SpaceStep::Disarm { member: 1 }));
+}
+
+#[test]
+fn the_alarm_of_a_server_that_is_gone_is_cleared_by_the_others() {
+    let mut seen = in_its_turn();
+    read(&mut seen, usage(20, 20), &[3]);
+    assert_eq!(next_step(&seen), None);
+
+    SILENT.1(&mut seen);
+    assert_eq!(next_step(&seen), Some(SpaceStep::Disarm { member: 3 }));
+}
+
+#[test]
+fn too_much_data_keeps_the_alarm_until_objects_are_deleted_or_the_quota_grows() {
+    let mut seen = in_its_turn();
+    let full = usage(99, 99);
+    read(&mut seen, full, &[1]);
+    expect_step(&mut seen, SpaceStep::Defragment, full);
+    expect_step(&mut seen, SpaceStep::Measure, full);
+    seen.now += ALARM_INTERVAL;
+    assert_eq!(next_step(&seen), None);
+
+    read(&mut seen, Usage { revision: 2, ..full }, &[1]);
+    assert_eq!(next_step(&seen), Some(SpaceStep::Defragment));
+    read(&mut seen, Usage { quota: 200, ..full }, &[1]);
+    assert_eq!(next_step(&seen), Some(SpaceStep::Disarm { member: 1 }));
+}

@@ -1,0 +1,132 @@
+//! Renews certificates that have expired while k3s ran, as after a long outage or in a suspended virtual machine.
+//! Such a machine is not Ready and cannot take the Lease, so it waits for no turn.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::decide::admission::{Hazard, Moment, Operation, admit, hazard};
+use crate::decide::heal::HealSeen;
+use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::plan::{Act, Plan};
+use crate::decide::rules::Case;
+use crate::types::{Known, Rule, Why, span};
+
+/// Longer than the interval at which the certificates are read.
+const CONFIRM_DELAY: Duration = Duration::from_secs(30);
+/// A k3s that is starting renews them by itself, and a large database takes minutes to open.
+const START_TIMEOUT: Duration = Duration::from_secs(1_800);
+const RETRY_DELAY: Duration = Duration::from_secs(3_600);
+
+fn expired_for(heal: &HealSeen) -> Option<Duration> {
+    let left = *heal.restart.leaf_ends.yes()?;
+    (left <= 0).then(|| Duration::from_secs(left.unsigned_abs()))
+}
+
+/// Whether k3s runs with an expired certificate, and is not Ready.
+pub(in crate::decide) fn is_stuck(seen: &Observed, heal: &HealSeen) -> bool {
+    expired_for(heal).is_some()
+        && seen.record.role().is_some_and(|role| seen.runs(role) && !seen.is_ready(role))
+}
+
+pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
+    let Case { seen, role, .. } = *case;
+    let Some(expired) = expired_for(&seen.heal) else { return };
+
+    let unit = if case.is_server() { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
+    let delay = if *unit == Known::Yes(UnitSeen::Active) { CONFIRM_DELAY } else { START_TIMEOUT };
+    if seen.age(seen.heal.since.expired) < delay {
+        return;
+    }
+
+    let hold = find_hold(case, expired);
+    if hold.is_none() {
+        // It goes before the questions to other servers, which may fail for the same cause.
+        let at = plan.acts.iter().take_while(|act| matches!(act, Act::Configure { .. })).count();
+        plan.acts.insert(at, Act::Restart { role, next: false });
+    }
+
+    let detail = format!("a certificate of k3s on this machine expired {} ago", span(expired.as_secs()));
+    let next = hold.unwrap_or("k3s is restarted, which renews it; pods keep running".into());
+    plan.why.insert(0, Why::new(Rule::CertificateExpired, detail, next));
+}
+
+fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
+    let seen = case.seen;
+    if super::due::restarted_within(seen, expired.min(RETRY_DELAY)) {
+        return Some(
+            "a restart has not renewed it, and the next follows within an hour. Run: muster doctor".into(),
+        );
+    }
+    // Without a server the kubelet would not start again.
+    if !case.is_server() && seen.target(case.certificate).is_none() {
+        return Some("waits for a server, which signs the new one".into());
+    }
+
+    // The Nodes cannot be read before the restart, so their last reading counts.
+    let shares_its_keys = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
+    let find =
+        |one| if one == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, one) };
+    let refusal = admit(Operation::RenewNow, Moment::Act, find).err()?;
+    Some(match refusal.hazard {
+        Hazard::KeysDiffer => {
+            "this server may have the only key to some Secrets. Copy server/cred from k3s's data \
+                               directory to a safe place, then: systemctl restart k3s"
+                .into()
+        }
+        _ => refusal.why.next,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::change::restart::tests::{happens_unless, in_its_turn};
+    use crate::decide::tests::{heal_of, record, view};
+    use crate::gossip::Role;
+    use crate::ledger::Data;
+
+    fn locked_out() -> Observed {
+        let mut seen = in_its_turn();
+        seen.k3s.ready = Known::unknown("the Node", "401");
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+        heal_of(&mut seen).since.expired = Some(seen.now);
+        seen.now += CONFIRM_DELAY;
+
+        let heal = heal_of(&mut seen);
+        heal.turn = Known::unknown("the Lease", "401");
+        heal.nodes = Known::unknown("the Nodes", "401");
+        heal.restart.leaf_ends = Known::Yes(-60);
+        heal.restart.keys.count = Some(1);
+        heal.since.keys_agreed = true;
+        seen
+    }
+
+    fn restarts(act: &Act) -> bool {
+        matches!(act, Act::Restart { .. })
+    }
+
+    #[test]
+    fn a_server_with_expired_certificates_restarts_without_the_api() {
+        happens_unless(
+            &locked_out(),
+            restarts,
+            &[
+                ("they are valid", |seen| heal_of(seen).restart.leaf_ends = Known::Yes(60)),
+                ("k3s is starting", |seen| seen.k3s.server_unit = Known::Yes(UnitSeen::Starting)),
+                ("a restart has not helped", |seen| heal_of(seen).restart.restarted = Some(seen.now)),
+                ("it may have a key of its own", |seen| heal_of(seen).since.keys_agreed = false),
+            ],
+        );
+    }
+
+    #[test]
+    fn an_agent_with_expired_certificates_restarts_once_a_server_serves() {
+        let mut seen = locked_out();
+        let certificate = seen.record.certificate.clone().unwrap();
+        record(&mut seen).data = Data::member(Role::Agent, &certificate);
+        seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+        seen.k3s.agent_data = Known::Yes(());
+
+        happens_unless(&seen, restarts, &[("no server serves", |seen| view(seen).peers.clear())]);
+    }
+}

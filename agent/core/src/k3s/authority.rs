@@ -1,0 +1,11 @@
+//! k3s renews its other certificates when it starts, but never a CA.
+
+/// How long before a CA expires Muster warns.
+pub const CA_WARNING_SECONDS: i64 = 365 * 86_400;
+pub const CA_ADVICE: &str =
+    "the cluster stops without it, and a restart does not renew a CA. Follow docs/ageing.md#renew-the-cas";
+
+/// Whether a file in k3s's data directory holds a CA. k3s and its scripts name all of them alike.
+pub fn is_ca(file: &str) -> bool {
+    file.ends_with("-ca.crt")
+}

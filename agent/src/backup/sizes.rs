@@ -1,0 +1,39 @@
+//! Finds the kinds of object that take most of etcd's database. It reads the file, because etcd would have to
+//! send every value.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+
+use muster_core::status::KindSize;
+
+use super::bolt::{Bolt, BoltError};
+use super::snapshot::{key_of, kind};
+
+const MOST_KINDS: usize = 3;
+
+/// The largest first. It is an estimate: a running etcd may reuse a page meanwhile, which ends the count early.
+pub fn find_largest_kinds(database: &Path) -> Result<Vec<KindSize>, BoltError> {
+    let file = File::open(database)?;
+    let length = file.metadata()?.len();
+    let bolt = Bolt::open(file, length)?;
+    let changes = bolt.buckets()?.into_iter().find(|bucket| bucket.name == b"key");
+    let changes = changes.ok_or(BoltError::Damaged("it has no keys"))?;
+
+    let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
+    let counted = bolt.each(&changes, &mut |_, change| {
+        let kind = key_of(change).and_then(kind).unwrap_or_else(|| "other keys".to_owned());
+        *sizes.entry(kind).or_default() += change.len() as u64;
+        Ok(())
+    });
+    if sizes.is_empty() {
+        counted?;
+    }
+
+    let mut largest: Vec<KindSize> =
+        sizes.into_iter().map(|(kind, bytes)| KindSize { kind, bytes }).collect();
+    largest.sort_by_key(|one| Reverse(one.bytes));
+    largest.truncate(MOST_KINDS);
+    Ok(largest)
+}

@@ -1,0 +1,201 @@
+//! Watches the size of the local etcd, and carries out the steps that free space.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use muster_core::status::{KindSize, StatusVitals};
+use tokio::sync::Notify;
+
+use super::Outcome;
+use super::heal::survey::Surveyor;
+use super::tasks::{Job, Output, Probe, Sensor};
+use crate::backup::sizes::find_largest_kinds;
+use crate::decide::change::etcd_space::{Alarm, SpaceSeen, SpaceStep, Usage, is_enabled};
+use crate::decide::{Observed, tasks};
+use crate::edge::clock;
+use crate::host::disk_free;
+use crate::k3s::etcd::EtcdApi;
+use crate::k3s::vitals::etcd_metrics;
+use crate::types::{Known, brief, mebibytes};
+
+const USUAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Under the alarm, k3s may run for only a few seconds at a time.
+const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// The quota changes only when etcd restarts, and the metrics that have it are large.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(600);
+const DATABASE: &str = "server/db/etcd/member/snap/db";
+
+#[derive(Clone, Default, PartialEq)]
+struct Reading {
+    usage: Option<Usage>,
+    alarms: Vec<Alarm>,
+}
+
+struct SpaceSensor {
+    surveyor: Surveyor,
+    quota: u64,
+    quota_due: Duration,
+}
+
+impl SpaceSensor {
+    async fn ask_etcd(&mut self) -> Option<Reading> {
+        let now = clock::since_boot();
+        if now >= self.quota_due {
+            let metrics = etcd_metrics(&self.surveyor.http, self.surveyor.loopback).await;
+            self.quota = metrics.yes()?.quota.filter(|quota| *quota > 0)?;
+            self.quota_due = now + QUOTA_INTERVAL;
+        }
+
+        let etcd = connect(&self.surveyor).ok()?;
+        let status = etcd.read_space(self.quota).await.ok()?;
+        let alarms = etcd.name_alarms(&status.full_members).await.ok()?;
+        Some(Reading { usage: Some(status.usage), alarms })
+    }
+}
+
+impl Sensor for SpaceSensor {
+    type Reading = Reading;
+
+    async fn read(&mut self, output: &Output<Reading>) -> Duration {
+        let reading = self.ask_etcd().await.unwrap_or_default();
+        if reading.alarms.is_empty() && reading.usage.is_some_and(|usage| !usage.is_nearly_full()) {
+            output.amend(|last| *last = reading);
+            return USUAL_INTERVAL;
+        }
+
+        self.quota_due = Duration::ZERO;
+        output.publish(reading);
+        URGENT_INTERVAL
+    }
+}
+
+struct StepResult {
+    usage: Usage,
+    largest: Option<Vec<KindSize>>,
+}
+
+pub(super) struct EtcdSpace {
+    probe: Probe<SpaceSensor>,
+    job: Job<anyhow::Result<StepResult>>,
+    seen: SpaceSeen,
+    largest: Vec<KindSize>,
+    failure: Option<anyhow::Error>,
+}
+
+impl EtcdSpace {
+    pub(super) fn new(wake: &Arc<Notify>) -> Self {
+        Self {
+            probe: Probe::new(wake),
+            job: Job::default(),
+            seen: SpaceSeen::default(),
+            largest: Vec::new(),
+            failure: None,
+        }
+    }
+
+    pub(super) fn steer_probe(&mut self, seen: &Observed, surveyor: &Surveyor) {
+        let sensor = || SpaceSensor { surveyor: surveyor.clone(), quota: 0, quota_due: Duration::ZERO };
+        self.probe.run_if(tasks::reads_etcd_space(seen), sensor);
+    }
+
+    pub(super) fn observe(&mut self, now: Duration) -> SpaceSeen {
+        self.collect_result(now);
+
+        let Reading { usage, alarms } = self.probe.get(now);
+        if usage.is_some_and(|usage| !usage.has_much_data()) {
+            self.largest.clear();
+        }
+        self.seen.record_reading(usage, alarms);
+        self.seen.clone()
+    }
+
+    fn collect_result(&mut self, now: Duration) {
+        let result = self.job.poll();
+        if self.job.runs() || self.seen.running.is_none() {
+            return;
+        }
+
+        // A reading from before the step would repeat it.
+        self.probe.stop();
+        match result.unwrap_or_else(|| Err(anyhow!("the attempt ended without a result"))) {
+            Ok(StepResult { usage, largest }) => {
+                self.seen.record_success(now, usage);
+                self.failure = None;
+                if let Some(largest) = largest {
+                    self.largest = largest;
+                }
+            }
+            Err(error) => {
+                tracing::warn!("etcd's space could not be freed: {error:#}");
+                self.seen.record_failure(now);
+                self.failure = Some(error);
+            }
+        }
+    }
+
+    pub(super) fn begin_step(&mut self, step: SpaceStep, surveyor: Surveyor) -> Outcome {
+        let wake = Arc::clone(&surveyor.wake);
+        if let Some(usage) = self.seen.usage
+            && self.job.begin(&wake, run_step(step, surveyor, usage.quota))
+        {
+            self.seen.running = Some(step);
+            // The claim must show it at once.
+            wake.notify_one();
+        }
+        Outcome::Begun
+    }
+
+    /// Its figures are newer than those of the vitals, and are known even while k3s cannot start.
+    pub(super) fn add_to_status(&self, seen: &Observed, vitals: &mut StatusVitals) {
+        if let Some(usage) = self.seen.usage {
+            let etcd = vitals.etcd.get_or_insert_default();
+            etcd.bytes = Some(usage.file);
+            etcd.in_use_bytes = Some(usage.in_use);
+            etcd.quota_bytes = Some(usage.quota);
+            etcd.alarms.retain(|alarm| alarm != "NOSPACE");
+            etcd.alarms.extend(self.seen.has_alarm().then(|| "NOSPACE".to_owned()));
+        }
+
+        let Some(etcd) = &mut vitals.etcd else { return };
+        etcd.frees_space = is_enabled(seen) && self.failure.is_none() && self.largest.is_empty();
+        etcd.not_freed = self.failure.as_ref().map(|error| brief(&format!("{error:#}")));
+        etcd.largest.clone_from(&self.largest);
+    }
+}
+
+fn connect(surveyor: &Surveyor) -> anyhow::Result<EtcdApi<'_>> {
+    let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
+    etcd.into_result()?.context("this server has no certificates for etcd")
+}
+
+async fn run_step(step: SpaceStep, surveyor: Surveyor, quota: u64) -> anyhow::Result<StepResult> {
+    let etcd = connect(&surveyor)?;
+    let database = surveyor.paths.data_dir.join(DATABASE);
+    let mut largest = None;
+
+    match step {
+        SpaceStep::Compact => etcd.compact().await?,
+        SpaceStep::Defragment => {
+            etcd.compact().await?;
+            // etcd writes a second file before it deletes the first.
+            let needed = etcd.read_space(quota).await?.usage.in_use;
+            if let Known::Yes(free_mib) = disk_free(&database) {
+                ensure!(
+                    free_mib > needed >> 20,
+                    "defragmentation needs {} of free disk space",
+                    mebibytes(needed)
+                );
+            }
+            etcd.defragment().await?;
+        }
+        SpaceStep::Disarm { member } => etcd.clear_alarm(member).await?,
+        SpaceStep::Measure => {
+            let kinds = tokio::task::spawn_blocking(move || find_largest_kinds(&database)).await?;
+            // A page that etcd has just reused is no damage.
+            largest = Some(kinds.ok().context("the objects in the database could not be counted")?);
+        }
+    }
+
+    Ok(StepResult { usage: etcd.read_space(quota).await?.usage, largest })
+}

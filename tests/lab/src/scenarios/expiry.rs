@@ -1,0 +1,96 @@
+//! Certificates and CAs reach their end.
+
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::Scenario;
+use super::context::Context;
+use super::heal::{add, role};
+use super::health_k3s::{gone, told};
+use crate::host::Host;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new("certificates-expired", "the certificates of a running server and agent expire, and both return without a command", expired).long(),
+    Scenario::new("ca-ends", "a CA with ten days left is reported, and restarts nothing; after its renewal a machine joins and a backup restores", ca_ends)
+        .long()
+        .real_only("the stand-in has no rotate-ca"),
+];
+
+const DATA: &str = "/var/lib/rancher/k3s";
+
+/// Signs a client certificate again, so that it ends now. k3s signs for whole days only.
+fn expire(server: &Host, host: &Host, name: &str) -> Result<()> {
+    let path = format!("{DATA}/{name}.crt");
+    server.write("/run/old.crt", host.read(&path).with_context(|| format!("{path} is missing"))?)?;
+
+    let signed = server.shell(&format!(
+        "cd {DATA}/server/tls && openssl x509 -in /run/old.crt -CA client-ca.crt -CAkey client-ca.key -days 0 && cat client-ca.crt"
+    ))?;
+    host.write(&path, signed)
+}
+
+fn expired(ctx: &mut Context) -> Result<()> {
+    const KUBELET: &str = "agent/client-kubelet";
+    let lab = ctx.cluster().servers(1).agents(1).up()?;
+    let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?;
+
+    expire(server, server, "server/tls/client-admin")?;
+    for host in &lab.hosts {
+        expire(server, host, KUBELET)?;
+    }
+
+    let began = Instant::now();
+    for host in &lab.hosts {
+        let is_valid = format!("openssl x509 -checkend 86400 -in {DATA}/{KUBELET}.crt");
+        ctx.until(&format!("{} has a new certificate", host.name), 120, || Ok(host.shell(&is_valid).ok()))?;
+    }
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ctx.fact_seconds("returned_seconds", began);
+    Ok(())
+}
+
+fn ca_ends(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().without_muster().unwatched().start()?;
+    let server = lab.hosts[0].clone();
+    server.booted(ctx.limit(30))?;
+    server.shell(&format!(
+        "set -e; mkdir -p {DATA}/server/tls; cd {DATA}/server/tls
+         for ca in server client; do
+           openssl ecparam -name prime256v1 -genkey -noout -out $ca-ca.key
+           openssl req -x509 -days 10 -subj /CN=k3s-$ca-ca -key $ca-ca.key -out $ca-ca.crt
+         done
+         systemctl enable --now muster"
+    ))?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+
+    told(ctx, &server, "ca-ends", "renew-the-cas", 30)?;
+    let log = server.shell("muster log")?;
+    ensure!(!log.contains("restart"), "k3s was restarted for a CA: {log}");
+
+    let Some(script) = std::env::var_os("MUSTER_LAB_ROTATE_CA") else {
+        ctx.fact("renewal", "not tried: MUSTER_LAB_ROTATE_CA is not set");
+        return Ok(());
+    };
+    server.write("/run/rotate.sh", std::fs::read(script).context("MUSTER_LAB_ROTATE_CA")?)?;
+    server.shell(&format!(
+        "bash /run/rotate.sh >/dev/null && k3s certificate rotate-ca --path={DATA}/server/rotate-ca \
+         && rm -r {DATA}/server/rotate-ca && systemctl restart k3s"
+    ))?;
+    gone(ctx, &server, "ca-ends", 30)?;
+
+    let newcomer = add(ctx, &mut lab, 2)?;
+    newcomer.start()?;
+    newcomer.booted(ctx.limit(30))?;
+    newcomer.shell("systemctl enable --now muster")?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+
+    server.shell("muster backup now && kubectl label namespace default after=backup")?;
+    server.shell("muster recover --from latest --yes --wait")?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ensure!(
+        !server.shell("kubectl get namespace default -o json")?.contains("\"backup\""),
+        "nothing was restored"
+    );
+    Ok(())
+}
