@@ -27,6 +27,8 @@ const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
 /// mentions it.
 const MAX_SILENT: usize = MOST_MEMBERS as usize;
+/// The silent voters that are forgotten last: several generations of the largest set of servers.
+const MAX_SILENT_VOTERS: usize = 32;
 /// Maximum number of one node's parameter values that wait for the claim with their hash.
 const MAX_CANDIDATES: usize = 3;
 /// Number of own claims to remember, to distinguish an echo from a twin.
@@ -267,8 +269,8 @@ impl Knowledge {
         changed | self.forget()
     }
 
-    /// Forgets the nodes that have been silent longest, if there are too many. A server that voted is kept
-    /// until another machine has its name, because the last known voters are needed without a quorum.
+    /// Forgets the nodes that have been silent longest, if there are too many. The last servers that voted are
+    /// kept until other machines have their names, because they are needed without a quorum.
     fn forget(&mut self) -> bool {
         let silent = self.entries.values().filter(|entry| !entry.live).count();
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
@@ -280,9 +282,13 @@ impl Knowledge {
         let counts = |entry: &KnownPeer| {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
-        let going = self.entries.iter().filter(|(_, entry)| !entry.live && !counts(entry));
+        let going = self.entries.iter().filter(|(_, entry)| !entry.live);
         let mut going: Vec<(u64, NodeId)> = going.map(|(id, entry)| (entry.silent, id.clone())).collect();
         going.sort();
+
+        let voters = going.iter().rev().map(|(_, id)| id).filter(|id| counts(&self.entries[*id]));
+        let kept: HashSet<NodeId> = voters.take(MAX_SILENT_VOTERS).cloned().collect();
+        going.retain(|(_, id)| !kept.contains(id));
         going.truncate(surplus);
         for (_, id) in &going {
             self.entries.remove(id);

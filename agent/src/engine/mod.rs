@@ -18,6 +18,7 @@ mod listen;
 mod node;
 mod observe;
 pub(crate) mod permission;
+mod prune;
 mod recover;
 pub(crate) mod report;
 pub(crate) mod requests;
@@ -88,6 +89,9 @@ pub struct Real {
     ready: Arc<Ready>,
     vitals: tasks::Probe<report::vitals::Vitals>,
     etcd_space: etcd_space::EtcdSpace,
+    pruner: tasks::Probe<prune::Pruner>,
+    /// The lineage for which the pruner runs.
+    prunes: Option<crate::ledger::Lineage>,
     check: tasks::Job<crate::decide::change::Check>,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,
@@ -178,7 +182,12 @@ impl World for Real {
 
     async fn perform(&mut self, act: Act) -> Outcome {
         self.decisions.before(&act);
-        self.act(act).await.unwrap_or_else(Outcome::failed)
+        let marker = self.prepare_marker(&act);
+        let outcome = self.act(act).await.unwrap_or_else(Outcome::failed);
+        if let Some(Err(error)) = marker.map(prune::Marker::mark_new_directories) {
+            tracing::warn!("the data that was moved aside stays until you delete it: {error:#}");
+        }
+        outcome
     }
 
     async fn report(&mut self, seen: &Observed, report: &Report) {

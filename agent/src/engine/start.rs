@@ -133,6 +133,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         ready,
         vitals: Probe::new(&wake),
         etcd_space: super::etcd_space::EtcdSpace::new(&wake),
+        pruner: Probe::new(&wake),
+        prunes: None,
         check: Job::default(),
         decisions,
         reporter: Reporter::new(&settings.run_dir, started),

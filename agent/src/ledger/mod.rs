@@ -6,7 +6,7 @@ mod store;
 mod tests;
 mod unknown;
 
-pub use muster_core::ledger::{Data, Fold, Record, RecoveryStep, Remembered};
+pub use muster_core::ledger::{Data, Fold, Lineage, Record, RecoveryStep, Remembered};
 #[cfg(any(test, fuzzing))]
 pub(crate) use store::fuzz::ledger as fuzz;
 pub use store::{Ledger, LedgerError, known, peek};

@@ -23,7 +23,7 @@ pub struct DiscardedDir {
 }
 
 /// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
-/// of its own, and in the database's own one. The oldest first.
+/// of its own, and in that of the database or of containerd. The oldest first.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     Ok(find(data)?.into_iter().map(|aside| DiscardedDir { bytes: size(&aside.path), ..aside }).collect())
 }
@@ -37,6 +37,7 @@ pub fn find(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
         (beside.to_owned(), format!("{own}-{MARK}")),
         (data.to_owned(), MARK.to_owned()),
         (data.join("server/db"), MARK.to_owned()),
+        (data.join("agent/containerd"), MARK.to_owned()),
     ] {
         let Some(names) = fs::known_names(&place).into_result()? else { continue };
         let mut here: Vec<DiscardedDir> = names

@@ -224,6 +224,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BalancerFileKept, LAN),
     (Rule::BalancerProgramFailed, LAN),
     (Rule::UnitOfAnotherVersion, FILES),
+    (Rule::SeedsGone, REPORT),
+    (Rule::K3sImagesOld, FILES),
     (Rule::DiscardedData, Looks),
     (Rule::AgentSilent, REPORT),
     (Rule::VolumesHeld, REPORT),

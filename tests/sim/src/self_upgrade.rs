@@ -48,11 +48,14 @@ impl World {
         }
         let status = TrialStatus {
             serves: machine.phase == Some(Phase::Serving),
+            joins: matches!(machine.phase, Some(Phase::Joining | Phase::Preparing)),
             hears_peers: machine.ears.view.live().next().is_some(),
             written_unix: now.as_secs().try_into().ok(),
             rule: machine.why.first().map(|why| &*why.rule),
         };
-        let trial = program.trial.get_or_insert_with(|| MusterTrial::new(now, true));
+        let installed =
+            TrialStatus { hears_peers: true, joins: !machine.record.is_member(), ..TrialStatus::default() };
+        let trial = program.trial.get_or_insert_with(|| MusterTrial::new(now, installed));
         let Some(verdict) = trial.observe(now, status) else { return };
         match &verdict {
             Ok(()) => program.reach(MusterStage::Done, ""),

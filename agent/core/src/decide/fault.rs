@@ -35,6 +35,7 @@ pub enum Fault {
     VariablesIgnored(Foreign),
     VersionOverruled { named: String, cluster_has: String },
     ImagesMissing { release: String, cause: String },
+    ImagesMayBeOld { release: String, cause: String },
     StoreUnusable(String),
     HeartbeatFailed(String),
     BackupsNotShared { cause: String, is_port_of_k3s: bool },
@@ -173,6 +174,13 @@ impl Fault {
                 );
                 Why::new(Rule::K3sImagesMissing, detail, next)
             }
+            Self::ImagesMayBeOld { release, cause } => Why::new(
+                Rule::K3sImagesOld,
+                format!(
+                    "this machine's archive of images may be older than {release}, and no source has that one: {cause}"
+                ),
+                "put the release's archive next to its binary. If the one in agent/images is right, add the release to its name",
+            ),
             Self::StoreUnusable(cause) => {
                 super::warnings::not_stored(cause, "correct that, then: systemctl restart muster")
             }

@@ -35,6 +35,7 @@ mod progress;
 mod readings;
 mod ready;
 pub mod recover;
+pub mod redundant;
 pub mod release;
 mod report;
 pub mod requests;
@@ -57,6 +58,7 @@ pub use database::{bar, cluster_of, complete as complete_by_database};
 pub use fault::Fault;
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
+pub(crate) use join::old_image::warn_of_dead_seeds;
 pub use k3s_file_fault::K3sFileFault;
 pub use observed::{
     AddressSeen, AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts,
@@ -140,6 +142,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.splice(0..0, stalled);
     plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::named(seen));
+    redundant::record_redundancy(seen, &mut plan);
     keep_node_name(seen, &mut plan);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();

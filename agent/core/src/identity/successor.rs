@@ -100,6 +100,11 @@ pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secre
     with_age(token, random)
 }
 
+/// Whether the next change drops an age, so that the backups of that age no longer open.
+pub fn is_full(token: &Secret) -> bool {
+    token.expose().len() + DIGITS + 1 > LONGEST
+}
+
 fn with_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let (older, first) = parts(token);
     let room = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
@@ -165,6 +170,7 @@ mod tests {
             assert!(token::parse(now.expose()).is_ok(), "year {year}");
             assert_eq!(first(&now), one);
             assert!(is_older(&last, &now), "year {year}");
+            assert_eq!(is_full(&last), ages(&now).len() == ages(&last).len(), "year {year}");
         }
         assert_eq!(next(&secret(&"x".repeat(LONGEST)), [1; 32]), None);
     }

@@ -2,4 +2,4 @@
 
 mod record;
 
-pub use record::{Data, Fold, Record, RecoveryStep, Remembered};
+pub use record::{Data, Fold, Lineage, Record, RecoveryStep, Redundant, Remembered};

@@ -95,6 +95,21 @@ pub struct Remembered {
     pub voter: bool,
 }
 
+/// A cluster between two recoveries. Within it, no acknowledged write is lost.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Lineage {
+    pub cluster: ClusterId,
+    /// The number of the last recovery; 0 for none.
+    pub recovery: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Redundant {
+    /// The number of the data, as in [`Record::discarded`].
+    pub number: u64,
+    pub lineage: Lineage,
+}
+
 /// The ledger's content, except for the key.
 ///
 /// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it is
@@ -151,6 +166,9 @@ pub struct Record {
     /// not try again for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gave_up: Option<u64>,
+    /// The last data that was moved aside while other servers held the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redundant: Option<Redundant>,
     /// etcd's voters, as this server last saw them listed. They cannot be fetched without a quorum.
     #[serde(default)]
     pub voters: BTreeMap<String, IpAddr>,
@@ -243,6 +261,11 @@ impl Record {
     /// The number of the next directory for discarded data.
     pub fn next_discarded(&self) -> u64 {
         self.discarded.saturating_add(1)
+    }
+
+    pub fn lineage(&self) -> Option<Lineage> {
+        let cluster = self.certificate.as_ref()?.cluster_id.clone();
+        Some(Lineage { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
     }
 
     /// Opens the era after an annulled one. No vote carries over.

@@ -468,7 +468,7 @@ pub const ROWS: &[Row] = &[
         "disk.discarded",
         check(Discarded),
         Muster,
-        "data that Muster moved aside is kept until a person removes it; reported if it is more than 1 GiB, and more than the database in use",
+        "data that Muster moved aside waits for a person if it may be the only copy; reported if it is more than 1 GiB, and more than the database in use",
     ),
     wished(
         "time.sync",

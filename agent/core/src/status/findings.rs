@@ -142,6 +142,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::StateFileUnreadable,
         Rule::K3sUpgradeHalted,
         Rule::K3sImagesMissing,
+        Rule::SeedsGone,
         Rule::PauseIgnored,
         Rule::WorkloadDown,
     ];

@@ -47,7 +47,10 @@ pub fn status(
         },
         phase: plan.phase,
         since_seconds: seconds(timeline.since(seen.now)),
-        host: paused.chain(crate::decide::warnings::of_machine(seen)).collect(),
+        host: paused
+            .chain(crate::decide::warnings::of_machine(seen))
+            .chain(crate::decide::warn_of_dead_seeds(seen, settings))
+            .collect(),
         pause,
         history: Vec::new(),
         certificate: record.certificate.clone(),

@@ -160,6 +160,21 @@ fn of_too_many_silent_nodes_the_first_are_forgotten_but_no_server_that_voted() {
     assert_eq!(kept, [true, false, false, true]);
 }
 
+#[test]
+fn the_voters_of_past_years_are_forgotten_too() {
+    let mut knowledge = knowledge();
+    let id = |n: usize| NodeId::from_digest(&[&n.to_be_bytes()[..], &[0; 24]].concat());
+    for n in 0..MAX_SILENT + 10 {
+        let voter = Claim { role: Role::Server, voter: Some(true), ..claim(&id(n), 1, 1) };
+        let peer = KnownPeer { claim: Some(Arc::new(voter)), live: true, ..KnownPeer::default() };
+        knowledge.entries.insert(id(n), peer);
+        knowledge.set_live(&HashSet::new(), &BTreeMap::new());
+    }
+
+    assert_eq!(knowledge.entries.len(), MAX_SILENT);
+    assert!(!knowledge.entries.contains_key(&id(9)) && knowledge.entries.contains_key(&id(10)));
+}
+
 proptest! {
     #[test]
     fn signed_nonsense_does_not_panic(key in "[cpx]", text in ".{0,200}") {

@@ -131,6 +131,12 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     eprintln!("The token is changed. Your token files still have the old one.");
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    if successor::is_full(&new) {
+        eprintln!(
+            "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",
+            successor::ages(&new).len().saturating_sub(3)
+        );
+    }
     let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
     let changed =
         has_passwords && passwords::follow(&server, &settings, args.wait || io::stderr().is_terminal())?;

@@ -57,10 +57,10 @@ async fn attempt(
     fs::write_atomic(candidate, &bytes, 0o755)?;
     drop(bytes);
     let status = status_path(&settings.run_dir);
-    let had_peers = hears_peers(&read(&status));
+    let installed = read(&status);
     fs::remove(&status)?;
     let mut child = start(candidate)?;
-    let mut trial = MusterTrial::new(clock::since_boot(), had_peers);
+    let mut trial = MusterTrial::new(clock::since_boot(), trial_status(&installed));
     let result = loop {
         alive();
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -71,13 +71,7 @@ async fn attempt(
             Some(exit) => bail!("it ended with {exit}"),
             None => {}
         }
-        let status = TrialStatus {
-            serves: status["phase"] == Phase::Serving.word(),
-            hears_peers: hears_peers(&status),
-            written_unix: status["written_unix"].as_i64(),
-            rule: status["why"][0]["rule"].as_str(),
-        };
-        if let Some(verdict) = trial.observe(clock::since_boot(), status) {
+        if let Some(verdict) = trial.observe(clock::since_boot(), trial_status(&status)) {
             break verdict.map_err(anyhow::Error::msg);
         }
     };
@@ -90,8 +84,15 @@ fn read(status: &Path) -> Value {
     fs::known_json(status).assume_absent("the program then counts as not serving").unwrap_or_default()
 }
 
-fn hears_peers(status: &Value) -> bool {
-    status["peers"].as_array().into_iter().flatten().any(|peer| peer["live"] == true)
+fn trial_status(status: &Value) -> TrialStatus<'_> {
+    let is_in = |phase: Phase| status["phase"] == phase.word();
+    TrialStatus {
+        serves: is_in(Phase::Serving),
+        joins: status["certificate"].is_object() && (is_in(Phase::Joining) || is_in(Phase::Preparing)),
+        hears_peers: status["peers"].as_array().into_iter().flatten().any(|peer| peer["live"] == true),
+        written_unix: status["written_unix"].as_i64(),
+        rule: status["why"][0]["rule"].as_str(),
+    }
 }
 
 #[expect(

@@ -175,8 +175,9 @@ impl DiskSensor {
     }
 
     fn check(mut self) -> Examined {
-        let booted = clock::wall_seconds().saturating_sub_unsigned(clock::since_boot().as_secs());
-        match unpacked::remove_unused(&self.data_dir, Path::new("/proc"), booted) {
+        let settle_time = clock::since_boot().min(unpacked::SETTLE_TIME);
+        let settled = clock::wall_seconds().saturating_sub_unsigned(settle_time.as_secs());
+        match unpacked::remove_unused(&self.data_dir, Path::new("/proc"), settled) {
             Ok(removed) if removed.is_empty() => {}
             Ok(removed) => tracing::info!(?removed, "programs of old releases of k3s were deleted"),
             Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted"),

@@ -279,6 +279,15 @@ impl K3s {
         self.fetch.release(self.installed(), &self.settings.sources)
     }
 
+    /// That release, if the cluster has moved to it by a command, or past the one in this machine's configuration.
+    pub(super) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
+        let release = self.release()?;
+        let was_requested = requested(record, peers).is_some_and(|request| request.release == release);
+        let is_newer =
+            self.settings.version_named && Release::parse(release) > Release::parse(&self.settings.version);
+        (was_requested || is_newer).then(|| release.to_owned())
+    }
+
     /// Begins to fetch that release.
     pub(super) fn fetch(&mut self) {
         // Keep the running release when another one replaces it.

@@ -140,15 +140,19 @@ impl K3s {
         Ok(done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await]))
     }
 
-    /// Brings the images of the next release, if this machine takes its images from an archive.
+    /// Brings the images of the next release or of the cluster's, if this machine takes its images from an archive.
     pub(crate) fn stage_images(&mut self, now: Duration) {
         let lacks = self.images.lacks().map(str::to_owned);
-        let Some((release, runs)) = lacks.as_deref().zip(self.running.runs.as_deref()) else { return };
+        let Some(release) = lacks.as_deref() else { return };
+        let runs = self.running.runs.as_deref().unwrap_or(release);
         // Both would write the staged binary.
         if self.fetch.is_busy() {
             return;
         }
         let is_installed = self.installed() == Some(release);
+        if self.images.catches_up && !is_installed {
+            return;
+        }
         let binary =
             if is_installed { self.paths.binary.clone() } else { kept::path(&self.paths.binary, release) };
         self.images.begin(now, self.fetch.settings_for(&self.settings, release), &self.paths, binary, runs);

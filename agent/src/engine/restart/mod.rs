@@ -38,10 +38,18 @@ impl Real {
         let reboot = self.reboot_ordered || reboots != Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
         let release = self.k3s.running.clone();
         let next = upcoming(&release, record, peers);
+        let upgraded_to = self.k3s.upgraded_to(record, peers);
         let mut settings = self.k3s.last_good.read();
         settings.runs_failed |= self.k3s.revisions.keeper.runs_failed;
         RestartSeen {
-            images: self.k3s.images.observe(now, &self.k3s.paths, release.runs.as_deref(), next),
+            images: self.k3s.images.observe(
+                now,
+                &self.k3s.paths,
+                release.runs.as_deref(),
+                next,
+                upgraded_to.as_deref(),
+            ),
+            fetches_images: self.k3s.images.is_in_first_attempt(),
             unfit: release.next.as_deref().and_then(|next| self.host.unfit_for(next)),
             leaf_ends: self.k3s.leaf_ends(),
             restarted: self.k3s.restarted,

@@ -14,8 +14,8 @@ use crate::config::Settings;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::gossip::past::{self, Raw};
 use crate::gossip::{GossipKeys, PeerView, Role};
-use crate::identity::GroupToken;
 use crate::identity::keys::KeyRing;
+use crate::identity::{GroupToken, successor};
 use crate::ledger::Record;
 use crate::types::{ClusterId, Secret, chain};
 
@@ -28,7 +28,7 @@ const MAX_KEYS: usize = 64;
 pub(crate) struct StoredKeys {
     /// The cluster that the keys belong to.
     cluster: ClusterId,
-    /// Keys with which this machine has received gossip.
+    /// Keys with which this machine has received gossip, until they are retired.
     #[serde(default)]
     used: BTreeSet<String>,
     /// Keys that the cluster no longer uses.
@@ -53,7 +53,9 @@ pub(crate) struct OldTokens {
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
-
+    /// The keys of the tokens that the current one carries, which are never forgotten. One is the first token's:
+    /// unlike its successors, that token could create a cluster.
+    carried: BTreeSet<String>,
     memory: Option<StoredKeys>,
     written: bool,
     /// Whether gossip still has an older key ring.
@@ -66,7 +68,11 @@ impl OldTokens {
             state_dir: settings.state_dir.clone(),
             name: settings.cluster.clone(),
             keys: settings.token.cluster().map(|_| gossip_keys(settings)),
-
+            carried: settings
+                .token
+                .cluster()
+                .map(|token| carried_keys(&settings.cluster, token))
+                .unwrap_or_default(),
             ..Self::default()
         }
     }
@@ -74,10 +80,11 @@ impl OldTokens {
     /// Sends with this token from now on, and accepts the other one, too.
     pub(crate) fn switch_to(&mut self, token: Secret, other: Option<&Secret>) {
         let Some(keys) = &mut self.keys else { return };
-        let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token), other);
+        let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token.clone()), other);
         let open: Vec<Raw> = ring.iter().skip(1).map(|key| *key.expose()).collect();
         if (&keys.seal, &keys.open) != (ring.sealing().expose(), &open) {
             (keys.seal, keys.open, self.turned) = (*ring.sealing().expose(), open, true);
+            self.carried = carried_keys(&self.name, &token);
         }
     }
 
@@ -97,10 +104,13 @@ impl OldTokens {
         }
         if retires {
             memory.retired.extend(memory.used.difference(&ring).cloned());
+            memory.used.clone_from(&ring);
         }
         memory.retired.retain(|key| !ring.contains(key));
-        while memory.retired.len() > MAX_KEYS {
-            memory.retired.pop_last();
+        while memory.retired.len() > MAX_KEYS
+            && let Some(key) = memory.retired.difference(&self.carried).last().cloned()
+        {
+            memory.retired.remove(&key);
         }
         if memory != before || !self.written {
             // The next tick retries. The ledger reports what is wrong with the disk.
@@ -136,6 +146,12 @@ impl OldTokens {
         keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))
             .collect()
     }
+}
+
+fn carried_keys(cluster: &str, token: &Secret) -> BTreeSet<String> {
+    let key_of =
+        |age| hex::encode(KeyRing::gossip(cluster, &GroupToken::Cluster(age), None).sealing().expose());
+    successor::ages(token).into_iter().map(key_of).collect()
 }
 
 fn raw(digits: &str) -> Option<Raw> {
@@ -189,10 +205,7 @@ mod tests {
             state_dir: state.to_owned(),
             name: "lab".to_owned(),
             keys: Some(GossipKeys { seal, open: open.to_vec(), retired: Vec::new() }),
-
-            memory: None,
-            written: false,
-            turned: false,
+            ..OldTokens::default()
         }
     }
 
@@ -229,6 +242,31 @@ mod tests {
         let mut newcomer = begin(new_disk.path(), NEW, &[]);
         assert_eq!(retired(newcomer.update(&record(3), &view(&[peer_claim]), false)), Some(vec![OLD]));
         assert_eq!(newcomer.sealed_keys(Role::Server), last.sealed_keys(Role::Server));
+    }
+
+    #[test]
+    fn the_first_token_stays_retired_through_ten_years_of_monthly_changes() {
+        let key_of = |token: &Secret| {
+            *KeyRing::gossip("lab", &GroupToken::Cluster(token.clone()), None).sealing().expose()
+        };
+        // Of too many keys, the highest is forgotten first.
+        let candidates = (0..50).map(|n| Secret::new(format!("correct-horse-battery-staple-{n}")));
+        let first = candidates.max_by_key(key_of).unwrap();
+        let state = tempfile::tempdir().unwrap();
+        let mut tokens = begin(state.path(), key_of(&first), &[]);
+        tokens.update(&record(1), &PeerView::default(), true);
+
+        let mut token = first.clone();
+        for month in 1..=120 {
+            let last = key_of(&token);
+            token = successor::next(&token, [month; 32]).unwrap();
+            tokens.switch_to(token.clone(), None);
+
+            let retired = retired(tokens.update(&record(1), &PeerView::default(), true)).unwrap();
+            assert!(retired.contains(&key_of(&first)) && retired.contains(&last), "month {month}");
+        }
+        let stored = tokens.memory.unwrap();
+        assert_eq!((stored.used.len(), stored.retired.len()), (1, MAX_KEYS));
     }
 
     #[test]

@@ -19,28 +19,34 @@ use crate::types::Why;
 
 /// The time between two attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// The same for the cluster's present release. The operator's own archive may well be the right one.
+const CATCH_UP_RETRY_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) struct Images {
     job: Job<anyhow::Result<()>>,
     wake: Arc<Notify>,
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
+    /// Whether the cluster runs that release already.
+    pub(crate) catches_up: bool,
     /// When the last attempt failed, and why.
     failed: Option<(Duration, anyhow::Error)>,
 }
 
 impl Images {
     pub(crate) fn new(wake: Arc<Notify>) -> Self {
-        Self { job: Job::default(), wake, lacks: None, failed: None }
+        Self { job: Job::default(), wake, lacks: None, catches_up: false, failed: None }
     }
 
-    /// The newest release whose images are here; `None` on a machine without an archive.
+    /// The newest release whose images are here; `None` on a machine without an archive. `upgraded_to` is
+    /// the cluster's release, if this machine's image may have the archive of an older one.
     pub(crate) fn observe(
         &mut self,
         now: Duration,
         paths: &Paths,
         runs: Option<&str>,
         next: Option<&str>,
+        upgraded_to: Option<&str>,
     ) -> Option<String> {
         if let Some(result) = self.job.poll() {
             self.failed = result.err().map(|cause| (now, cause));
@@ -50,7 +56,8 @@ impl Images {
         let needs = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
         let has =
             |release| names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of(name, release)));
-        let lacks = next.filter(|next| needs && !has(next));
+        let lacks = next.or(upgraded_to).filter(|release| needs && !has(release));
+        self.catches_up = next.is_none();
         if lacks != self.lacks.as_deref() {
             (self.lacks, self.failed) = (lacks.map(str::to_owned), None);
         }
@@ -59,6 +66,10 @@ impl Images {
 
     pub(crate) fn lacks(&self) -> Option<&str> {
         self.lacks.as_deref()
+    }
+
+    pub(crate) fn is_in_first_attempt(&self) -> bool {
+        self.lacks.is_some() && self.failed.is_none()
     }
 
     /// Starts an attempt, unless one runs or has just failed. The release's binary is staged at `binary`
@@ -71,7 +82,8 @@ impl Images {
         binary: PathBuf,
         runs: &str,
     ) {
-        if self.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < RETRY_AFTER) {
+        let delay = if self.catches_up { CATCH_UP_RETRY_AFTER } else { RETRY_AFTER };
+        if self.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < delay) {
             return;
         }
         let (lock, data_dir, runs) =
@@ -91,7 +103,13 @@ impl Images {
 
     pub(crate) fn why(&self) -> Option<Why> {
         let (release, (_, cause)) = self.lacks.as_ref().zip(self.failed.as_ref())?;
-        Some(Fault::ImagesMissing { release: release.clone(), cause: format!("{cause:#}") }.why())
+        let release = release.clone();
+        let cause = format!("{cause:#}");
+        let fault = match self.catches_up {
+            true => Fault::ImagesMayBeOld { release, cause },
+            false => Fault::ImagesMissing { release, cause },
+        };
+        Some(fault.why())
     }
 }
 
@@ -104,7 +122,8 @@ mod tests {
     fn an_upgrade_waits_while_the_archives_cannot_be_listed() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
-        let here = || Images::new(Arc::default()).observe(Duration::ZERO, &paths, Some("old"), Some("new"));
+        let here =
+            || Images::new(Arc::default()).observe(Duration::ZERO, &paths, Some("old"), Some("new"), None);
         assert_eq!(here(), None);
         fs::create_directory(&paths.data_dir.join("agent"), 0o700).unwrap();
         fs::write_atomic(&paths.data_dir.join("agent/images"), b"", 0o600).unwrap();

@@ -18,6 +18,8 @@ use crate::types::{Known, chain};
 /// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
 const GOING: &str = "muster-removed-";
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(120);
+/// After this time, or after a boot, no trial or rollback needs an older directory.
+pub const SETTLE_TIME: Duration = Duration::from_secs(86_400);
 
 /// Lets a machine's first k3s unpack itself while the machine waits for its turn. k3s does that under a lock
 /// before any of its commands, and at its start if this has failed.
@@ -37,14 +39,14 @@ pub async fn unpack_first(paths: Paths) {
 }
 
 /// Deletes the unused directories, and returns their names. It keeps the current one, the previous one, and
-/// any from which a process runs. It deletes only if the machine has booted since k3s last changed.
-pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Result<Vec<String>, FsError> {
+/// any from which a process runs. It deletes only if k3s last changed before `settled_unix`.
+pub fn remove_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Result<Vec<String>, FsError> {
     let data = data_dir.join("data");
     let Known::Yes(names) = fs::known_names(&data) else { return Ok(Vec::new()) };
     for name in names.iter().filter(|name| name.starts_with(GOING)) {
         fs::remove_tree(&data.join(name))?;
     }
-    let Some(needed) = needed(&data, processes, booted_unix) else { return Ok(Vec::new()) };
+    let Some(needed) = needed(&data, processes, settled_unix) else { return Ok(Vec::new()) };
     let is_release = |name: &&String| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     let unused: Vec<String> = names
         .iter()
@@ -60,11 +62,11 @@ pub fn remove_unused(data_dir: &Path, processes: &Path, booted_unix: i64) -> Res
     Ok(unused)
 }
 
-/// The names of the needed directories. `None` if that is unknown, or if k3s has changed since the boot.
+/// The names of the needed directories. `None` if that is unknown, or if k3s has changed too recently.
 #[expect(clippy::disallowed_methods, reason = "every failed read makes the answer unknown")]
-fn needed(data: &Path, processes: &Path, booted_unix: i64) -> Option<BTreeSet<OsString>> {
+fn needed(data: &Path, processes: &Path, settled_unix: i64) -> Option<BTreeSet<OsString>> {
     let current = data.join("current");
-    if std::fs::symlink_metadata(&current).ok()?.mtime() >= booted_unix {
+    if std::fs::symlink_metadata(&current).ok()?.mtime() >= settled_unix {
         return None;
     }
     let mut needed = BTreeSet::from([std::fs::read_link(&current).ok()?.file_name()?.to_owned()]);
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nothing_needs_goes_and_only_after_a_boot() {
+    fn only_what_nothing_needs_goes_and_only_once_k3s_has_settled() {
         let root = tempfile::tempdir().unwrap();
         let (data, processes) = (root.path().join("k3s/data"), root.path().join("proc"));
         let name = |n: u8| format!("{n}").repeat(64);
@@ -119,7 +121,7 @@ mod tests {
         symlink(data.join(name(5)), data.join("current")).unwrap();
         symlink(data.join(name(4)), data.join("previous")).unwrap();
         let later = std::fs::symlink_metadata(data.join("current")).unwrap().mtime() + 1;
-        let remove = |booted| remove_unused(&root.path().join("k3s"), &processes, booted).unwrap();
+        let remove = |settled| remove_unused(&root.path().join("k3s"), &processes, settled).unwrap();
         let runs = |pid: u32, program: PathBuf| {
             fs::create_directory(&processes.join(pid.to_string()), 0o755).unwrap();
             symlink(program, processes.join(pid.to_string()).join("exe")).unwrap();
@@ -128,7 +130,7 @@ mod tests {
         assert_eq!(remove(later), Vec::<String>::new(), "k3s does not run, and may start from any");
         runs(8, data.join(name(5)).join("bin/k3s"));
         runs(9, data.join(name(2)).join("bin/containerd-shim-runc-v2"));
-        assert_eq!(remove(later - 1), Vec::<String>::new(), "k3s has changed since the boot");
+        assert_eq!(remove(later - 1), Vec::<String>::new(), "k3s has changed too recently");
         assert_eq!(remove(later), [name(1), name(3)]);
         let mut left = fs::known_names(&data).yes().unwrap().clone();
         left.sort();

@@ -10,6 +10,8 @@ const DEADLINE: Duration = Duration::from_secs(180);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrialStatus<'a> {
     pub serves: bool,
+    /// Whether it knows the cluster, and is on its way into it.
+    pub joins: bool,
     pub hears_peers: bool,
     /// When it was written, in seconds since 1970.
     pub written_unix: Option<i64>,
@@ -22,18 +24,26 @@ pub struct MusterTrial {
     began: Duration,
     /// Whether the installed program heard any peer.
     had_peers: bool,
+    /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
+    was_joining: bool,
     /// With the time of the status that first showed it.
     serves_since: Option<(Duration, Option<i64>)>,
 }
 
 impl MusterTrial {
-    pub fn new(now: Duration, had_peers: bool) -> Self {
-        Self { began: now, had_peers, serves_since: None }
+    pub fn new(now: Duration, installed: TrialStatus<'_>) -> Self {
+        Self {
+            began: now,
+            had_peers: installed.hears_peers,
+            was_joining: installed.joins,
+            serves_since: None,
+        }
     }
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
     pub fn observe(&mut self, now: Duration, status: TrialStatus<'_>) -> Option<Result<(), String>> {
-        let serves = status.serves && (status.hears_peers || !self.had_peers);
+        let works = status.serves || status.joins && self.was_joining;
+        let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // A program that hangs leaves its last status behind.
         let has_soaked =
@@ -53,16 +63,27 @@ mod tests {
 
     /// The second of the verdict, and whether the program passed.
     fn verdict(status: impl Fn(i64) -> TrialStatus<'static>) -> Option<(i64, bool)> {
-        let mut trial = MusterTrial::new(Duration::ZERO, true);
+        let mut trial = MusterTrial::new(Duration::ZERO, status(-1));
         (0..999).find_map(|at| Some((at, trial.observe(Duration::from_secs(at as u64), status(at))?.is_ok())))
     }
 
     #[test]
     fn a_program_passes_only_if_it_keeps_serving_with_its_peers() {
-        let well = |at| TrialStatus { serves: true, hears_peers: true, written_unix: Some(at), rule: None };
+        let well = |at| TrialStatus {
+            serves: true,
+            joins: false,
+            hears_peers: true,
+            written_unix: Some(at),
+            rule: None,
+        };
         assert_eq!(verdict(well), Some((20, true)));
         assert_eq!(verdict(|at| TrialStatus { serves: at != 10, ..well(at) }), Some((31, true)));
-        assert_eq!(verdict(|at| TrialStatus { hears_peers: false, ..well(at) }), Some((180, false)));
+        assert_eq!(verdict(|at| TrialStatus { hears_peers: at < 0, ..well(at) }), Some((180, false)));
         assert_eq!(verdict(|_| well(0)), Some((180, false)), "it hangs");
+        assert_eq!(verdict(|at| TrialStatus { serves: false, joins: true, ..well(at) }), Some((20, true)));
+        assert_eq!(
+            verdict(|at| TrialStatus { serves: false, joins: at >= 0, ..well(at) }),
+            Some((180, false))
+        );
     }
 }

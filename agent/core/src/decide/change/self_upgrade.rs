@@ -7,9 +7,10 @@ use std::time::Duration;
 use super::due::{Due, Patience, outside_its_slot};
 use crate::decide::admission::Operation;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, Plan};
+use crate::decide::pause;
+use crate::decide::plan::{Act, Plan, WAITING_TICK, acts};
 use crate::gossip::{Claim, Role};
-use crate::types::{MusterProgress, MusterRelease, MusterStage, Rule, Why};
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase, Rule, Why};
 
 /// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
 const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);
@@ -60,6 +61,35 @@ pub(in crate::decide) fn fetches_muster(seen: &Observed, role: Role, plan: &mut 
     plan.why.extend(own.and_then(report));
     plan.why
         .extend((role == Role::Agent && wanted.is_none()).then(|| waits_for_silent_server(seen)).flatten());
+}
+
+/// The next step of a machine that has not joined yet, towards the Muster that all servers run. Its own may be
+/// years older, and not know the cluster's settings. A failure ends the attempt, unless it `must_upgrade`.
+pub(in crate::decide) fn upgrade_newcomer(seen: &Observed, must_upgrade: bool) -> Option<Plan> {
+    let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
+    if pause::holds(seen).is_some() || waits_for_others(seen, Role::Agent, release).is_some() {
+        return None;
+    }
+
+    let fetch = Act::FetchMuster {
+        release: Box::new(release.clone()),
+        from: seen.other_servers().map(|claim| claim.address).collect(),
+    };
+    let own = seen.heal.restart.muster.as_ref();
+    let act = match own {
+        None => fetch,
+        Some(own) if own.stage == MusterStage::Trial || own.release > *release => return None,
+        Some(own) if own.release < *release || own.stage == MusterStage::Fetching && must_upgrade => fetch,
+        Some(own) if own.stage == MusterStage::Ready => Act::TryMuster,
+        Some(_) => return None,
+    };
+
+    let detail = format!("the cluster runs Muster {}", release.version);
+    let why =
+        Why::new(Rule::MusterUpgrade, detail, "this machine fetches it from the servers, and then joins");
+    let mut plan = acts(Phase::Joining, why, [act], WAITING_TICK);
+    plan.why.extend(own.and_then(report));
+    Some(plan)
 }
 
 /// No server reports a wait once all that are live have finished.

@@ -253,6 +253,8 @@ pub struct RestartSeen {
     /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
     /// them.
     pub images: Option<String>,
+    /// Whether the first attempt to fetch a missing archive has not ended yet.
+    pub fetches_images: bool,
     pub keys: crate::decide::change::KeysSeen,
     pub muster: Option<MusterProgress>,
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod give_up;
 mod joining;
+pub(super) mod old_image;
 pub(super) mod removed;
 pub(super) mod roles;
 pub(super) mod server;
@@ -112,10 +113,16 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
+    if let Some(plan) = old_image::fetch_muster(seen) {
+        return plan;
+    }
     if let Some(why) = adoption::holds_members(seen).or_else(|| super::change::revision::lacks(seen)) {
         return waits(Phase::Joining, why, WAITING_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
+        return plan;
+    }
+    if let Some(plan) = old_image::wait_for_images(seen) {
         return plan;
     }
     match roles::choose(seen, settings, certificate) {

@@ -166,6 +166,10 @@ rules! {
             "this machine takes k3s's images from an archive, and no source has the archive of the next release"
             | "tries all sources again. No server starts that release meanwhile"
             | "put the archive next to the release's binary, and list it in the checksum file there";
+        K3sImagesOld "k3s-images-old" Either:
+            "the cluster was upgraded, this machine's archive of images names no release or an older one, and no source has the new archive"
+            | "joins anyway, and tries all sources again every 10 minutes"
+            | "put the archive next to the release's binary. If this machine's archive is the right one, add the release to its file name";
         MachineUnwell "machine-unwell" Either:
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
@@ -1366,6 +1370,10 @@ rules! {
             "`/etc/systemd/system/muster.service` is from another version of Muster"
             | "keeps running"
             | "`muster up`. If a package brought its own unit: delete this one, and restart `muster`";
+        SeedsGone "seeds-gone" Either:
+            "no machine has had the address of a listed founder or seed for an hour, and no other discovery is set. A new machine with this configuration cannot find the cluster"
+            | "keeps running: members remember each other"
+            | "add a current server or a DNS name to `seeds`, in your image or user-data and with `muster config set`";
         DiscardedData "discarded-data" Either:
             "data that was moved aside takes more than 1 GiB, and more than the database in use"
             | "keeps running"

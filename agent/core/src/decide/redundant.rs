@@ -1,0 +1,107 @@
+//! Which of the data that was moved aside may be deleted without a person.
+//!
+//! **Only data that other servers held when it was moved, and only while the same cluster serves without a
+//! recovery in between.** Everything else may be the only copy.
+
+use super::admission::{Operation, admit_now};
+use super::observed::Observed;
+use super::plan::{Act, Plan, RepairCause};
+use crate::ledger::{Data, Lineage, Record, Redundant};
+use crate::types::Rule;
+
+/// These rules give data up only if the other servers keep their quorum, or if this one never served.
+const OTHERS_HOLD_IT: [Rule; 5] =
+    [Rule::DataDamaged, Rule::ServerUseless, Rule::ServerStartFailed, Rule::ServersFull, Rule::Leaving];
+
+/// Adds the fact to the write that gives the data up.
+pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
+    let is_discarding = |record: &Record| matches!(record.data, Data::Discarding { .. });
+    let Some(next) = plan.commit.as_mut().filter(|next| is_discarding(next)) else { return };
+    if is_discarding(&seen.record) {
+        return;
+    }
+
+    // The other side of a split does not list this server either. A tombstone comes from its own side.
+    let was_removed = seen.has_tombstone() && plan.why.iter().any(|why| why.rule == Rule::Rejoining);
+    let others_hold_it = was_removed || plan.why.iter().any(|why| why.is_any(&OTHERS_HOLD_IT));
+    let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.strangers.is_empty();
+    let another_serves = seen.other_servers().any(|other| other.serves());
+
+    if others_hold_it && another_serves && !is_disputed {
+        let number = seen.record.next_discarded();
+        next.redundant = seen.record.lineage().map(|lineage| Redundant { number, lineage });
+    }
+}
+
+/// The lineage that also holds what this step moves aside.
+pub fn find_holder(act: &Act, record: &Record) -> Option<Lineage> {
+    match act {
+        Act::Discard { number } => {
+            record.redundant.as_ref().filter(|data| data.number == *number).map(|data| data.lineage.clone())
+        }
+        // It moves only files that can be made again.
+        Act::Repair { cause: RepairCause::DamagedFiles, .. } => record.lineage(),
+        _ => None,
+    }
+}
+
+/// The lineage whose redundant data may be deleted now.
+pub fn find_deletable(seen: &Observed) -> Option<Lineage> {
+    let Data::Member { role, .. } = seen.record.data else { return None };
+    if !seen.is_ready(role) || seen.k3s.damage.only_reports || admit_now(seen, Operation::Heal).is_err() {
+        return None;
+    }
+    seen.record.lineage()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::heal::tests::healer;
+    use crate::decide::plan::discards;
+    use crate::decide::tests::{heal_of, hears, pause, record, server, settings, view};
+    use crate::types::Known;
+
+    fn serving() -> Observed {
+        let ours = settings(&[]);
+        let (mut seen, born) = healer(&ours);
+        hears(&mut seen, server(2, &born, &ours), &ours);
+        seen
+    }
+
+    fn is_redundant(rule: Rule, change: fn(&mut Observed)) -> bool {
+        let mut seen = serving();
+        change(&mut seen);
+        let mut plan = discards(&seen.record, rule, String::new(), "");
+        record_redundancy(&seen, &mut plan);
+
+        let next = plan.commit.unwrap();
+        assert_eq!(find_holder(&Act::Discard { number: 2 }, &next), None, "later data is judged again");
+        find_holder(&Act::Discard { number: 1 }, &next).is_some()
+    }
+
+    #[test]
+    fn data_that_may_be_the_only_copy_is_not_redundant() {
+        assert!(is_redundant(Rule::DataDamaged, |_| ()));
+        assert!(is_redundant(Rule::Rejoining, |seen| heal_of(seen).own.tombstone = Known::Yes(())));
+
+        for rule in [Rule::Rejoining, Rule::Folding, Rule::RecoveryHeard, Rule::Discarding] {
+            assert!(!is_redundant(rule, |_| ()), "{rule:?}");
+        }
+        assert!(!is_redundant(Rule::Leaving, |seen| view(seen).peers.clear()));
+        assert!(!is_redundant(Rule::Leaving, |seen| record(seen).kept_against = Some(1)));
+    }
+
+    #[test]
+    fn nothing_is_deleted_in_an_outage_or_a_pause() {
+        assert!(find_deletable(&serving()).is_some());
+
+        let mut down = serving();
+        down.k3s.voter = Known::Yes(false);
+        assert_eq!(find_deletable(&down), None);
+
+        let mut paused = serving();
+        heal_of(&mut paused).pause = pause();
+        assert_eq!(find_deletable(&paused), None);
+    }
+}
