@@ -35,7 +35,7 @@ pub const DISPUTES: &[&str] = &[
 #[derive(Debug, Default)]
 pub struct Recovers {
     /// The keys behind the identities, in their order.
-    signers: Vec<Option<Signer>>,
+    pub signers: Vec<Option<Signer>>,
     /// By etcd member: how many writes of clients its log holds.
     logs: BTreeMap<u64, u64>,
     /// Clusters with a quorum, and since when they have had it.

@@ -55,6 +55,7 @@ mod tests;
 mod token;
 mod workers;
 mod world;
+mod years;
 
 use std::process::ExitCode;
 
@@ -147,6 +148,12 @@ struct Cli {
     /// One checksum of the histories of each kind instead: two builds that behave alike print the same.
     #[arg(long, conflicts_with_all = ["healing", "recovery", "restoring", "lying", "listed", "decision"])]
     checksum: bool,
+    /// So many years of one cluster instead, with a token change every month and three upgrades a year.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=10))]
+    years: Option<u8>,
+    /// With --years: how many machines come and go.
+    #[arg(long, requires = "years", default_value_t = 10_000, value_parser = clap::value_parser!(u16).range(1..=60_000))]
+    machines: u16,
     /// Gossip of large groups instead: convergence, bytes, detection and processor time, with the agent's own gossip.
     #[arg(long)]
     large: bool,
@@ -214,6 +221,9 @@ fn main() -> ExitCode {
     }
     if let Some(seed) = cli.replay {
         return replay(seed, &cli);
+    }
+    if let Some(years) = cli.years {
+        return years::run(cli.seed, years.into(), cli.machines.into());
     }
     if cli.large && !cli.workers.is_empty() {
         return workers::bench(&cli.workers, cli.output == Output::Json);

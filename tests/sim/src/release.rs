@@ -1,6 +1,7 @@
 //! Histories of upgrades: a serving cluster is given another release of k3s while machines fail. The
 //! invariants are checked at every start of k3s.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use muster_core::config::Settings;
@@ -19,17 +20,21 @@ use crate::machine::Data;
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
-/// The releases in order. The second has a different etcd from the first, and the last has a [`Flaw`].
-const RELEASES: [&str; 3] = ["v1.36.4+k3s1", "v1.37.1+k3s1", "v1.37.2+k3s1"];
-const OLD: &str = RELEASES[0];
-const NEW: &str = RELEASES[1];
-const BAD: &str = RELEASES[2];
+/// The releases in order. The second has a different etcd from the first, and the third has a [`Flaw`].
+/// The rest are those of ten more years.
+static RELEASES: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let later = (38..68).map(|minor| &*format!("v1.{minor}.1+k3s1").leak());
+    [OLD, NEW, BAD].into_iter().chain(later).collect()
+});
+const OLD: &str = "v1.36.4+k3s1";
+const NEW: &str = "v1.37.1+k3s1";
+const BAD: &str = "v1.37.2+k3s1";
 /// The ready time of a release that never becomes ready.
 const NEVER: Duration = Duration::from_secs(1 << 40);
 /// How long an upgrade may take after all faults are fixed.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// The defect of the last release.
+/// The defect of the third release.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Flaw {
     #[default]
@@ -92,6 +97,11 @@ impl Releases {
             self.machines.resize(at + 1, new);
         }
         &mut self.machines[at]
+    }
+
+    /// Gives a machine the k3s of the first day's image.
+    pub fn reimage(&mut self, number: u8) {
+        *self.of(number) = Self::default().of(1).clone();
     }
 
     /// The release that a machine reports as running.

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::large;
 
-const SERVERS: usize = 3;
-const MEMBERS: usize = SERVERS + SPARES;
+pub const SERVERS: usize = 3;
+pub const MEMBERS: usize = SERVERS + SPARES;
 /// How long all nodes may take to find each other.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a group settles before it is measured, and how long it is measured.
@@ -54,10 +54,16 @@ pub fn bench(numbers: &[usize], as_json: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-async fn start(n: usize, network: &MemoryNetwork, founder: &large::Named) -> anyhow::Result<Gossip> {
+/// Starts machine `n`. Its `rank` makes it a server, a spare or a worker.
+pub async fn start(
+    n: usize,
+    rank: usize,
+    network: &MemoryNetwork,
+    founder: &large::Named,
+) -> anyhow::Result<Gossip> {
     let config = large::config(n, network)?;
     let directory = DirectoryKeys::of_member(GossipKeys::single([8; 32]), &[6; 32]);
-    let gossip = Gossip::start(GossipConfig { directory, speaks: n < MEMBERS, ..config }).await?;
+    let gossip = Gossip::start(GossipConfig { directory, speaks: rank < MEMBERS, ..config }).await?;
     let parameters = Parameters::default();
     let certificate = Certificate {
         cluster_id: ClusterId::from_digest(&[1; 32]),
@@ -69,7 +75,7 @@ async fn start(n: usize, network: &MemoryNetwork, founder: &large::Named) -> any
         first_servers: vec![founder.0.clone()],
         parameters_hash: parameters.hash(),
     };
-    let server = n < SERVERS;
+    let server = rank < SERVERS;
     let claim = Claim {
         certificate: Some(Arc::new(certificate)),
         phase: Phase::Serving,
@@ -84,7 +90,7 @@ async fn start(n: usize, network: &MemoryNetwork, founder: &large::Named) -> any
     Ok(gossip)
 }
 
-fn bytes(nodes: &[Gossip]) -> u64 {
+pub fn bytes(nodes: &[Gossip]) -> u64 {
     let of = |node: &Gossip| {
         let counters = node.counters();
         let datagrams = counters.sent_datagrams + counters.received_datagrams;
@@ -99,7 +105,7 @@ async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
     let founder = large::named(0)?;
     let mut nodes = Vec::new();
     for n in 0..MEMBERS + workers {
-        nodes.push(start(n, &network, &founder).await?);
+        nodes.push(start(n, n, &network, &founder).await?);
     }
     let began = Instant::now();
     let greeters = nodes.iter().map(|node| (node.greeter(), node.view())).collect();

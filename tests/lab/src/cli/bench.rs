@@ -9,7 +9,9 @@ use serde_json::Value;
 
 use super::{Output, Source, prepare};
 use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
-use crate::scenarios::{ADDRESS_BENCH, BACKUP_BENCH, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, runner};
+use crate::scenarios::{
+    ADDRESS_BENCH, BACKUP_BENCH, Context, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, large_database, runner,
+};
 use crate::setup::binaries::{self, Profile};
 use crate::setup::{Tell, packages};
 use crate::view;
@@ -114,6 +116,18 @@ enum What {
         #[command(flatten)]
         source: Source,
     },
+    /// Much data in etcd: the time and Muster's memory for a backup, a drill and a server's replacement.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Database {
+        #[command(flatten)]
+        source: Source,
+        /// The data in etcd. The hosts need about twelve times as much disk space.
+        #[arg(long, default_value_t = 2_500, value_parser = clap::value_parser!(u64).range(1..=6_000))]
+        megabytes: u64,
+        /// One server instead of three and a spare, and no replacement.
+        #[arg(long)]
+        one_server: bool,
+    },
     /// What the status page and a scrape cost the agent, and how long `muster health --all` takes with a dead server among three.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
     Health {
@@ -209,6 +223,15 @@ impl BenchArgs {
                 (result, text)
             }
             What::Backup { source } => of_scenario(BACKUP_BENCH, source, &tell)?,
+            What::Database { source, megabytes, one_server } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let mut ctx =
+                    Context::new(&binaries, &rootfs, format!("s{}-database", std::process::id()), 1);
+                let servers = if *one_server { 1 } else { 3 };
+                of_report(runner::play("database-bench", &mut ctx, false, |ctx| {
+                    large_database::measure(ctx, *megabytes, servers)
+                }))?
+            }
             What::Damage { source } => of_scenario(DAMAGE_BENCH, source, &tell)?,
             What::Health { source } => of_scenario(HEALTH_BENCH, source, &tell)?,
             What::Address { source } => {
@@ -249,7 +272,10 @@ impl BenchArgs {
 fn of_scenario(scenario: Scenario, source: &Source, tell: Tell) -> Result<(Value, String)> {
     let (binaries, rootfs) = prepare(source, tell)?;
     let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, 1, |_| {});
-    let report = reports.pop().context("nothing was measured")?;
+    of_report(reports.pop().context("nothing was measured")?)
+}
+
+fn of_report(report: runner::Report) -> Result<(Value, String)> {
     ensure!(report.passed, "{}", report.why);
     let result = Value::Object(report.facts);
     let text = table(&result);

@@ -4,6 +4,7 @@ mod address;
 mod address_balancers;
 mod address_faults;
 mod adopt;
+mod ageing;
 mod backups;
 mod bad_host;
 mod bad_input;
@@ -35,6 +36,7 @@ mod hostile;
 mod invite;
 mod itself;
 mod large;
+pub(crate) mod large_database;
 mod large_founding;
 mod leak;
 mod liar;
@@ -220,6 +222,7 @@ const FILES: &[&[Scenario]] = &[
     health_k3s::SCENARIOS,
     etcd_space::SCENARIOS,
     expiry::SCENARIOS,
+    ageing::SCENARIOS,
     drill::SCENARIOS,
     page::SCENARIOS,
     maintenance::SCENARIOS,

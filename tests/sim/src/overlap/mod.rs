@@ -2,6 +2,7 @@
 //! while from then on. Both must end, and leave a cluster that is well.
 
 mod commands;
+pub mod decade;
 mod outcome;
 mod pause;
 mod procedure;
@@ -71,9 +72,8 @@ pub fn catch(script: Script) -> Option<History> {
     (script.seed..).filter(is_pair).take(20).map(|seed| run(Script { seed, ..script })).find(is_caught)
 }
 
-pub fn run(script: Script) -> History {
-    let mut dice = Dice::new(script.seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
-    let mut group: Vec<_> = (0..MACHINES).map(|at| one(usize::from(at), 3, script, &mut dice)).collect();
+fn start_group(script: Script, dice: &mut Dice) -> World {
+    let mut group: Vec<_> = (0..MACHINES).map(|at| one(usize::from(at), 3, script, dice)).collect();
     for settings in &mut group {
         (settings.role, settings.floating_address) = (WantedRole::Auto, None);
     }
@@ -81,9 +81,15 @@ pub fn run(script: Script) -> History {
     world.hand_out_keys();
     (world.heals, world.releases) = (Some(Heals::default()), Some(Releases::without_flaw()));
     (world.overlap, world.prompt) = (Some(Overlap::default()), None);
-    world.say(0, || describe(script.seed));
     world.note_fault();
     (1..=MACHINES).for_each(|number| world.start(number));
+    world
+}
+
+pub fn run(script: Script) -> History {
+    let mut dice = Dice::new(script.seed.wrapping_mul(0x2545_f491_4f6c_dd1d));
+    let mut world = start_group(script, &mut dice);
+    world.say(0, || describe(script.seed));
     let took = world.play_pair(script.seed, &mut dice);
     tell_ends(&mut world);
     History {

@@ -1,0 +1,65 @@
+//! `cargo lab bench database`: a backup, a drill and a server's replacement with much data in etcd.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::context::Context;
+use super::etcd_space::{settings_with_quota, write_objects};
+use super::heal::{role, voters};
+use crate::conf;
+use crate::host::Host;
+
+const QUOTA: u64 = 8 << 30;
+const BATCH_MEGABYTES: u64 = 20;
+const TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// With one server there is no replacement.
+pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<()> {
+    ctx.syncs = true;
+    let settings = settings_with_quota(ctx, QUOTA);
+    let lab =
+        ctx.cluster().servers(servers).agents((servers > 1).into()).file(conf::DROP_IN, settings).up()?;
+    let voting: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
+    let server = voting[0];
+
+    for written in (0..megabytes).step_by(BATCH_MEGABYTES as usize) {
+        write_objects(server, &format!("{written}-$n"), BATCH_MEGABYTES.min(megabytes - written))?;
+    }
+    ctx.fact("megabytes", megabytes);
+
+    measure_command(ctx, server, "backup", "muster backup now")?;
+    measure_command(ctx, server, "drill", "muster backup drill latest")?;
+
+    if let Some(lost) = voting.get(1) {
+        lost.power_cut()?;
+        let began = Instant::now();
+        let is_replaced = |names: &[String]| names.len() == voting.len() && !names.contains(&lost.name);
+        voters(ctx, std::slice::from_ref(server), &is_replaced, "the spare votes", TIMEOUT.as_secs())?;
+        ctx.fact_seconds("replacement_seconds", began);
+    }
+
+    for host in lab.hosts.iter().filter(|host| host.running().is_some()) {
+        let peak = host.shell("grep VmHWM /proc/$(systemctl show -p MainPID --value muster)/status")?;
+        ctx.fact(&format!("{}_service_peak_mib", host.name), parse_peak_mib(&peak)?);
+    }
+    Ok(())
+}
+
+/// Records the time and the peak memory of a command, without the programs that it starts.
+fn measure_command(ctx: &mut Context, host: &Host, name: &str, command: &str) -> Result<()> {
+    let watched = format!("{command} >&2 & while grep -s VmHWM /proc/$!/status; do sleep 0.2; done; wait $!");
+    let began = Instant::now();
+    let done = host.inside(&["sh", "-c", &watched], TIMEOUT)?;
+    ensure!(done.success(), "{command}: {}", done.stderr);
+
+    ctx.fact_seconds(&format!("{name}_seconds"), began);
+    ctx.fact(&format!("{name}_peak_mib"), parse_peak_mib(&done.stdout)?);
+    Ok(())
+}
+
+/// The largest of lines such as `VmHWM: 20480 kB`.
+fn parse_peak_mib(lines: &str) -> Result<u64> {
+    let kibibytes = lines.split_whitespace().filter_map(|word| word.parse::<u64>().ok()).max();
+    Ok(kibibytes.context("the kernel reports no peak memory")? / 1_024)
+}
