@@ -117,6 +117,7 @@ impl Real {
                 }
             }
             Act::Mark => self.mark().await?,
+            Act::RecordInstance { instance } => self.record_instance(&instance).await?,
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
             Act::Backup { step } => {

@@ -83,6 +83,7 @@ pub struct Real {
     database: database::Database,
     memory: Memory,
     survey: heal::survey::Survey,
+    instances: heal::instances::Instances,
     reset: recover::Reset,
     backups: backup::Backups,
     floating: address::floating::Floating,

@@ -127,6 +127,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         database,
         memory: Memory::new(started),
         survey: Survey::new(&wake),
+        instances: super::heal::instances::Instances::new(&wake),
         reset: Reset::default(),
         backups,
         floating,

@@ -4,7 +4,7 @@ use super::Real;
 use super::heal::survey::Questions;
 use super::report::vitals::Vitals;
 use crate::decide::change::{KeysRequest, first_key_request, keys_are_rotated, passwords, wants_turn};
-use crate::decide::heal::ended;
+use crate::decide::heal::{ended, instances_to_look_up, is_missed};
 use crate::decide::{Observed, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::service::permit;
@@ -49,13 +49,19 @@ impl Real {
         let questions = Questions {
             ask: members.iter().filter_map(|member| member.address).collect(),
             names: members.iter().map(|member| member.node.clone()).collect(),
-            ended: ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned).collect(),
+            ended: ended(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances)
+                .map(str::to_owned)
+                .collect(),
+            misses_machines: seen.peers.peers.values().any(|peer| is_missed(&seen.heal, peer)),
+            forgets_agents: self.settings.healing.forget_agents.is_some(),
+            pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),
         };
         self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
         self.etcd_space.steer_probe(seen, &surveyor);
         self.survey.run_if(surveys, surveyor, questions);
+        self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         self.survey.follow_leave(&self.node.name, seen.heal.requests.leave.as_ref());
         if !seen.heal.needs_own_drain() {
             self.survey.forget_drain(&self.node.name);

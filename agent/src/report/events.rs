@@ -34,6 +34,7 @@ fn reason(remedy: &Remedy) -> Option<&'static str> {
         Remedy::Withdraw { .. } => "OrderWithdrawn",
         Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",
         Remedy::Free { .. } => "VolumesFreed",
+        Remedy::Forget { .. } => "MachineGone",
         Remedy::Label { .. } => return None,
     })
 }

@@ -55,6 +55,7 @@ impl Whole {
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
                 | Act::Mark
+                | Act::RecordInstance { .. }
                 | Act::Adopt { .. }
                 | Act::StopInTurn { .. }
                 | Act::PromoteLearner { .. }

@@ -229,6 +229,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::DiscardedData, Looks),
     (Rule::AgentSilent, REPORT),
     (Rule::VolumesHeld, REPORT),
+    (Rule::PodRangesLow, REPORT),
     (Rule::NodeNotReady, REPORT),
     (Rule::ApiNotReady, REPORT),
     (Rule::MachineWaits, REPORT),

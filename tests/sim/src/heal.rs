@@ -10,7 +10,7 @@ use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
-use muster_core::types::{Known, NodeReady};
+use muster_core::types::{Instance, Known, NodeReady};
 
 use crate::control::Control;
 use crate::kube::Node;
@@ -73,11 +73,16 @@ impl One<'_> {
         seen.discovery.terminated = self.terminated(seen);
         let members = seen.k3s.members.yes();
         let ask = members.into_iter().flatten().filter_map(|member| member.address).collect();
-        let ended = ended(&seen.peers.peers, &seen.discovery.terminated).map(str::to_owned);
+        let ended =
+            ended(&seen.peers.peers, &seen.discovery.terminated, &seen.heal.instances).map(str::to_owned);
         let names = members.into_iter().flatten().map(|member| member.node.clone()).chain(ended).collect();
         let heal = &mut seen.heal;
         let own = self.world.own_node(number).unwrap_or_default();
-        heal.node = own.map(|node| OwnNode { identity: node.identity.clone(), order: node.order });
+        heal.node = own.map(|node| OwnNode {
+            identity: node.identity.clone(),
+            instance: node.instance.clone(),
+            order: node.order,
+        });
         if tasks::reads_etcd_log(&seen.record, &seen.k3s, &seen.peers) {
             heal.log = (self.world.log_end(number), self.world.votes_by_log(number));
         }
@@ -187,6 +192,7 @@ impl One<'_> {
             Remedy::RemoveMember { .. } => Removal::Nodeless,
             Remedy::Demote { .. } | Remedy::Resign { .. } if leaves => Removal::Leaves,
             Remedy::Demote { .. } => Removal::Surplus,
+            Remedy::Forget { .. } => Removal::Gone,
             _ => Removal::Dead,
         };
         let outcome = carry_out(&mut InMemory { one: self, kind }, remedy).await;
@@ -254,6 +260,14 @@ impl One<'_> {
             Ok((cluster, _)) => self.change(cluster, &name, |node| node.identity = Some(me)),
             Err(Outcome::AlreadySo) => Outcome::Failed("no such Node".to_owned()),
             Err(outcome) => outcome,
+        }
+    }
+
+    pub fn record_instance(&mut self, instance: Instance) -> Outcome {
+        let name = self.world.machine(self.number).name.clone();
+        match self.world.kubelet_reaches(self.number) {
+            Some(cluster) => self.change(cluster, &name, |node| node.instance = Some(instance)),
+            None => Outcome::Failed("no answer".to_owned()),
         }
     }
 

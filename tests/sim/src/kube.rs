@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Held, NodeSeen, Order};
 use muster_core::k3s::lease::LeaseSeen;
-use muster_core::types::{Known, NodeReady};
+use muster_core::types::{Instance, Known, NodeReady};
 
 use crate::machine::{Data, Machine, address};
 use crate::world::World;
@@ -49,6 +49,7 @@ pub struct Node {
     pub password: u64,
     /// The identity that Muster wrote on it.
     pub identity: Option<String>,
+    pub instance: Option<Instance>,
     pub order: Option<Order>,
     /// The keys for Secrets that its server shows.
     pub keys: Option<u32>,
@@ -87,6 +88,7 @@ impl Node {
     /// The Node as healing sees it.
     pub fn seen(&self, name: &str) -> NodeSeen {
         NodeSeen {
+            instance: self.instance.clone(),
             name: name.to_owned(),
             uid: self.uid.to_string(),
             ready: Known::Yes(self.ready()),
@@ -243,6 +245,7 @@ impl World {
             at: machine.at,
             password,
             identity: None,
+            instance: None,
             order: None,
             keys: None,
             cordoned: false,

@@ -457,6 +457,7 @@ impl Door for One<'_> {
             Act::Seal { .. } => self.world.seal(number),
             Act::PromoteLearner { member } => self.world.promote_learner(number, member),
             Act::Mark => self.mark(),
+            Act::RecordInstance { instance } => self.record_instance(instance),
             Act::Heal { remedy, .. } => self.heal(&remedy).await,
         };
         if !asks && outcome == Outcome::Done {

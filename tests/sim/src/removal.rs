@@ -23,6 +23,8 @@ pub enum Removal {
     Newcomer,
     /// Its member has no Node.
     Nodeless,
+    /// Its machine is gone, and has no member.
+    Gone,
 }
 
 impl Removal {
@@ -33,6 +35,7 @@ impl Removal {
             Removal::Leaves => "leave",
             Removal::Newcomer => "remove-newcomers-node",
             Removal::Nodeless => "remove-member",
+            Removal::Gone => "delete-node",
         }
     }
 }
@@ -129,6 +132,9 @@ impl World {
     /// Checks the invariants before a Node is deleted.
     pub fn check_removal(&mut self, by: u8, cluster: usize, name: &str, kind: Removal) {
         let Some(node) = self.etcds[cluster].kube.nodes.get(name).cloned() else { return };
+        if kind == Removal::Gone && node.has_volumes() {
+            self.broken(|| format!("the Node {name} is deleted before its volumes are free"));
+        }
         let members = &self.etcds[cluster].members;
         let Some(member) = node.member.and_then(|id| members.iter().find(|member| member.id == id)).cloned()
         else {

@@ -103,6 +103,13 @@ pub struct CloudSettings {
     pub credential: Option<String>,
 }
 
+impl CloudSettings {
+    /// Whether machines record their instance IDs, and ask this cloud about those of others.
+    pub fn looks_up_instances(&self) -> bool {
+        self.find != Find::Metadata && matches!(self.kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure)
+    }
+}
+
 impl DiscoverySettings {
     /// Whether any discovery source is configured.
     pub fn looks(&self) -> bool {

@@ -230,6 +230,8 @@ pub struct Healing {
     pub patience: Duration,
     /// How long the pods of a machine that changes its role may take to move away.
     pub drain: Duration,
+    /// After how much silence the Node of an agent without volumes is deleted.
+    pub forget_agents: Option<Duration>,
     /// Whether this machine leaves the cluster when its cloud announces its termination.
     pub notices: bool,
     pub reboots: Reboots,
@@ -256,6 +258,7 @@ impl Default for Healing {
             grace: Duration::from_secs(300),
             patience: Duration::from_secs(240),
             drain: Duration::from_secs(60),
+            forget_agents: None,
             notices: true,
             reboots: Reboots::ByHand,
         }

@@ -106,6 +106,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Adopt { .. }
         | Act::StopForDrill { costs_quorum: true }
         | Act::Mark
+        | Act::RecordInstance { .. }
         | Act::PromoteLearner { .. }
         | Act::Seal { .. }
         | Act::HoldDatabase { .. }
@@ -202,6 +203,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
+        Act::RecordInstance { .. } => ledger(record.is_member()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
             ledger(record.is_joining_server())?;

@@ -131,9 +131,11 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if let Some((why, act)) = heal::frees(seen, settings).filter(|_| case.is_server()) {
         plan.why.push(why);
         plan.acts.push(act);
+        plan.wake = plan.wake.min(WAITING_TICK);
     }
     change::fetches_muster(seen, role, &mut plan);
     change::passwords::change(seen, certificate, &mut plan);
+    plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));

@@ -7,8 +7,12 @@ use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::rules::{Check, RuleResult};
 use super::{retired, warnings};
 use crate::config::Settings;
+use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
+
+/// How long a machine that polls may still count as live after its end.
+const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
 /// The first matching rule decides. Each one stops everything, so the order only selects the message.
 const PARKED: &[Check] = &[
@@ -74,6 +78,16 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
         return None;
     }
     let other = seen.live().find(|c| c.name == seen.node.name && c.address != seen.node.address)?;
+    let polls = seen.peers.peers.get(&other.owner).is_some_and(|peer| peer.quiet);
+    if polls && other.role == Role::Agent && seen.age(seen.watch.started) < POLLING_LIVENESS {
+        let detail = format!(
+            "{} has recently answered at {}, and may be this machine before a reboot",
+            other.name, other.address
+        );
+        let why = Why::new(Rule::NameRecentlyUsed, detail, "joins when that address has fallen silent");
+        return RuleResult::plan(waits(Phase::Seeking, why, WAITING_TICK));
+    }
+
     let detail = format!("{} at {} has the same name as this node", other.name, other.address);
     let next = "give every machine a host name of its own, or set node-name; continues by itself";
     let mut plan = waits(Phase::Parked, Why::new(Rule::DuplicateName, detail, next), WAITING_TICK);
@@ -105,9 +119,21 @@ fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 #[cfg(test)]
 mod tests {
     use super::super::decide;
-    use super::super::tests::{alone, certified, record, rule, settings};
+    use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
-    use crate::gossip::Role;
+    use crate::gossip::Claim;
+
+    #[test]
+    fn a_worker_is_not_told_to_rename_itself_until_its_former_self_would_be_silent() {
+        let ours = settings(&[]);
+        let mut seen = alone(&ours);
+        hears(&mut seen, Claim { name: "node1".into(), role: Role::Agent, ..claim(2, &ours) }, &ours);
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.quiet = true);
+        assert_eq!(rule(&decide(&seen, &ours)), "name-recently-used");
+
+        seen.now += POLLING_LIVENESS;
+        assert_eq!(rule(&decide(&seen, &ours)), "duplicate-name");
+    }
 
     /// Behind a NAT every virtual machine may have the same address.
     #[test]

@@ -167,6 +167,8 @@ pub enum Act {
     PromoteLearner { member: u64 },
     /// Write this machine's identity on its Node.
     Mark,
+    /// Write this machine's instance ID on its Node.
+    RecordInstance { instance: crate::types::Instance },
     /// Apply a membership remedy as the holder of the Lease, or take this machine out of the cluster.
     Heal {
         remedy: Remedy,

@@ -13,7 +13,7 @@ use super::heal::{
     HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen, TokenSeen,
 };
 use super::pause::PauseTimer;
-use super::since::{Since, Watcher};
+use super::since::{Departures, Since, Watcher};
 use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::backup::BackupsSeen;
 use crate::config::Settings;
@@ -22,7 +22,7 @@ use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::labels::Labelled;
-use crate::types::{AdoptionStep, CaHash, ClusterId, Known, LogEnd, MemberSeen};
+use crate::types::{AdoptionStep, CaHash, ClusterId, Instance, InstancesSeen, Known, LogEnd, MemberSeen};
 
 /// The readings of one tick. [`Observed`] describes the fields of the same name.
 #[derive(Debug)]
@@ -54,6 +54,7 @@ pub struct Readings {
 #[derive(Debug, Default)]
 pub struct HealReadings {
     pub survey: SurveyReading,
+    pub instances: InstancesSeen,
     pub drains: Drains,
     pub mute: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
@@ -83,6 +84,7 @@ pub struct SurveyReading {
     pub nodes: Known<Vec<NodeSeen>>,
     pub predates_remedy: bool,
     pub labelled: Option<Vec<Labelled>>,
+    pub census: Option<Arc<super::heal::Census>>,
     pub reach: BTreeMap<IpAddr, Reach>,
 }
 
@@ -98,6 +100,7 @@ pub struct Drains {
 #[derive(Debug)]
 pub struct OwnNode {
     pub identity: Option<String>,
+    pub instance: Option<Instance>,
     pub order: Option<Order>,
 }
 
@@ -118,6 +121,7 @@ pub struct TrialReading {
 pub struct Memory {
     watcher: Watcher,
     since: Since,
+    departures: Departures,
     serving_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
@@ -136,6 +140,7 @@ impl Memory {
         Self {
             watcher: Watcher::new(now),
             since,
+            departures: Departures::default(),
             serving_since: None,
             adopting: (None, now),
             pause: PauseTimer::default(),
@@ -154,7 +159,8 @@ impl Memory {
 
     /// Adds ages and verdicts to the readings.
     pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
-        let Readings { now, record, peers, k3s, discovery, mut heal, .. } = readings;
+        let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
+        self.departures.drop_claims(&record, &mut peers);
         let mut seen = Observed {
             watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.dice),
             now,
@@ -205,6 +211,7 @@ impl Memory {
             heal.restart.settings.tried = self.settings_trial.began();
         }
         self.since.update(&seen, &mut heal, settings.servers, settings.healing.grace);
+        heal.departed = self.departures.announce(&seen, &heal);
         if !heal.needs_own_drain() {
             heal.drained.take_if(|name| *name == seen.node.name);
         }
@@ -244,6 +251,9 @@ impl HealReadings {
             nodes: survey.nodes,
             predates_remedy: survey.predates_remedy,
             labelled: survey.labelled,
+            census: survey.census,
+            departed: Vec::new(),
+            instances: self.instances,
             reach: survey.reach,
             mute: self.mute,
             terminated: seen.discovery.terminated.clone(),
@@ -252,6 +262,7 @@ impl HealReadings {
             held: self.drains.held,
             own: OwnSeen {
                 order: self.node.yes().and_then(|node| node.order),
+                instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
                 marked,
                 log: self.log.0.filter(|_| is_member),

@@ -156,6 +156,12 @@ impl Observed {
         self.live_in_own().filter(|claim| claim.role == Role::Server).map(|claim| claim.address).collect()
     }
 
+    /// Whether a live machine has this Node's name or identity.
+    pub(super) fn hears_machine_of(&self, node: &super::heal::NodeSeen) -> bool {
+        self.live()
+            .any(|claim| claim.name == node.name || Some(claim.owner.as_str()) == node.identity.as_deref())
+    }
+
     /// Since when a peer has been silent.
     pub(super) fn silent_since(&self, claim: &Claim) -> Option<Duration> {
         self.heal.since.silent.get(&claim.owner).copied()

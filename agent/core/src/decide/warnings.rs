@@ -17,6 +17,7 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
     ports
         .chain(address_shared(seen))
+        .chain(seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges()))
         .chain(hazards)
         .chain(super::token::progress(seen))
         .chain(workloads_down(seen))

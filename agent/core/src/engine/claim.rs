@@ -50,6 +50,8 @@ pub fn build_claim(
         eligible: plan.eligible,
         fitness: Fitness { class: seen.node.fitness },
         zone: seen.zone(settings).to_owned(),
+        instance: seen.heal.instances.own.clone(),
+        departed: seen.heal.departed.clone(),
         parameters: seen.shared.hash.clone(),
         era: record.era,
         register: (!certified).then(|| record.register.clone()),

@@ -141,7 +141,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::Halt => Rule::DatastoreReplaced,
         Act::RaiseDatabase => Rule::DatastoreRestored,
         Act::Adopt { .. } | Act::StopInTurn { .. } => Rule::Adopting,
-        Act::Mark => Rule::MarkFailed,
+        Act::Mark | Act::RecordInstance { .. } => Rule::MarkFailed,
         Act::Heal { .. } | Act::Repair { .. } => Rule::RemedyFailed,
     }
 }

@@ -78,7 +78,10 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
             _ => Outcome::AlreadySo,
         };
     };
-    if let Remedy::Remove { uid, .. } | Remedy::Demote { uid, .. } | Remedy::Free { uid, .. } = remedy
+    if let Remedy::Remove { uid, .. }
+    | Remedy::Demote { uid, .. }
+    | Remedy::Free { uid, .. }
+    | Remedy::Forget { uid, .. } = remedy
         && !uid.is_empty()
         && node.uid != *uid
     {
@@ -106,6 +109,13 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
+        Remedy::Forget { .. } if !node.is_left_behind() => {
+            Outcome::Refused(format!("the kubelet of node {name} reports again"))
+        }
+        Remedy::Forget { .. } if node.held.volumes && !node.held.freed => {
+            Outcome::Refused(format!("node {name} has volumes"))
+        }
+        Remedy::Forget { .. } => ops.delete_node(&node).await,
         Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::Gone(false)).await,
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
@@ -192,6 +202,7 @@ mod tests {
 
     fn node(ready: bool, deleting: bool) -> Known<NodeSeen> {
         Known::Yes(NodeSeen {
+            instance: None,
             keys: None,
             name: "c".into(),
             uid: "u1".into(),
@@ -239,6 +250,7 @@ mod tests {
         let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
         let free =
             |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
+        let forget = |uid: &str| Remedy::Forget { name: name(), uid: uid.into() };
         let unread = || Known::unknown("the Node", "no answer");
         let with = |ready| node(false, false).map(|node| NodeSeen { ready: Known::Yes(ready), ..node });
         // Columns: remedy, its Node, whether it was drained, expected steps.
@@ -273,6 +285,9 @@ mod tests {
             (free("u1"), node(false, false), false, &["Gone(true)"]),
             (free("u1"), node(true, false), false, &[]),
             (free("u0"), node(false, false), false, &[]),
+            (forget("u1"), with(NodeReady::Unheard("silent".into())), false, &["delete u1"]),
+            (forget("u0"), with(NodeReady::Unheard("silent".into())), false, &[]),
+            (forget("u1"), with(NodeReady::NotReady), false, &[]),
             (Remedy::Readmit { name: name() }, node(true, false), false, &["Gone(false)"]),
         ];
         for (remedy, node, drained, wanted) in cases {

@@ -11,8 +11,8 @@ use crate::config::revisions::RevisionClaim;
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
 use crate::types::{
-    AdoptionClaim, ClusterId, KeyState, MusterProgress, NodeId, ParametersHash, Pause, Phase, Recovery, Rule,
-    Upgrade,
+    AdoptionClaim, ClusterId, Instance, KeyState, MusterProgress, NodeId, ParametersHash, Pause, Phase,
+    Recovery, Rule, Upgrade,
 };
 
 /// The role asked for in the configuration.
@@ -288,6 +288,11 @@ pub struct Claim {
     /// Its failure domain; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Instance>,
+    /// The latest silent machines that no longer have a Node. Published by the healer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub departed: Vec<NodeId>,
     /// Hash of its parameters; the values travel under their own key.
     pub parameters: ParametersHash,
     pub era: u64,
@@ -413,6 +418,8 @@ impl Claim {
             api: None,
             ready: None,
             zone: String::new(),
+            instance: None,
+            departed: Vec::new(),
             identity_hashes: IdentityHashes::default(),
             asks: None,
             k3s_version: None,

@@ -8,6 +8,8 @@ use super::zones::LABEL;
 /// Node annotation with the identity of the machine that serves under this name. It distinguishes a replaced
 /// machine from a renamed one.
 pub const IDENTITY: &str = "muster.internal/identity";
+/// Node annotation with the [`super::Instance`] of its machine.
+pub const INSTANCE: &str = "muster.internal/instance";
 /// Node label with the role that the healer wants a machine to take.
 pub const ORDER: &str = "muster.internal/order";
 /// Node label of a machine that Muster cordoned, and that Muster makes schedulable again.

@@ -303,6 +303,15 @@ impl<'a> Checker<'a> {
             grace: Duration::from_secs(self.within(Key::HealingGraceS, 5..=86_400, "seconds")),
             patience: Duration::from_secs(self.within(Key::HealingPatienceS, 30..=3_600, "seconds")),
             drain: Duration::from_secs(self.within(Key::HealingDrainS, 0..=3_600, "seconds")),
+            forget_agents: self
+                .whole(Key::HealingForgetAgentsS, |seconds| {
+                    ensure!(
+                        seconds == 0 || seconds >= 60,
+                        "give at least 60 seconds, or 0 to keep the Nodes"
+                    );
+                    Ok(Duration::from_secs(seconds))
+                })
+                .filter(|limit| !limit.is_zero()),
             notices: self.keyword(Key::HealingNotices) == "leave",
             reboots: match self.keyword(Key::HostReboots) {
                 word @ ("in-turn" | "forced") if is_off => {

@@ -11,6 +11,7 @@ use reqwest::Method;
 use roxmltree::{Document, Node};
 use serde_json::Value;
 
+use super::instances::InstanceApi;
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
@@ -21,7 +22,7 @@ use crate::edge::http::HttpResponse;
 use crate::edge::http::s3::aws_domain;
 use crate::edge::http::sigv4::{self, RequestSigner, SignedRequest};
 use crate::edge::http::web::Web;
-use crate::types::{Secret, url_encoded};
+use crate::types::{Fate, Instance, Secret, url_encoded};
 
 /// The requested lifetime of a token for the metadata service.
 const TOKEN_LIFE: Duration = Duration::from_secs(300);
@@ -36,6 +37,7 @@ pub(super) struct Aws {
 #[derive(Clone)]
 struct AwsInstance {
     instance: String,
+    account: String,
     region: String,
     zone: String,
     /// The domain of the services: `amazonaws.com` in most regions.
@@ -137,6 +139,7 @@ impl Aws {
         }
         let identity = AwsInstance {
             instance: field("/instanceId")?,
+            account: field("/accountId").unwrap_or_default(),
             region,
             zone: field("/availabilityZone")?,
             domain,
@@ -348,17 +351,33 @@ impl Provider for Aws {
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        Ok(self.look_up(api, id).await? == Fate::Terminated)
+    }
+}
+
+#[async_trait]
+impl InstanceApi for Aws {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let own = self.identity(api).await?;
+        Ok(Instance::new(&format!("aws/{}/{}", own.account, own.region), &own.instance))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
         let what = "DescribeInstances";
         let reply = self.send(api, "ec2", what, &[("InstanceId.1", id.to_owned())]).await?;
         if reply.status == 400
             && super::error_text(&reply.body).as_deref() == Some("InvalidInstanceID.NotFound")
         {
-            return Ok(true);
+            return Ok(Fate::Terminated);
         }
         let reply = accept(what, reply)?;
         let xml = String::from_utf8_lossy(&reply.body).into_owned();
         let machines = machines(&parse(what, &xml)?);
-        Ok(machines.iter().any(|machine| machine.id == id && machine.state == InstanceState::Gone))
+        Ok(match machines.iter().find(|machine| machine.id == id) {
+            Some(machine) if machine.state == InstanceState::Gone => Fate::Terminated,
+            Some(_) => Fate::Exists,
+            None => Fate::Unlisted,
+        })
     }
 }
 

@@ -6,13 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::Value;
 
+use super::instances::InstanceApi;
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
-use crate::types::{Secret, url_encoded};
+use crate::types::{Fate, Instance, Secret, url_encoded};
 
 const API: &str = "https://management.azure.com";
 
@@ -83,6 +84,17 @@ impl Azure {
         }
         self.token.forget();
         api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await
+    }
+
+    /// `None` if Azure itself, and not a proxy, reports that there is no such machine.
+    async fn read_machine(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
+        let what = "virtual machine";
+        let url = format!("{}{path}?api-version=2023-09-01", base(&self.settings.endpoint, API));
+        let reply = self.get(api, what, &url).await?;
+        if reply.status == 404 && read_json(what, &reply)?.pointer("/error/code").is_some() {
+            return Ok(None);
+        }
+        accept(what, reply).map(Some)
     }
 
     /// The largest size that an autoscale setting allows the scale set.
@@ -172,19 +184,42 @@ impl Provider for Azure {
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
-        let url = format!("{}{id}?api-version=2023-09-01", base(&self.settings.endpoint, API));
-        let reply = self.get(api, "virtual machine", &url).await?;
-        if reply.status == 404 {
-            return read_json("virtual machine", &reply).map(|json| json.pointer("/error/code").is_some());
-        }
-        accept("virtual machine", reply).map(|_| false)
+        Ok(self.read_machine(api, id).await?.is_none())
     }
+}
+
+/// An ID is `PATH#VM-ID`, because a later machine may have the same path.
+#[async_trait]
+impl InstanceApi for Azure {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
+        let field = |name: &str| {
+            json["compute"][name].as_str().ok_or_else(|| Failure::new(format!("metadata: no {name}")))
+        };
+
+        let id = format!("{}#{}", field("resourceId")?, field("vmId")?);
+        Ok(Instance::new(&format!("azure/{}", field("subscriptionId")?), &id))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+        let parts = id.split_once('#').filter(|(path, _)| is_machine_path(path));
+        let (path, vm_id) = parts.ok_or_else(|| Failure::new("the ID is not that of a virtual machine"))?;
+        let Some(reply) = self.read_machine(api, path).await? else { return Ok(Fate::Terminated) };
+
+        let json = read_json("virtual machine", &reply)?;
+        let is_replaced = text(&json, "/properties/vmId").is_some_and(|now| !now.eq_ignore_ascii_case(vm_id));
+        Ok(if is_replaced { Fate::Terminated } else { Fate::Exists })
+    }
+}
+
+fn is_machine_path(id: &str) -> bool {
+    id.starts_with("/subscriptions/") && !id.contains(['?', '#', ' '])
 }
 
 fn machine(card: &Value) -> Option<CloudMachine> {
     // The id becomes part of a later request, so it must be the path of a machine.
     let id = text(card, "/properties/virtualMachine/id")?;
-    if !id.starts_with("/subscriptions/") || id.contains(['?', '#', ' ']) {
+    if !is_machine_path(id) {
         return None;
     }
     let addresses = items(card, "/properties/ipConfigurations");

@@ -6,13 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::Value;
 
+use super::instances::InstanceApi;
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
 use crate::config::{CloudSettings, Find};
 use crate::edge::http::HttpResponse;
-use crate::types::{Secret, url_encoded};
+use crate::types::{Fate, Instance, Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
 /// The fields that are requested from a list.
@@ -180,6 +181,30 @@ impl Provider for Gcp {
         // A group gives the name of a machine to the one that replaces it.
         let json = accept_json(what, reply)?;
         Ok(text(&json, "/id").is_some_and(|now| now != number))
+    }
+}
+
+#[async_trait]
+impl InstanceApi for Gcp {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let project = self.project(api).await?;
+        let json = self.metadata(api, "instance/?recursive=true").await?;
+
+        // The metadata server writes the ID as a number, and the API as a string.
+        let id = || {
+            Some(format!(
+                "{}/{}/{}",
+                last(text(&json, "/zone")?),
+                text(&json, "/name")?,
+                json["id"].as_u64()?
+            ))
+        };
+        let id = id().ok_or_else(|| Failure::new("metadata: no zone, name or ID"))?;
+        Ok(Instance::new(&format!("gcp/{project}"), &id))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+        Ok(if self.is_gone(api, id).await? { Fate::Terminated } else { Fate::Exists })
     }
 }
 

@@ -12,6 +12,7 @@ mod azure;
 mod digitalocean;
 mod gcp;
 mod hetzner;
+mod instances;
 mod machines;
 mod openstack;
 #[cfg(test)]
@@ -58,6 +59,7 @@ const MOST_ALONE: Duration = Duration::from_secs(600);
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) use aws::role as aws_role;
+pub(crate) use instances::InstanceLookup;
 
 /// Seconds since 1970: signatures carry them.
 pub type Wall = dyn Fn() -> i64 + Send + Sync;

@@ -11,6 +11,7 @@ use crate::edge::http::sigv4;
 use crate::k3s::testing::{Reply as Answer, Seen, Server, reply};
 use crate::types::{Secret, url_encoded};
 
+mod fates;
 mod lookups;
 mod matrix;
 

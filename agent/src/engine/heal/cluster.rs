@@ -19,8 +19,8 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::taints;
 use crate::ledger::Data;
-use crate::types::labels::{CORDONED, IDENTITY, ORDER};
-use crate::types::{Known, MemberSeen, Why, chain, lock, try_yes};
+use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER};
+use crate::types::{Instance, Known, MemberSeen, Why, chain, lock, try_yes};
 
 impl Real {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -86,8 +86,14 @@ impl Real {
 
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
-        if matches!(outcome, Outcome::Done) {
+        // Hundreds of deletions must not hold up a change of the members.
+        if matches!(outcome, Outcome::Done) && !matches!(remedy, Remedy::Free { .. } | Remedy::Forget { .. })
+        {
             self.survey.record_remedy();
+        }
+        if let Remedy::Free { name, .. } | Remedy::Forget { name, .. } = &remedy {
+            let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
+            self.survey.amend_census(name, is_deleted);
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -116,6 +122,14 @@ impl Real {
         let outcome = edit.await;
         self.k3s.forget();
         outcome
+    }
+
+    pub(crate) async fn record_instance(&mut self, instance: &Instance) -> anyhow::Result<Outcome> {
+        self.k3s.forget();
+        let client = self.kube_client();
+        let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
+        client.kube().required(UNCERTIFIED)?.merge_node(&self.node.name, patch, None).await?;
+        Ok(Outcome::Done)
     }
 
     pub(crate) async fn remove_node(

@@ -1,6 +1,8 @@
 //! Takes the readings for healing.
 
+mod census;
 pub(super) mod cluster;
+pub(super) mod instances;
 mod leadership;
 pub(crate) mod leave_order;
 pub(super) mod survey;
@@ -17,7 +19,7 @@ use crate::k3s::{K3sRole, loopback};
 use crate::ledger::Record;
 use crate::report::StatusVitals;
 use crate::types::Known;
-use crate::types::labels::{IDENTITY, ORDER};
+use crate::types::labels::{IDENTITY, INSTANCE, ORDER};
 use survey::Surveyor;
 
 impl Real {
@@ -52,6 +54,7 @@ impl Real {
         HealReadings {
             node: node.unwrap_or_default().map(|node| OwnNode {
                 identity: node.annotations.get(IDENTITY).cloned(),
+                instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
                 order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
             }),
             wal: facts.map(K3sFacts::kept).unwrap_or_default(),
@@ -61,6 +64,7 @@ impl Real {
             now_unix: crate::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
             survey: self.survey.read(now),
+            instances: self.instances.read(now),
             restart: self.read_restarts(now, record, peers),
             token: record.certificate.as_ref().and_then(|_| self.rotation.observe(now)),
             trial: Some(self.read_trial()),

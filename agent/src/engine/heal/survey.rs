@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
+use super::census::take_census;
 use crate::decide::change::RebootHeld;
 use crate::decide::heal::{Held, Holder, LeaveRequest, NodeSeen, Order, Reach};
 use crate::decide::{Drains, SurveyReading};
@@ -21,15 +22,19 @@ use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::secrets::key_file;
 use crate::k3s::{K3sRole, Paths};
-use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, Labelled, ORDER, OUT_OF_SERVICE};
+use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, Labelled, ORDER, OUT_OF_SERVICE};
 use crate::types::{KeyState, Known, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all Nodes are listed for their labels.
-const LABEL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often all Nodes are listed, while labels or silent machines depend on it.
+const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
+/// How often they are listed only to be counted.
+const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
+/// How many Nodes of terminated machines are read in one round.
+const MAX_ENDED_PER_ROUND: usize = 16;
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -61,8 +66,6 @@ enum Drained {
 struct Findings {
     /// When the last round began.
     began: Duration,
-    /// When the labels were listed.
-    labels_listed: Duration,
     found: SurveyReading,
 }
 
@@ -74,6 +77,10 @@ pub(crate) struct Questions {
     pub(crate) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
     pub(crate) ended: BTreeSet<String>,
+    /// Whether a silent machine may have lost its Node.
+    pub(crate) misses_machines: bool,
+    pub(crate) forgets_agents: bool,
+    pub(crate) pod_networks: String,
     /// Whether this server asks for its turn to restart k3s.
     pub(crate) turn_wanted: bool,
 }
@@ -145,6 +152,20 @@ impl Survey {
         self.remedied = Some(clock::since_boot());
     }
 
+    /// Keeps a remedy from being repeated because of a census that predates it.
+    pub(crate) fn amend_census(&self, name: &str, is_deleted: bool) {
+        self.probe.output.amend(|last| {
+            if is_deleted && let Known::Yes(nodes) = &mut last.found.nodes {
+                nodes.retain(|node| node.name != name);
+            }
+            let Some(census) = last.found.census.as_mut().map(Arc::make_mut) else { return };
+            census.silent.retain(|node| node.name != name);
+            if is_deleted {
+                census.names.remove(name);
+            }
+        });
+    }
+
     /// Drops the cached labels after a change.
     pub(crate) fn forget_labels(&self) {
         self.probe.output.amend(|last| last.found.labelled = None);
@@ -199,26 +220,28 @@ impl Sensor for Round {
 
     async fn read(&mut self, output: &Output<Findings>) -> Duration {
         let (surveyor, began) = (&self.surveyor, clock::since_boot());
-        let Questions { ask, mut names, ended, turn_wanted } = self.questions.borrow().clone();
+        let questions = self.questions.borrow().clone();
+        let mut names = questions.names.clone();
         // Only machines that still have a Node: the others are remembered for a day.
-        output.peek(|last| {
-            let listed = last.found.labelled.iter().flatten().map(|node| &node.name);
-            names.extend(listed.filter(|name| ended.contains(*name)).cloned());
-        });
+        if let Some(census) = output.peek(|last| last.found.census.clone()) {
+            names.extend(questions.ended.intersection(&census.names).take(MAX_ENDED_PER_ROUND).cloned());
+        }
         let (lease, nodes, reach) = tokio::join!(
             surveyor.renew_lease(output, &mut self.lease),
             surveyor.nodes(&names),
-            surveyor.reach_all(&ask)
+            surveyor.reach_all(&questions.ask)
         );
-        let turn = if turn_wanted {
+        let turn = if questions.turn_wanted {
             surveyor.lease(lease::TURN, &mut self.turn, async || true).await
         } else {
             self.turn = LeaseTracker::default();
             Known::default()
         };
         let steady = surveyor.is_steady(&lease, &nodes, &reach);
-        if surveyor.labels && is_held(&lease) {
-            surveyor.check_labels(output).await;
+        if is_held(&lease) {
+            surveyor.list_all_nodes(output, &questions).await;
+        } else if lease.yes().is_some_and(|holder| holder.id != surveyor.id) {
+            output.amend(|last| last.found.census = None);
         }
         output.update(|last| {
             // A Lease's deadline moves with every renewal, which must not wake the loop.
@@ -238,6 +261,7 @@ impl Sensor for Round {
     /// The turn and the labels stay until they are too old.
     fn clear(last: &mut Findings) {
         (last.found.lease, last.found.nodes, last.found.reach) = Default::default();
+        last.found.census = None;
     }
 }
 
@@ -437,26 +461,36 @@ impl Surveyor {
         Known::Yes(found.into_values().collect())
     }
 
-    /// All Nodes with their labels: a long list in a large cluster, so once a minute.
-    async fn check_labels(&self, output: &Output<Findings>) {
+    /// Takes the census and reads the labels, if that is due. The list is long in a large cluster.
+    async fn list_all_nodes(&self, output: &Output<Findings>, questions: &Questions) {
         let now = clock::since_boot();
-        if output.peek(|last| last.found.labelled.is_some() && now < last.labels_listed + LABEL_INTERVAL) {
+        let is_needed = self.labels || questions.misses_machines || questions.forgets_agents;
+        let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
+        let is_due = |last: &Findings| {
+            last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval)
+                || self.labels && last.found.labelled.is_none()
+        };
+        if !output.peek(is_due) {
             return;
         }
+
         let Known::Yes(api) = self.kube() else { return };
-        match api.nodes("").await {
-            Ok(nodes) => {
-                let labelled = nodes.into_iter().filter(|node| !node.deleting).map(|node| Labelled {
-                    server: node.is_server(),
-                    name: node.name,
-                    labels: node.labels,
-                });
-                let labelled = Some(labelled.collect());
-                output.amend(|last| (last.labels_listed, last.found.labelled) = (now, labelled));
-                self.wake.notify_one();
-            }
-            Err(error) => tracing::debug!(error = %chain(&error), "the Nodes' labels were not listed"),
-        }
+        let nodes = match api.nodes("").await {
+            Ok(nodes) => nodes,
+            Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
+        };
+
+        let census = take_census(&api, &nodes, questions, now).await;
+        let labelled = nodes.into_iter().filter(|node| !node.deleting).map(|node| Labelled {
+            server: node.is_server(),
+            name: node.name,
+            labels: node.labels,
+        });
+        output.amend(|last| {
+            last.found.census = Some(Arc::new(census));
+            last.found.labelled = self.labels.then(|| labelled.collect());
+        });
+        self.wake.notify_one();
     }
 
     pub(crate) async fn reach_all(&self, ask: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Reach> {
@@ -504,6 +538,7 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         uid: node.uid.clone(),
         ready: node.ready.clone(),
         identity: node.annotations.get(IDENTITY).cloned(),
+        instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
         order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
         cordoned: node.labels.contains_key(CORDONED),
         server: node.roles.iter().any(|role| role == "etcd"),

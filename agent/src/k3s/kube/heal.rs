@@ -9,7 +9,7 @@ use super::{KubeApi, KubeError, refused};
 use crate::edge::http::WriteMode;
 use crate::k3s::lease::LeaseSeen;
 use crate::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
-use crate::types::{Known, try_yes};
+use crate::types::{Known, try_yes, url_encoded};
 
 /// Path of Leases in the namespace of the system.
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -144,6 +144,13 @@ impl KubeApi<'_> {
         self.edit_node(name, uid, |node| told_gone(node, gone)).await
     }
 
+    /// Whether a pod of this Node uses storage that outlives it. Such a volume may need no attachment, as with NFS.
+    pub async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
+        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
+        let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
+        Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))
+    }
+
     /// Takes Muster's order and Muster's cordon off a Node.
     pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
         self.edit_node(name, uid, uncordoned).await
@@ -160,6 +167,15 @@ impl KubeApi<'_> {
             self.read(&format!("/api/v1/nodes/{name}"), 1024 * 1024, &format!("node {name}")).await?;
         self.merge_node(name, patch(&node), Some(uid)).await
     }
+}
+
+fn uses_storage(pod: &Value) -> bool {
+    /// The kinds of volumes to which no pod on another machine can write.
+    const PRIVATE: [&str; 7] =
+        ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
+
+    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    volumes.any(|volume| PRIVATE.iter().all(|kind| volume.get(kind).is_none()))
 }
 
 /// An operator's cordon stays.

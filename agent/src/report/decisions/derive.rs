@@ -399,6 +399,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         | Act::Configure { .. }
         | Act::Start { .. }
         | Act::Mark
+        | Act::RecordInstance { .. }
         | Act::Adopt { .. }
         | Act::Seal { .. }
         | Act::Enable { .. } => None,

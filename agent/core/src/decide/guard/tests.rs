@@ -213,6 +213,7 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
     let silent = || Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
     let node = |ready: Known<NodeReady>, at: u8, server: bool, deleting: bool| {
         Known::Yes(NodeSeen {
+            instance: None,
             keys: None,
             name: "node3".into(),
             uid: "3".into(),

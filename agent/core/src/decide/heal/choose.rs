@@ -93,6 +93,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Settle { .. }
+        | Remedy::Forget { .. }
         | Remedy::Readmit { .. } => return advice,
     };
     let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };

@@ -71,7 +71,7 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         Remedy::Free { name, address, .. } => {
             address.map(Question::Reach).into_iter().chain([Question::Node(name.clone())]).collect()
         }
-        Remedy::Demote { .. } | Remedy::Resign { .. } => vec![Question::Quorum],
+        Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::Forget { .. } => vec![Question::Quorum],
         Remedy::Promote { .. }
         | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
@@ -116,6 +116,12 @@ pub fn holds(
         }
         Remedy::Demote { name, .. } | Remedy::Resign { name } => {
             needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name))
+        }
+        Remedy::Forget { name, .. } => {
+            if quorum::lists(&needed(quorum, members)?.members, name) {
+                return Err(Refusal::no(format!("{name} is a member")));
+            }
+            Ok(())
         }
         Remedy::Free { name, uid, address, .. } => {
             let node = needed(node, "its Node")?;

@@ -10,7 +10,9 @@
 //! and alone removes, promotes and demotes, one change at a time. Everything here is a function from values
 //! to values; the effects are in the program's `engine`.
 
+mod census;
 mod choose;
+mod gone;
 pub mod guard;
 pub(super) mod healer;
 mod hold;
@@ -26,8 +28,11 @@ mod succession;
 mod verdict;
 mod volumes;
 
+pub use census::Census;
 pub use choose::REMOVAL_TIMEOUT;
 pub(super) use choose::heals;
+pub(super) use gone::record_instance;
+pub use gone::{instances_to_look_up, is_missed};
 pub(super) use healer::{keeps_place, on_their_way};
 pub use hold::{Hold, Off};
 pub(super) use nodeless::{NODELESS_ALONE, registers};

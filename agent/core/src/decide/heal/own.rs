@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::quorum::{lists, voters};
 use super::verdict::SPLIT_DELAY;
-use super::{NodeSeen, Order, volumes};
+use super::{NodeSeen, Order, gone, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
@@ -106,13 +106,15 @@ pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     (name != old).then(|| Why::new(Rule::NodeOfOldName, detail, next))
 }
 
-/// Frees the volumes of machines that are permanently gone. This changes no member, so it neither waits for
-/// other remedies nor blocks them.
+/// Frees the volumes of machines that are permanently gone, and deletes their Nodes. This changes no member, so
+/// it neither waits for other remedies nor blocks them.
 pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(Why, Act)> {
     if !seen.heal.is_mine(seen.now) || !seen.heal.since.strangers.is_empty() {
         return None;
     }
-    let (why, remedy) = volumes::frees(seen, settings.healing.mode != HealingMode::Off && !seen.is_paused())?;
+    let heals = settings.healing.mode != HealingMode::Off && !seen.is_paused();
+    let deletion = if heals { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
+    let (why, remedy) = deletion.or_else(|| volumes::frees(seen, heals))?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 

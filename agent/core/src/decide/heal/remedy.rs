@@ -65,6 +65,8 @@ pub enum Remedy {
         /// The source that reported it as gone.
         by: String,
     },
+    /// Delete the Node of a machine that is gone and has no member.
+    Forget { name: String, uid: String },
     /// Undo `Free`, because the machine is back.
     Readmit { name: String },
 }
@@ -82,6 +84,7 @@ impl Remedy {
             Remedy::Withdraw { name } => (name, "withdraw-order"),
             Remedy::Settle { name } => (name, "settle-order"),
             Remedy::Free { name, .. } => (name, "free-volumes"),
+            Remedy::Forget { name, .. } => (name, "delete-node"),
             Remedy::Readmit { name } => (name, "readmit"),
             Remedy::Label { name, .. } => (name, "label-node"),
         }

@@ -14,7 +14,9 @@ use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
-use crate::types::{KeyState, Known, MusterProgress, NodeId, NodeReady, Pause, Unread, Upgrade, Why};
+use crate::types::{
+    Instance, InstancesSeen, KeyState, Known, MusterProgress, NodeId, NodeReady, Pause, Unread, Upgrade, Why,
+};
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +73,7 @@ pub struct NodeSeen {
     pub ready: Known<NodeReady>,
     /// The identity that served under this name.
     pub identity: Option<String>,
+    pub instance: Option<Instance>,
     pub order: Option<Order>,
     /// Whether Muster cordoned it.
     pub cordoned: bool,
@@ -177,6 +180,11 @@ pub struct HealSeen {
     pub predates_remedy: bool,
     /// All Nodes, if the configuration asks for labels. The healer lists them once a minute.
     pub labelled: Option<Vec<Labelled>>,
+    /// The healer's last list of all Nodes.
+    pub census: Option<std::sync::Arc<super::Census>>,
+    /// The departed machines that this server announces.
+    pub departed: Vec<NodeId>,
+    pub instances: InstancesSeen,
     /// The result of a direct probe of each member.
     pub reach: BTreeMap<IpAddr, Reach>,
     /// Addresses that live machines claim and do not send from. Anyone with the token can claim any address.
@@ -208,6 +216,8 @@ pub struct OwnSeen {
     pub order: Option<Order>,
     /// The identity that its Node names.
     pub marked: Known<NodeId>,
+    /// The instance that its Node names.
+    pub instance: Option<Instance>,
     /// The end of etcd's log, while its member does not vote.
     pub log: Option<crate::types::LogEnd>,
     /// Whether that log lists its member as a voter. Read while it joins and no server answers.
@@ -333,6 +343,11 @@ impl HealSeen {
     /// The Nodes; none while they cannot be read.
     pub fn listed_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
         self.nodes.yes().into_iter().flatten()
+    }
+
+    /// The Nodes whose kubelet was silent in the last census.
+    pub fn silent_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
+        self.census.iter().flat_map(|census| &census.silent)
     }
 
     pub fn node(&self, name: &str) -> Option<&NodeSeen> {

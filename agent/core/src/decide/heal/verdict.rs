@@ -281,7 +281,7 @@ fn of_member(
         terminated: member
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())
-            .or_else(|| node.filter(|node| node.held.destroyed).and_then(|node| volumes::gone(seen, node))),
+            .or_else(|| volumes::gone(seen, node?)),
         replaced: replaced.filter(|_| gossip != Some(true)).or(confessed),
     };
     let impostor = same_name.is_some() && gossip == Some(true) && !mine && identity.is_some();

@@ -9,7 +9,7 @@ use super::quorum::lists;
 use super::{HealSeen, NodeSeen, Remedy};
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
-use crate::types::{NodeId, Rule, Why};
+use crate::types::{InstancesSeen, NodeId, Rule, Why};
 
 /// How long a server's Node is kept for its volumes: Kubernetes frees them within half a minute, and keeps
 /// those of a deleted Node for six.
@@ -19,20 +19,31 @@ pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn ended<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     terminated: &'a BTreeMap<IpAddr, String>,
+    instances: &'a InstancesSeen,
 ) -> impl Iterator<Item = &'a str> {
-    let ended = |peer: &&Peer| !peer.live && terminated.contains_key(&peer.claim.address);
-    peers.values().filter(ended).map(|peer| peer.claim.name.as_str())
+    let ended = |peer: &&Peer| {
+        terminated.contains_key(&peer.claim.address)
+            || peer.claim.instance.as_ref().is_some_and(|instance| instances.is_terminated(instance))
+    };
+    peers.values().filter(|peer| !peer.live).filter(ended).map(|peer| peer.claim.name.as_str())
 }
 
 /// The source that reports a Node's machine as permanently gone.
 pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
-    let terminated_by_cloud =
-        || node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned());
     if node.held.destroyed {
         Some("its Node says that it is destroyed".to_owned())
     } else {
-        terminated_by_cloud()
+        confirmed_by_cloud(seen, node)
     }
+}
+
+/// The cloud's report that a Node's machine is terminated. Only a Node without an instance ID is matched by its
+/// address, which another machine may have had.
+pub(super) fn confirmed_by_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
+    if node.instance.is_some() && seen.instances.own.is_some() {
+        return seen.instances.confirm_end(node.instance.as_ref());
+    }
+    node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned())
 }
 
 /// Whether a server's Node must stay for a moment: its volumes are about to be free.
@@ -51,17 +62,16 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
         return Some((why, Remedy::Readmit { name: node.name.clone() }));
     }
 
+    let unlisted = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
     let (node, by) = nodes()
+        .chain(unlisted)
         .filter(|node| !node.held.freed && node.is_left_behind() && (heals || node.held.destroyed))
-        .filter(|node| {
-            seen.live().all(|claim| {
-                claim.name != node.name && Some(claim.owner.as_str()) != node.identity.as_deref()
-            })
-        })
+        .filter(|node| !seen.hears_machine_of(node))
         .find_map(|node| Some((node, gone(heal, node)?)))?;
     // If another machine has the address now, an answer from it proves nothing.
     let free = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
-    let address = node.addresses.iter().find(free).copied();
+    let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
+    let address = if is_proven { None } else { node.addresses.iter().find(free).copied() };
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
     let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its programs start elsewhere");
     Some((why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by }))

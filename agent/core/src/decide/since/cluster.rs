@@ -29,6 +29,10 @@ pub struct Since {
     pub strangers: BTreeMap<String, Duration>,
     /// Nodes that are being deleted, by uid.
     pub going: BTreeMap<String, Duration>,
+    /// Nodes whose pods and volumes are being freed, by uid.
+    pub freed: BTreeMap<String, Duration>,
+    /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
+    pub abandoned: BTreeMap<String, Duration>,
     /// There are too many or too few servers.
     pub uneven: Option<Duration>,
     /// This machine should leave, and cannot read its own Node.
@@ -72,8 +76,12 @@ impl Since {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);
             self.keys_agreed = self.keys_differ.is_none();
+            let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
+            follow(&mut self.freed, now, freed);
         }
         self.departure.update(seen, &heal.requests);
+        let abandoned = heal.silent_nodes().filter(|node| !seen.hears_machine_of(node));
+        follow(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
         lasts(&mut self.notice, now, heal.requests.notice.is_some());
         if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)

@@ -1,6 +1,7 @@
 //! How long each fact has held. This is kept in memory only, so an agent that restarts waits again.
 
 mod cluster;
+mod departures;
 mod joining;
 mod progress;
 
@@ -8,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use cluster::Since;
+pub use departures::Departures;
 pub use joining::Watcher;
 
 /// Records when each key first appeared, and forgets the keys that are gone.

@@ -686,6 +686,7 @@ fn the_cluster_itself_says_whose_machine_a_voter_is() {
     let members = [1, 2].map(etcd_voter);
     seen.k3s.members = Known::Yes(members.into());
     let node = |name: &str, n: u8| NodeSeen {
+        instance: None,
         keys: None,
         name: name.into(),
         uid: n.to_string(),

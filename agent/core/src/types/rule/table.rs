@@ -220,6 +220,10 @@ rules! {
             "another machine has a different value of a setting that must be the same everywhere. `muster why` names both values"
             | "neither machine votes"
             | "give all machines the same value, and restart `muster` there";
+        NameRecentlyUsed "name-recently-used" Muster:
+            "a machine of this name has recently answered at another address. It may be this machine before a reboot"
+            | "waits up to 150 s to see whether that machine still answers"
+            | "";
         DuplicateName "duplicate-name" Either:
             "another live machine has this machine's name"
             | "parks, unless this machine holds data"
@@ -620,6 +624,14 @@ rules! {
             "a machine is gone for good, and Kubernetes keeps its pods and volumes"
             | "frees them, so that its programs start on other machines"
             | "";
+        MachineGone "machine-gone" Muster:
+            "a machine is [gone](recovery.md#machines-that-are-gone), and still has a Node"
+            | "deletes the Node"
+            | "";
+        PodRangesLow "pod-ranges-low" Person:
+            "the Nodes use at least 80 % of the pod network's ranges. No pod starts on a Node without a range"
+            | "deletes only the Nodes of machines that are [gone](recovery.md#machines-that-are-gone)"
+            | "delete the Nodes that you no longer need, or set `healing.forget-agents-s`";
         Removing "removing" Muster:
             "a server's Node is being deleted"
             | "waits for k3s; a minute after the grace period it removes the etcd member itself"

@@ -39,6 +39,7 @@ fn claim(n: u8, role: Role) -> Claim {
 
 fn node(n: u8, server: bool) -> NodeSeen {
     NodeSeen {
+        instance: None,
         keys: None,
         name: name(n),
         uid: format!("uid{n}"),

@@ -123,6 +123,7 @@ pub(in crate::decide) fn healer(ours: &Settings) -> (Observed, Arc<Certificate>)
 
 pub(in crate::decide) fn node(n: u8) -> NodeSeen {
     NodeSeen {
+        instance: None,
         keys: None,
         name: format!("node{n}"),
         uid: "u".into(),

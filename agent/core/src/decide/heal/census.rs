@@ -1,0 +1,59 @@
+//! The healer's summary of all Nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::NodeSeen;
+use crate::types::{Rule, Why};
+
+/// The share of the pod ranges in use from which Muster warns.
+const WARNING_PERCENT: u64 = 80;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Census {
+    /// When the listing began.
+    pub taken: Duration,
+    pub names: BTreeSet<String>,
+    /// The Nodes whose kubelet is silent.
+    pub silent: Vec<NodeSeen>,
+    /// The uids of the silent Nodes that are known to have no pod with a volume.
+    pub without_volumes: BTreeSet<String>,
+    /// How many Nodes the pod network has room for, if Kubernetes divides it among them.
+    pub pod_ranges: Option<u64>,
+}
+
+impl Census {
+    /// Kubernetes reports a Node without a range as Ready, although no pod can start there.
+    pub(in crate::decide) fn warn_of_few_ranges(&self) -> Option<Why> {
+        let ranges = self.pod_ranges?;
+        let nodes = self.names.len() as u64;
+        if nodes * 100 < ranges.saturating_mul(WARNING_PERCENT) {
+            return None;
+        }
+
+        let detail = format!(
+            "the pod network has room for {ranges} Nodes, and the cluster has {nodes} ({} silent). No pod starts on \
+             a Node beyond that limit",
+            self.silent.len()
+        );
+        let next = "delete the Nodes of machines that are gone, or set healing.forget-agents-s";
+        Some(Why::new(Rule::PodRangesLow, detail, next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_begins_at_four_fifths_of_the_ranges() {
+        let warns = |nodes: u32, pod_ranges| {
+            let names = (0..nodes).map(|n| n.to_string()).collect();
+            Census { names, pod_ranges, ..Census::default() }.warn_of_few_ranges().is_some()
+        };
+
+        assert!(!warns(204, Some(256)));
+        assert!(warns(205, Some(256)));
+        assert!(!warns(300, None));
+    }
+}

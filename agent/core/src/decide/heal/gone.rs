@@ -1,0 +1,154 @@
+//! Deletes the Nodes of machines that are gone. k3s never does that, and each Node holds a range of the pod
+//! network.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::quorum::lists;
+use super::volumes::{VOLUME_RELEASE_TIMEOUT, confirmed_by_cloud};
+use super::{HealSeen, NodeSeen, Remedy};
+use crate::decide::observed::Observed;
+use crate::decide::plan::Act;
+use crate::gossip::{Peer, Role};
+use crate::types::{Instance, Phase, Rule, Why, span};
+
+/// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
+pub(in crate::decide) fn record_instance(seen: &Observed) -> Option<Act> {
+    let own = seen.heal.instances.own.as_ref()?;
+    let is_due = seen.heal.own.node.yes().is_some() && seen.heal.own.instance.as_ref() != Some(own);
+    is_due.then(|| Act::RecordInstance { instance: own.clone() })
+}
+
+/// The instances whose fate this machine needs to know.
+pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
+    let heal = &seen.heal;
+    let mut wanted = BTreeSet::new();
+
+    if seen.record.is_member_server() {
+        let is_healer = heal.is_mine(seen.now);
+        let silent = seen.claims().filter(|(claim, live)| !live && (is_healer || claim.role == Role::Server));
+        wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
+
+        let nodes = heal.listed_nodes().filter(|node| node.is_left_behind()).chain(heal.silent_nodes());
+        wanted.extend(nodes.filter_map(|node| node.instance.clone()));
+    }
+
+    wanted
+}
+
+/// Whether a machine counts as gone once it has no Node. One that was only joining may be rebooting.
+pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
+    let claim = &peer.claim;
+    let had_joined = claim.role == Role::Agent && matches!(claim.phase, Phase::Serving | Phase::Degraded);
+    let is_terminated =
+        claim.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
+    !peer.live && (had_joined || is_terminated)
+}
+
+/// The deletion of one Node. The Node of a member is left to the rules that guard the quorum.
+pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Option<(Why, Remedy)> {
+    let members = seen.k3s.members.yes()?;
+    let mut abandoned = seen.heal.listed_nodes().chain(seen.heal.silent_nodes()).filter(|node| {
+        node.is_left_behind() && !node.deleting && !lists(members, &node.name) && !seen.hears_machine_of(node)
+    });
+
+    abandoned.find_map(|node| {
+        let cause = confirmed_end(seen, node).or_else(|| long_silence(seen, node, forget_after?))?;
+        let why =
+            Why::new(Rule::MachineGone, format!("{} is gone: {cause}", node.name), "its Node is deleted");
+        Some((why, Remedy::Forget { name: node.name.clone(), uid: node.uid.clone() }))
+    })
+}
+
+/// The taint comes first, because it frees volumes minutes sooner than a deletion.
+fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
+    if !node.held.destroyed || !node.held.freed {
+        return None;
+    }
+
+    let has_waited = seen.age(seen.heal.since.freed.get(&node.uid).copied()) >= VOLUME_RELEASE_TIMEOUT;
+    match confirmed_by_cloud(&seen.heal, node) {
+        Some(report) => (has_waited || !node.held.volumes).then_some(report),
+        None => has_waited.then(|| "it was declared destroyed".to_owned()),
+    }
+}
+
+/// Kubernetes starts the pods of a deleted Node elsewhere, while a machine that is only cut off keeps writing.
+fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
+    let has_volumes = node.held.volumes || !seen.heal.census.as_ref()?.without_volumes.contains(&node.uid);
+    let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
+    if node.server || has_volumes || silence < limit {
+        return None;
+    }
+
+    Some(format!("it has been silent for more than {}, and has no volume", span(limit.as_secs())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::heal::tests::node;
+    use crate::decide::heal::{Census, Held};
+    use crate::decide::tests::{certified, etcd_voter, heal_of, settings};
+    use crate::types::{Fate, Known, NodeReady};
+
+    const FREED: Held = Held { volumes: false, destroyed: true, freed: true };
+    const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
+
+    /// Agent 7 has been in this state for so many seconds.
+    fn with_silent_node(held: Held, fate: Fate, seconds: u64) -> Observed {
+        let instance = Instance::new("aws", "i-7");
+        let ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
+        let node = NodeSeen { ready, held, server: false, instance: Some(instance.clone()), ..node(7) };
+
+        let (mut seen, _) = certified(&settings(&[]));
+        seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
+        let since = seen.now - Duration::from_secs(seconds);
+
+        let heal = heal_of(&mut seen);
+        heal.instances.fates.insert(instance, fate);
+        heal.since.freed.insert(node.uid.clone(), since);
+        heal.since.abandoned.insert(node.uid.clone(), since);
+        heal.census = Some(Census { without_volumes: [node.uid.clone()].into(), ..Census::default() }.into());
+        heal.nodes = Known::Yes(vec![node]);
+        seen
+    }
+
+    #[test]
+    fn the_node_of_a_destroyed_machine_goes_after_its_volumes() {
+        let is_deleted =
+            |held, fate, seconds| delete_node(&with_silent_node(held, fate, seconds), None).is_some();
+        let attached = Held { volumes: true, ..FREED };
+
+        assert!(is_deleted(FREED, Fate::Terminated, 0));
+        assert!(!is_deleted(attached, Fate::Terminated, 59));
+        assert!(is_deleted(attached, Fate::Terminated, 60));
+        assert!(is_deleted(FREED, Fate::Exists, 60), "a person declared it destroyed");
+        assert!(!is_deleted(Held::default(), Fate::Terminated, 60), "it has no taint yet");
+        assert!(
+            !is_deleted(Held { destroyed: false, ..FREED }, Fate::Exists, 60),
+            "the taint is not Muster's"
+        );
+    }
+
+    #[test]
+    fn silence_deletes_a_node_only_by_the_setting_and_never_with_a_volume() {
+        let mut silent = with_silent_node(Held::default(), Fate::Exists, 60);
+        assert!(delete_node(&silent, MINUTE).is_some());
+        assert!(delete_node(&silent, None).is_none());
+        assert!(delete_node(&with_silent_node(Held::default(), Fate::Exists, 59), MINUTE).is_none());
+
+        let attached = Held { volumes: true, ..Held::default() };
+        assert!(delete_node(&with_silent_node(attached, Fate::Exists, 60), MINUTE).is_none());
+
+        heal_of(&mut silent).census = Some(Census::default().into());
+        assert!(delete_node(&silent, MINUTE).is_none(), "its pods may use a volume that needs no attachment");
+    }
+
+    #[test]
+    fn the_node_of_a_member_stays() {
+        let mut seen = with_silent_node(FREED, Fate::Terminated, 60);
+        seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(7)]);
+        assert!(delete_node(&seen, MINUTE).is_none());
+    }
+}

@@ -1,0 +1,113 @@
+//! Drops the claims of machines that are gone, so that they cause no warning and hold no place.
+//!
+//! Only the healer lists all Nodes, so it announces these machines to the others. A claim counts again as soon
+//! as its machine answers.
+
+use std::sync::Arc;
+
+use crate::decide::heal::quorum::lists;
+use crate::decide::heal::{HealSeen, is_missed};
+use crate::decide::observed::Observed;
+use crate::gossip::{Peer, PeerView};
+use crate::ledger::Record;
+use crate::types::NodeId;
+
+const MAX_ANNOUNCED: usize = 24;
+/// Each machine stays in several successive announcements, because gossip may skip one.
+const MAX_ADDED_PER_TICK: usize = 4;
+
+/// The machines that are gone, the latest one last.
+#[derive(Debug, Default)]
+pub struct Departures(Vec<NodeId>);
+
+impl Departures {
+    pub fn drop_claims(&mut self, record: &Record, view: &mut Arc<PeerView>) {
+        // A founding must count silent voters, too.
+        let Some(certificate) = &record.certificate else { return };
+        let is_silent = |id: &NodeId| view.peers.get(id).is_some_and(|peer| !peer.live);
+        self.0.retain(is_silent);
+
+        let servers = view.live_in(&certificate.cluster_id).filter(|claim| claim.serves());
+        for id in servers.flat_map(|claim| &claim.departed) {
+            if is_silent(id) && !self.0.contains(id) {
+                self.0.push(id.clone());
+            }
+        }
+
+        for id in &self.0 {
+            Arc::make_mut(view).peers.remove(id);
+        }
+    }
+
+    /// On the healer, finds further machines that are gone, and returns the latest ones.
+    pub fn announce(&mut self, seen: &Observed, heal: &HealSeen) -> Vec<NodeId> {
+        let (Some(census), Some(members)) = (&heal.census, seen.k3s.members.yes()) else { return Vec::new() };
+        let has_departed = |peer: &&Peer| {
+            let claim = &peer.claim;
+            // An earlier list may be from before the machine joined.
+            let was_silent = heal.since.silent.get(&claim.owner).is_some_and(|since| *since < census.taken);
+            was_silent
+                && is_missed(heal, peer)
+                && !census.names.contains(&claim.name)
+                && !lists(members, &claim.name)
+        };
+        let found = seen.peers.peers.values().filter(has_departed).take(MAX_ADDED_PER_TICK);
+        self.0.extend(found.map(|peer| peer.claim.owner.clone()));
+
+        self.0.iter().rev().take(MAX_ANNOUNCED).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::decide::heal::Census;
+    use crate::decide::tests::{certified, etcd_voter, hears, server, settings, view};
+    use crate::founding::testing::id;
+    use crate::gossip::{Claim, Role};
+    use crate::types::Known;
+
+    /// Agent 7 is silent, and server 2 announces these machines.
+    fn with_silent_agent(departed: Vec<NodeId>) -> Observed {
+        let ours = settings(&[]);
+        let (mut seen, born) = certified(&ours);
+        hears(&mut seen, Claim { departed, ..server(2, &born, &ours) }, &ours);
+        hears(&mut seen, Claim { role: Role::Agent, ..server(7, &born, &ours) }, &ours);
+        view(&mut seen).peers.get_mut(&id(7)).unwrap().live = false;
+        seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(2)]);
+        seen
+    }
+
+    #[test]
+    fn a_silent_machine_is_announced_once_a_later_list_lacks_its_node() {
+        let announced = |taken: u64, listed: &str| {
+            let names = [listed.to_owned()].into();
+            let census = Census { taken: Duration::from_secs(taken), names, ..Census::default() };
+            let mut heal = HealSeen { census: Some(census.into()), ..HealSeen::default() };
+            heal.since.silent.insert(id(7), Duration::from_secs(50));
+            Departures::default().announce(&with_silent_agent(Vec::new()), &heal)
+        };
+
+        assert_eq!(announced(60, "node1"), [id(7)]);
+        assert_eq!(announced(60, "node7"), []);
+        assert_eq!(announced(40, "node1"), []);
+    }
+
+    #[test]
+    fn an_announced_claim_stays_dropped_until_its_machine_answers() {
+        let mut departures = Departures::default();
+        let mut is_kept = |departed: Vec<NodeId>, live: bool| {
+            let mut seen = with_silent_agent(departed);
+            view(&mut seen).peers.get_mut(&id(7)).unwrap().live = live;
+            departures.drop_claims(&seen.record, &mut seen.peers);
+            seen.peers.peers.contains_key(&id(7))
+        };
+
+        assert!(!is_kept(vec![id(7)], false));
+        assert!(!is_kept(Vec::new(), false));
+        assert!(is_kept(vec![id(7)], true));
+        assert!(is_kept(Vec::new(), false));
+    }
+}

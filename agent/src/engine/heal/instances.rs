@@ -1,0 +1,62 @@
+//! Looks up instances in the cloud, in the background.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+
+use crate::config::CloudSettings;
+use crate::discovery::cloud::InstanceLookup;
+use crate::engine::tasks::{Output, Probe, Sensor};
+use crate::types::{Instance, InstancesSeen};
+
+pub(crate) struct Instances {
+    probe: Probe<Lookups>,
+    wanted: watch::Sender<BTreeSet<Instance>>,
+}
+
+impl Instances {
+    pub(crate) fn new(wake: &Arc<Notify>) -> Self {
+        Self { probe: Probe::new(wake), wanted: watch::Sender::default() }
+    }
+
+    pub(crate) fn look_up(&mut self, wanted: BTreeSet<Instance>, clouds: &[CloudSettings]) {
+        self.wanted.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
+        self.probe.run_if(clouds.iter().any(CloudSettings::looks_up_instances), || Lookups {
+            lookup: InstanceLookup::new(clouds),
+            wanted: self.wanted.subscribe(),
+        });
+    }
+
+    pub(crate) fn read(&self, now: Duration) -> InstancesSeen {
+        self.probe.get(now)
+    }
+}
+
+struct Lookups {
+    lookup: InstanceLookup,
+    wanted: watch::Receiver<BTreeSet<Instance>>,
+}
+
+impl Sensor for Lookups {
+    type Reading = InstancesSeen;
+
+    async fn read(&mut self, output: &Output<InstancesSeen>) -> Duration {
+        let wanted = self.wanted.borrow_and_update().clone();
+        let pause = self.lookup.run_round(&wanted).await;
+
+        let seen = self.lookup.seen.clone();
+        if let Some(cause) = &seen.failure
+            && output.peek(|last| last.failure.is_none())
+        {
+            tracing::warn!(cause, "the cloud cannot be asked which machines are terminated");
+        }
+        output.publish(seen);
+
+        match pause {
+            Some(pause) => pause,
+            None => self.wanted.changed().await.map_or(Duration::MAX, |()| Duration::ZERO),
+        }
+    }
+}
