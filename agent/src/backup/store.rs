@@ -4,18 +4,18 @@
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
 //!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
 //!     0123456789abcdef/restored             the machine that restored that cluster; written once
-//!     alive                                 written while a cluster serves
+//!     alive                                 written while a cluster serves, with its servers' instance IDs
 //! ```
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-pub use muster_core::backup::Restorer;
+pub use muster_core::backup::{Heartbeat, Restorer, Roster};
 
 use super::pack::{self, About, Reason};
 use super::rule;
@@ -26,11 +26,8 @@ pub use crate::edge::http::s3::StoreError;
 use crate::edge::http::s3::{AccessKey, Bucket, KeyProvider, PutResult, WriteIf, failed};
 use crate::edge::http::web::Web;
 use crate::identity::BackupKey;
-use crate::types::{ClusterId, Known, Secret};
+use crate::types::{ClusterId, Secret};
 
-/// How much older than a backup the mark of its cluster may be: a store takes requests from clocks that are
-/// wrong by up to 15 minutes.
-const MARK_LAGS: Duration = Duration::from_secs(20 * 60);
 const END: &str = ".muster-backup";
 const ALIVE: &str = "alive";
 const RESTORED: &str = "restored";
@@ -220,29 +217,29 @@ impl Store {
     }
 
     /// Records that a cluster with this name serves.
-    pub async fn write_heartbeat(&self) -> Result<(), StoreError> {
-        self.bucket.put(&format!("{}/{ALIVE}", self.root), b"", WriteIf::Always).await.map(drop)
+    pub async fn write_heartbeat(&self, roster: Option<&Roster>) -> Result<(), StoreError> {
+        let body = roster.map(serde_json::to_vec).transpose().map_err(failed)?.unwrap_or_default();
+        self.bucket.put(&format!("{}/{ALIVE}", self.root), &body, WriteIf::Always).await.map(drop)
     }
 
-    /// How long ago a server last recorded that a cluster with this name serves, by the store's clock.
-    /// Unknown if no server ever did, or if the last record is older than the newest backup: then silence
-    /// means nothing.
-    pub async fn heartbeat_age(&self, newest_unix: i64) -> Result<Known<Duration>, StoreError> {
+    /// The last heartbeat; `None` if no server ever wrote one.
+    pub async fn read_heartbeat(&self) -> Result<Option<Heartbeat>, StoreError> {
         let Some(reply) = self.bucket.get_whole(&format!("{}/{ALIVE}", self.root)).await? else {
-            let cause = "its servers have never written their mark to the store";
-            return Ok(Known::unknown("the mark", cause));
+            return Ok(None);
         };
         let at = |name: &str| httpdate::parse_http_date(reply.header(name)?).ok();
         let (Some(now), Some(modified)) = (at("date"), at("last-modified")) else {
             return Err(failed("the store does not say what time it is"));
         };
-        let newest = UNIX_EPOCH + Duration::from_secs(newest_unix.try_into().unwrap_or_default());
-        if modified + MARK_LAGS < newest {
-            let cause =
-                "its servers had stopped writing their mark to the store before they made the newest backup";
-            return Ok(Known::unknown("the mark", cause));
-        }
-        Ok(Known::Yes(now.duration_since(modified).unwrap_or_default()))
+
+        let roster =
+            if reply.body.is_empty() { None } else { serde_json::from_slice(&reply.body).map_err(failed)? };
+        let written = modified.duration_since(UNIX_EPOCH).map_err(failed)?;
+        Ok(Some(Heartbeat {
+            age: now.duration_since(modified).unwrap_or_default(),
+            written_unix: written.as_secs().try_into().map_err(failed)?,
+            roster,
+        }))
     }
 
     /// Claims the right to restore a cluster. Only one nominee has it at a time.

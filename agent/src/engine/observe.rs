@@ -41,7 +41,7 @@ impl Real {
             self.supervisors.check_again(server.address, self.node.address, now).await;
         }
         self.k3s.learn(&record, self.supervisors.shown());
-        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers);
+        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers, self.reset.release.as_deref());
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
         let host = self.host_seen(now, &peers, &record);
@@ -135,7 +135,16 @@ impl Real {
     ) -> (Option<AnnulRequest>, PermissionSeen) {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
-        (annul, PermissionSeen { today: super::permission::today(), opened, backups: self.backups.found() })
+        let store = self.backups.read_store();
+        (
+            annul,
+            PermissionSeen {
+                today: super::permission::today(),
+                opened,
+                backups: store.newest,
+                heartbeat: store.heartbeat,
+            },
+        )
     }
 
     /// Reads the other requests of operators. `notice` is the cloud's termination notice.

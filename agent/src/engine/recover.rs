@@ -48,6 +48,11 @@ impl Taken {
     }
 }
 
+/// The installed k3s cannot start on a backup's data.
+#[derive(Debug, thiserror::Error)]
+#[error("it was made with k3s {0}, which is installed first")]
+pub(super) struct NeedsRelease(pub(super) String);
+
 /// A reset in progress. Its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
@@ -56,6 +61,9 @@ pub(super) struct Reset {
     failure: Option<String>,
     /// The machine that has the right to restore the cluster.
     pub(super) restorer: Option<String>,
+    /// The release of the backup, if the installed one could not restore it.
+    pub(super) release: Option<String>,
+    awaits_release: bool,
     /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
     /// When etcd's log was last read, its end, and whether its member votes.
@@ -67,6 +75,11 @@ impl Reset {
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
             self.restorer = result.as_ref().err().and_then(Taken::by);
+            if let Some(NeedsRelease(release)) = result.as_ref().err().and_then(|error| error.downcast_ref())
+            {
+                self.release = Some(release.clone());
+                self.awaits_release = true;
+            }
             self.failure = result.err().map(|cause| format!("{cause:#}"));
         }
         self.job.runs()
@@ -87,6 +100,10 @@ impl Reset {
     async fn seen(&mut self, files: &ResetFiles, k3s: &K3s) -> ResetSeen {
         if self.runs() {
             return ResetSeen::Running;
+        }
+        if self.awaits_release && self.release == Some(k3s.version()) {
+            self.awaits_release = false;
+            self.failure = None;
         }
         let since = self.begun.map(|begun| clock::since_boot().saturating_sub(begun));
         if let Some(cause) = self.failure.clone() {

@@ -13,7 +13,7 @@
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
 //! | deleting redundant data | `prune.rs` | on a Ready member | 1 h | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
-//! | search for backups | `backup/probes.rs` | with a store, and without a cluster | 20 s | |
+//! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s

@@ -561,8 +561,8 @@ mod tests {
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
         store.prune(&new.cluster_id, NOW, None).await.unwrap();
         assert_eq!(ids(&store).await, [new.id]);
-        store.write_heartbeat().await.unwrap();
-        assert!(store.heartbeat_age(NOW).await.unwrap().yes().is_some());
+        store.write_heartbeat(None).await.unwrap();
+        assert!(store.read_heartbeat().await.unwrap().unwrap().silence(NOW).yes().is_some());
         let one =
             |node: &str| Restorer { node: node.to_owned(), name: node.to_owned(), ballot: 1, sealed: false };
         let claim = async |node: &str, heard: &[&str]| {
@@ -653,10 +653,13 @@ mod tests {
         let place = Place::new();
         let store = place.store("correct-horse-battery-staple");
         let now = muster::edge::clock::wall_seconds();
-        assert!(store.heartbeat_age(now).await.unwrap().is_unknown());
-        store.write_heartbeat().await.unwrap();
-        assert!(*store.heartbeat_age(now).await.unwrap().yes().unwrap() < Duration::from_secs(60));
-        let later = store.heartbeat_age(now + 3_600).await.unwrap();
+        assert!(store.read_heartbeat().await.unwrap().is_none());
+        store.write_heartbeat(None).await.unwrap();
+        assert!(
+            *store.read_heartbeat().await.unwrap().unwrap().silence(now).yes().unwrap()
+                < Duration::from_secs(60)
+        );
+        let later = store.read_heartbeat().await.unwrap().unwrap().silence(now + 3_600);
         assert!(later.is_unknown(), "a mark that nobody keeps says nothing");
         place.bucket.feels(Mood::WriteOnly);
         assert!(matches!(store.list().await, Err(StoreError::Denied(_))));

@@ -7,6 +7,7 @@
 
 mod adapter;
 mod explore;
+mod loss;
 mod models;
 mod outside;
 mod state;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use explore::ONE;
+use loss::{LOSSES, Loss};
 use models::{Founding, MODELS, OVER, Result};
 use outside::{OUTSIDE, Outside};
 use stateright::{Checker, HasDiscoveries, Model};
@@ -91,6 +93,13 @@ impl Limited for Whole {
 impl Limited for Outside {
     fn until(self, end: Instant) -> Self {
         Self { until: Some(end), ..self }
+    }
+}
+
+impl Limited for Loss {
+    fn until(mut self, end: Instant) -> Self {
+        self.until = Some(end);
+        self
     }
 }
 
@@ -184,7 +193,8 @@ fn main() -> anyhow::Result<std::process::ExitCode> {
         let all = MODELS.iter().map(|model| (model.name, model.expected, model.what));
         let whole = WHOLE.iter().map(|m| (m.name, m.expected, m.what));
         let outside = OUTSIDE.iter().map(|m| (m.name, m.expected, m.what));
-        for (name, expected, what) in all.chain(whole).chain(outside) {
+        let losses = LOSSES.iter().map(|m| (m.name, m.expected, m.what));
+        for (name, expected, what) in all.chain(whole).chain(outside).chain(losses) {
             println!("{name:<28} {:<10} {what}", word(expected));
         }
         return Ok(std::process::ExitCode::SUCCESS);
@@ -207,8 +217,9 @@ fn main() -> anyhow::Result<std::process::ExitCode> {
         .collect();
     let outside: Vec<&Outside> =
         OUTSIDE.iter().filter(|model| wanted(model.name, true, model.expected)).collect();
+    let losses: Vec<&Loss> = LOSSES.iter().filter(|model| wanted(model.name, true, model.expected)).collect();
     anyhow::ensure!(
-        !chosen.is_empty() || !whole.is_empty() || !outside.is_empty(),
+        !chosen.is_empty() || !whole.is_empty() || !outside.is_empty() || !losses.is_empty(),
         "there is no model {:?}: see `cargo model list`",
         cli.name
     );
@@ -222,7 +233,8 @@ fn main() -> anyhow::Result<std::process::ExitCode> {
     let votes = chosen.iter().map(|model| run(model, (model.name, model.expected), &cli));
     let agents = whole.iter().map(|model| run(model, (model.name, model.expected), &cli));
     let databases = outside.into_iter().map(|model| run(model, (model.name, model.expected), &cli));
-    for line in votes.chain(agents).chain(databases) {
+    let losses = losses.into_iter().map(|model| run(model, (model.name, model.expected), &cli));
+    for line in votes.chain(agents).chain(databases).chain(losses) {
         // A model that has never been seen to finish is allowed to finish.
         let ended = line.expected == Result::Unfinished && line.found == Result::Holds;
         good &= line.found == line.expected || ended;

@@ -256,7 +256,7 @@ pub fn id(n: usize) -> NodeId {
     NodeId::from_digest(&[n as u8 + 1; 32])
 }
 
-fn address(n: usize) -> IpAddr {
+pub fn address(n: usize) -> IpAddr {
     [10, 0, 0, n as u8 + 1].into()
 }
 

@@ -61,6 +61,8 @@ pub enum Control {
     NoSignature,
     /// Recovery: the survivor waits for nobody, and nobody gives its data up.
     NoFence,
+    /// Losses: a silent machine counts as terminated.
+    SilenceIsProof,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
@@ -109,6 +111,8 @@ impl Control {
             Kind::Healing
         } else if Self::RECOVERY.contains(&self) {
             Kind::Recovery
+        } else if self == Control::SilenceIsProof {
+            Kind::Losses
         } else if Self::RESTORING.contains(&self) {
             Kind::Restoring
         } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {

@@ -40,7 +40,7 @@ impl World {
             restores: None,
             replaces: None,
         });
-        PermissionSeen { today, opened, backups: Known::Absent }
+        PermissionSeen { today, opened, ..PermissionSeen::default() }
     }
 
     /// Reimages all machines at once, so that none remembers the cluster.

@@ -32,6 +32,8 @@ pub enum Kind {
     Healing,
     /// The recovery from a lost quorum by operators.
     Recovery,
+    /// The loss of servers in a cloud, without an operator.
+    Losses,
     /// An upgrade of k3s in a serving cluster.
     Upgrading,
     /// The adoption of a cluster that another tool has installed.
@@ -135,6 +137,7 @@ pub fn run(script: Script) -> History {
         Kind::Founding | Kind::Restoring => {}
         Kind::Healing => return crate::healing::run(script),
         Kind::Recovery => return crate::recovery::run(script),
+        Kind::Losses => return crate::losses::run(script),
         Kind::Upgrading => return crate::release::run(script),
         Kind::Overlapping => return crate::overlap::run(script),
         Kind::Adopting => return crate::adoption::run(script),

@@ -9,6 +9,7 @@ mod adoption;
 mod advice;
 mod checks;
 mod checksum;
+mod cloud;
 mod clusters;
 mod control;
 mod coverage;
@@ -28,6 +29,7 @@ mod k3s;
 mod kube;
 mod large;
 mod liar;
+mod losses;
 mod machine;
 mod maintenance;
 mod one;
@@ -123,6 +125,9 @@ struct Cli {
     /// Histories of recoveries instead: a cluster that lost its quorum, or seems to have, and persons who say `muster recover`.
     #[arg(long, conflicts_with = "healing")]
     recovery: bool,
+    /// Histories of losses instead: a cloud terminates servers, and the others recover or restore without a person.
+    #[arg(long, conflicts_with_all = ["healing", "recovery"])]
+    losses: bool,
     /// Histories of upgrades instead: another release of k3s, reboots or a new key for Secrets in a cluster that serves, while machines fail.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     upgrading: bool,
@@ -181,6 +186,7 @@ impl Cli {
     fn kind(&self) -> Kind {
         match self.control.kind() {
             _ if self.recovery => Kind::Recovery,
+            _ if self.losses => Kind::Losses,
             _ if self.healing => Kind::Healing,
             _ if self.restoring => Kind::Restoring,
             _ if self.upgrading => Kind::Upgrading,
@@ -262,7 +268,7 @@ fn fresh_seed() -> std::io::Result<u64> {
 fn controls(cli: &Cli, threads: usize) -> ExitCode {
     let (histories, seed) = (cli.histories, cli.seed);
     let wanted = |control: &&Control| match control.kind() {
-        Kind::Founding | Kind::Restoring => !cli.healing && !cli.recovery,
+        Kind::Founding | Kind::Restoring | Kind::Losses => !cli.healing && !cli.recovery,
         Kind::Healing => !cli.recovery,
         Kind::Recovery => !cli.healing,
         Kind::Upgrading | Kind::Adopting | Kind::Overlapping => !cli.healing && !cli.recovery,

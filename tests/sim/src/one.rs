@@ -208,6 +208,7 @@ impl Door for One<'_> {
         };
         if self.world.heals.is_some() {
             self.read_healing(&mut readings);
+            self.world.read_cloud(self.number, &mut readings);
         }
         let (world, at) = (&mut *self.world, usize::from(self.number) - 1);
         let mut seen = world.machines[at].memory.observe(readings, &world.settings[at]);
@@ -228,6 +229,7 @@ impl Door for One<'_> {
     fn keep_up(&mut self, seen: &Observed) {
         if self.world.heals.is_some() {
             self.steer_healing(seen);
+            self.world.run_cloud_tasks(self.number, seen);
         }
         self.world.choose_password(self.number, seen);
         self.world.save_settings(self.number);

@@ -148,7 +148,7 @@ pub fn run(script: Script) -> History {
 
 impl World {
     /// Runs the world for `time`, and starts machines whose downtime is over.
-    fn pass(&mut self, time: Duration) {
+    pub fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end && self.violation.is_none() {
             let event = self.next_event(end).max(self.now);
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// The voters of the serving cluster, in random order.
-    fn shuffled_voters(&self, dice: &mut Dice) -> Vec<u8> {
+    pub fn shuffled_voters(&self, dice: &mut Dice) -> Vec<u8> {
         let cluster = self.recovers.as_ref().and_then(|recovers| recovers.serving().last());
         let members = cluster.map(|cluster| self.etcds[cluster].members.as_slice()).unwrap_or_default();
         let mut voters: Vec<u8> = members.iter().filter(|m| !m.learner).map(|m| m.number).collect();
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// Partitions the network between these machines and all others.
-    fn cut_off(&mut self, side: &[u8]) {
+    pub fn cut_off(&mut self, side: &[u8]) {
         let side = side.iter().fold(0_u32, |side, number| side | 1 << number);
         for (at, cut) in self.cut.iter_mut().enumerate() {
             *cut = if side >> (at + 1) & 1 == 1 { !side } else { side };

@@ -146,6 +146,7 @@ impl World {
             releases.flaw == Flaw::StopsWorkloads || releases.flaw == Flaw::StopsAgents && is_agent;
         let k3s = releases.of(number);
         let here = OwnRelease {
+            of_backup: None,
             node: &seen.node.name,
             version: k3s.named.unwrap_or(OLD),
             named: k3s.named.is_some(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::Restorer;
-use muster_core::config::{Settings, StoreSettings};
+use muster_core::config::{Settings, testing};
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
 use muster_core::engine::Outcome;
@@ -40,15 +40,7 @@ pub struct Restoring {
 
 /// Has the effect of `backup.restore = "latest"`.
 pub fn allow(settings: &mut Settings) {
-    settings.backups.store = Some(StoreSettings {
-        bucket: "backups".to_owned(),
-        folder: String::new(),
-        endpoint: None,
-        region: None,
-        credentials: None,
-        authority: None,
-        restores: true,
-    });
+    settings.backups.store = Some(testing::restoring_store());
 }
 
 impl World {

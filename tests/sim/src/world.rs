@@ -85,6 +85,7 @@ pub struct World {
     pub overlap: Option<crate::overlap::Overlap>,
     /// A store with a backup of a lost cluster.
     pub store: Option<crate::store::Store>,
+    pub cloud: Option<crate::cloud::Cloud>,
     /// The member that lies, if any.
     pub liar: Option<Liar>,
     /// How soon an operator follows a machine's advice; `None` if no operator acts before the faults end.
@@ -125,6 +126,7 @@ impl World {
             releases: None,
             overlap: None,
             store: None,
+            cloud: None,
             liar: None,
             prompt: prompt(seed).filter(|_| control == Control::None),
             next_etcd: Duration::ZERO,

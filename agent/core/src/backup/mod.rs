@@ -1,9 +1,11 @@
 //! Backup types that the rules use.
 
+mod heartbeat;
 mod name;
 mod restorer;
 mod seen;
 
+pub use heartbeat::{Heartbeat, Roster};
 pub use name::{DAY, HOUR, made_at};
 pub use restorer::Restorer;
 pub use seen::{BackupCauses, BackupsSeen};

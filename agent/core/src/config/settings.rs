@@ -277,6 +277,13 @@ pub struct BackupSettings {
     pub store: Option<StoreSettings>,
 }
 
+impl BackupSettings {
+    /// Whether `backup.restore` is `latest`.
+    pub fn restores_automatically(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.restores)
+    }
+}
+
 /// An S3-compatible bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreSettings {

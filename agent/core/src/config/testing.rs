@@ -107,3 +107,16 @@ fn defaults() -> Settings {
         labels: Default::default(),
     }
 }
+
+/// A store with `backup.restore = "latest"`.
+pub fn restoring_store() -> super::StoreSettings {
+    super::StoreSettings {
+        bucket: "backups".to_owned(),
+        folder: String::new(),
+        endpoint: None,
+        region: None,
+        credentials: None,
+        authority: None,
+        restores: true,
+    }
+}

@@ -87,7 +87,9 @@ fn make_or_copy(case: &Case<'_>) -> Option<BackupStep> {
     if here.attempted.is_some_and(|(at, failures)| seen.age(at) < pause(failures)) {
         return None;
     }
-    let settled = seen.age(seen.watch.serving_since) >= FIRST_BACKUP_DELAY;
+    // A backup is restored automatically only once, so the restored cluster needs one of its own.
+    let is_restored = seen.record.era > 1 && settings.backups.restores_automatically();
+    let settled = is_restored || seen.age(seen.watch.serving_since) >= FIRST_BACKUP_DELAY;
     if settled && is_due(&seen.node.id, all, settings.backups.every, here.now_unix) {
         return Some(BackupStep::Make);
     }

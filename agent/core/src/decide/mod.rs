@@ -25,6 +25,7 @@ mod join;
 mod k3s_file_fault;
 mod late_disk;
 mod leaves;
+pub mod loss;
 mod member;
 mod observed;
 pub mod obstacle;
@@ -137,6 +138,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     {
         plan = waits(Phase::Degraded, why, WAITING_TICK);
     }
+    loss::explain(seen, settings, &mut plan);
     firewall::explain(seen, &mut plan);
     let stalled = progress::stalled(seen, &plan);
     plan.why.splice(0..0, stalled);

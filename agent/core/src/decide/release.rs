@@ -88,12 +88,18 @@ pub struct OwnRelease<'a> {
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub listed: &'a [IpAddr],
+    /// The release that the backup needs which this machine restores.
+    pub of_backup: Option<&'a str>,
     /// How many servers the cluster should have.
     pub servers: usize,
 }
 
 /// Chooses a machine's release from its ledger and its peers' claims.
 pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
+    if let (Data::Provisional { restores: Some(_), .. }, Some(release)) = (&record.data, here.of_backup) {
+        return Aim::Have(release.to_owned());
+    }
+
     let cluster = record.certificate.is_some();
     let servers: Vec<Option<String>> = peers
         .live()

@@ -26,6 +26,13 @@ pub fn writes_heartbeat(seen: &Observed) -> bool {
     seen.record.role() == Some(Role::Server) && seen.k3s.serves()
 }
 
+/// Whether it reads the newest backup and the heartbeat from the store: it knows no cluster, or may have lost it.
+pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
+    let may_act = settings.backups.restores_automatically() && settings.role != WantedRole::Agent;
+    seen.record.certificate.is_none()
+        || may_act && !seen.k3s.votes() && !seen.live().any(|claim| claim.serves())
+}
+
 /// Whether it inspects the external database: it is a server, or may become one.
 pub fn inspects_database(record: &Record, settings: &Settings) -> bool {
     record.role() != Some(Role::Agent) && settings.role != WantedRole::Agent

@@ -89,12 +89,14 @@ pub struct PermissionSeen {
     pub opened: Option<OpenRequest>,
     /// The newest backup in the store; absent if there is no store, or it is empty.
     pub backups: Known<NewestBackup>,
+    /// Read only for an automatic restore or recovery.
+    pub heartbeat: Option<crate::backup::Heartbeat>,
 }
 
 impl Default for PermissionSeen {
     fn default() -> Self {
         let today = Known::unknown("the date", "it was not looked at");
-        Self { today, opened: None, backups: Known::Absent }
+        Self { today, opened: None, backups: Known::Absent, heartbeat: None }
     }
 }
 

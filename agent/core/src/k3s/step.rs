@@ -158,11 +158,6 @@ pub fn may_go_back(
     opens || others.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 
-/// Whether new machines with this release can restore a backup.
-pub fn restores(backup: &str, here: &str) -> Result<(), StepError> {
-    step(backup, here).map_err(|cause| StepError(format!("{cause}. Set k3s.version = \"{backup}\" on all new machines, and run systemctl restart muster on each")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

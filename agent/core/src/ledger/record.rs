@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Role;
-use crate::types::{Adoption, AdoptionStep, ClusterId, NodeId, ParametersHash, Pause, Recovery, Upgrade};
+use crate::types::{
+    Adoption, AdoptionStep, ClusterId, Instance, NodeId, ParametersHash, Pause, Recovery, Upgrade,
+};
 
 /// The state of k3s's data on this machine, as this node recorded it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -110,6 +112,18 @@ pub struct Redundant {
     pub lineage: Lineage,
 }
 
+/// The servers that this machine gave up as the survivor of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GivenUp {
+    pub cluster: ClusterId,
+    /// The number of the recovery.
+    pub recovery: u64,
+    /// The servers that a person declared destroyed. Their Nodes are deleted.
+    pub destroyed: BTreeSet<NodeId>,
+    /// The servers that were live at an automatic recovery, with their names. The reset waits for each of them.
+    pub awaited: BTreeMap<Instance, String>,
+}
+
 /// The ledger's content, except for the key.
 ///
 /// A new field has `#[serde(default, skip_serializing_if = …)]`, so that it is not in the file while it is
@@ -147,6 +161,8 @@ pub struct Record {
     /// only an operator may discard this data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_against: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<GivenUp>,
     /// The server through which this machine was ordered to join, until it has joined.
     #[serde(default)]
     pub fold: Option<Fold>,
@@ -237,6 +253,14 @@ impl Record {
     pub fn goes_back_to_a_backup(&self) -> bool {
         matches!(self.data, Data::Recovering { .. })
             && self.recovery.as_ref().is_some_and(|one| one.restores.is_some())
+    }
+
+    /// The servers that the latest recovery gave up, if this machine survived it.
+    pub fn last_given_up(&self) -> Option<&GivenUp> {
+        let recovery = self.recovery.as_ref()?;
+        self.given_up
+            .as_ref()
+            .filter(|given| given.cluster == recovery.cluster && given.recovery == recovery.number)
     }
 
     pub fn is_joining_server(&self) -> bool {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 
 use super::{RecoverArgs, follow_recovery};
 use crate::backup::pack::SNAPSHOT;
@@ -16,11 +16,11 @@ use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
+use crate::k3s::Paths;
 use crate::k3s::data::reset::restored;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::{Paths, step};
 use crate::ledger::Record;
 use crate::report::Status;
 use crate::types::recovery::number;
@@ -130,7 +130,6 @@ pub(super) fn all_lost(
         about.revision,
         found.bytes.div_ceil(1 << 20)
     );
-    step::restores(&about.k3s, &settings.k3s.version).map_err(|cause| anyhow!(cause))?;
     if let Some(newer) = all.last().filter(|last| last.id != found.id && rule::made_at(&last.id).is_some()) {
         println!("A newer one is there: {}.", newer.id);
     }

@@ -6,25 +6,25 @@ mod worker;
 
 use std::sync::Arc;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::tasks::{Job, Probe};
-use crate::backup::store::Store;
+use crate::backup::store::{Roster, Store};
 use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
 use crate::config::Settings;
 use crate::decide::Fault;
-use crate::decide::{BackupStep, Observed, tasks, warnings};
+use crate::decide::{BackupStep, Observed, loss, tasks, warnings};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::http::serve::HttpServer;
 use crate::edge::systemd::Init;
-use crate::founding::{Certificate, NewestBackup};
+use crate::founding::Certificate;
 use crate::gossip::{BackupClaim, Claim};
 use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
 use crate::types::{ClusterId, Known, Why};
-use probes::{Heartbeat, Search};
+use probes::{HeartbeatWriter, Search, StoreReading};
 use worker::{Finished, Worker};
 
 pub(super) struct Backups {
@@ -34,7 +34,8 @@ pub(super) struct Backups {
     unfit: Option<anyhow::Error>,
     job: Job<Finished>,
     search: Probe<Search>,
-    heartbeat: Probe<Heartbeat>,
+    heartbeat: Probe<HeartbeatWriter>,
+    roster: watch::Sender<Option<Roster>>,
     served: Option<HttpServer>,
     seen: BackupsSeen,
     /// The directory's file names when it was last read for this cluster, and when it was last pruned.
@@ -68,6 +69,7 @@ impl Backups {
             job: Job::default(),
             search: Probe::new(wake),
             heartbeat: Probe::new(wake),
+            roster: watch::Sender::default(),
             served: Some(served),
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
             listed: None,
@@ -78,10 +80,18 @@ impl Backups {
     pub(super) fn run_probes(&mut self, seen: &Observed) {
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
-        let restores = worker.settings.backups.store.as_ref().is_some_and(|store| store.restores);
-        self.search
-            .run_if(seen.record.certificate.is_none(), || Search { store: Arc::clone(store), restores });
-        self.heartbeat.run_if(restores && tasks::writes_heartbeat(seen), || Heartbeat(Arc::clone(store)));
+        let restores = worker.settings.backups.restores_automatically();
+        self.search.run_if(tasks::searches_store(seen, &worker.settings), || Search {
+            store: Arc::clone(store),
+            restores,
+        });
+
+        let writes = restores && tasks::writes_heartbeat(seen);
+        if writes {
+            self.roster.send_if_modified(|last| std::mem::replace(last, loss::build_roster(seen)) != *last);
+        }
+        self.heartbeat
+            .run_if(writes, || HeartbeatWriter { store: Arc::clone(store), roster: self.roster.subscribe() });
     }
 
     /// Starts a step in the background.
@@ -157,23 +167,22 @@ impl Backups {
         Some(self.worker.as_ref()?.finder.clone())
     }
 
-    /// Whether the store has backups of a cluster that this machine does not know.
-    pub(super) fn found(&self) -> Known<NewestBackup> {
-        let Some(worker) = &self.worker else { return Known::Absent };
+    /// The store's content, while this machine knows no cluster or may have lost it.
+    pub(super) fn read_store(&self) -> StoreReading {
+        let Some(worker) = &self.worker else { return StoreReading::EMPTY };
         if worker.settings.k3s.datastore.is_some() {
             // The database itself tells whether there was a cluster.
-            return Known::Absent;
+            return StoreReading::EMPTY;
         }
         if let Some(cause) = &self.unfit {
-            return Known::unknown("the store", format!("{cause:#}"));
+            return StoreReading::unknown(format!("{cause:#}"));
         }
         if worker.finder.store.is_none() {
-            return Known::Absent;
+            return StoreReading::EMPTY;
         }
         self.search
-            .output
-            .peek(Clone::clone)
-            .unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
+            .get(clock::since_boot())
+            .unwrap_or_else(|| StoreReading::unknown("it is being asked".to_owned()))
     }
 
     /// The newest backup of the cluster that is known, and who has it. `own` is this machine's claim.

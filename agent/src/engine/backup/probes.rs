@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backup::store::{Store, StoreError};
+use tokio::sync::watch;
+
+use crate::backup::store::{Heartbeat, Roster, Store, StoreError};
 use crate::decide::Fault;
 use crate::engine::tasks::{Output, Sensor};
 use crate::founding::NewestBackup;
@@ -13,6 +15,7 @@ use crate::types::Known;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a server writes its heartbeat to the store. New machines may act when the heartbeat stops.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+const HEARTBEAT_MIN_PAUSE: Duration = Duration::from_millis(200);
 const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Asks the store whether a cluster with this name and token existed.
@@ -22,29 +25,56 @@ pub(super) struct Search {
     pub(super) restores: bool,
 }
 
+#[derive(Clone, PartialEq)]
+pub(in crate::engine) struct StoreReading {
+    pub(in crate::engine) newest: Known<NewestBackup>,
+    pub(in crate::engine) heartbeat: Option<Heartbeat>,
+}
+
+impl StoreReading {
+    pub(super) const EMPTY: Self = Self { newest: Known::Absent, heartbeat: None };
+
+    pub(super) fn unknown(cause: String) -> Self {
+        Self { newest: Known::unknown("the store", cause), heartbeat: None }
+    }
+}
+
 impl Search {
-    async fn newest(&self) -> Result<Option<NewestBackup>, StoreError> {
-        let Some(newest) = self.store.list().await?.pop() else { return Ok(None) };
+    async fn read_store(&self) -> Result<StoreReading, StoreError> {
+        // The heartbeat comes first: once it is old, the list has the last server's final backup.
+        let heartbeat = if self.restores { self.store.read_heartbeat().await? } else { None };
+        let Some(newest) = self.store.list().await?.pop() else {
+            return Ok(StoreReading { newest: Known::Absent, heartbeat });
+        };
+
         let about = self.store.about(&newest).await?;
-        // Only an automatic restore needs the heartbeat.
-        let silent_for =
-            if self.restores { self.store.heartbeat_age(about.taken_unix).await? } else { Known::Absent };
-        Ok(Some(NewestBackup { id: newest.id, era: about.era, silent_for }))
+        let silent_for = match &heartbeat {
+            Some(heartbeat) => heartbeat.silence(about.taken_unix),
+            None if self.restores => {
+                Known::unknown("the mark", "its servers have never written their mark to the store")
+            }
+            None => Known::Absent,
+        };
+        Ok(StoreReading {
+            newest: Known::Yes(NewestBackup { id: newest.id, era: about.era, silent_for }),
+            heartbeat,
+        })
     }
 }
 
 impl Sensor for Search {
-    type Reading = Option<Known<NewestBackup>>;
+    type Reading = Option<StoreReading>;
+    const MAX_AGE: Duration = Duration::from_secs(60);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        output.publish(Some(match self.newest().await {
-            Ok(found) => found.map_or(Known::Absent, Known::Yes),
+        output.publish(Some(match self.read_store().await {
+            Ok(found) => found,
             // With write-only credentials, only the token's expiry prevents a new, empty cluster.
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the store");
-                Known::Absent
+                StoreReading::EMPTY
             }
-            Err(error) => Known::unknown("the store", error.to_string()),
+            Err(error) => StoreReading::unknown(error.to_string()),
         }));
         SEARCH_INTERVAL
     }
@@ -52,16 +82,22 @@ impl Sensor for Search {
 
 /// Records in the store that the cluster serves. It has its own task, because an upload or a drill can
 /// outlast the silence that triggers an automatic restore.
-pub(super) struct Heartbeat(pub(super) Arc<Store>);
+pub(super) struct HeartbeatWriter {
+    pub(super) store: Arc<Store>,
+    pub(super) roster: watch::Receiver<Option<Roster>>,
+}
 
-impl Sensor for Heartbeat {
+impl Sensor for HeartbeatWriter {
     /// Why the last write failed.
     type Reading = Option<Fault>;
 
     async fn read(&mut self, output: &Output<Option<Fault>>) -> Duration {
-        let Err(cause) = self.0.write_heartbeat().await else {
+        let roster = self.roster.borrow_and_update().clone();
+        let Err(cause) = self.store.write_heartbeat(roster.as_ref()).await else {
             output.publish(None);
-            return HEARTBEAT_INTERVAL;
+            // A new server must be in the store before it votes.
+            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, self.roster.changed()).await;
+            return HEARTBEAT_MIN_PAUSE;
         };
         let fault = Fault::HeartbeatFailed(cause.to_string());
         if output.peek(|last| last.as_ref() != Some(&fault)) {

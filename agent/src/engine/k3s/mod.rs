@@ -246,7 +246,14 @@ impl K3s {
     }
 
     /// Decides which release this machine should have.
-    pub(super) fn aim(&mut self, record: &Record, node: &str, peers: &PeerView, servers: usize) {
+    pub(super) fn aim(
+        &mut self,
+        record: &Record,
+        node: &str,
+        peers: &PeerView,
+        servers: usize,
+        of_backup: Option<&str>,
+    ) {
         let here = OwnRelease {
             node,
             version: &self.settings.version,
@@ -254,6 +261,7 @@ impl K3s {
             installed: self.installed(),
             runs: self.running.runs.as_deref(),
             listed: &self.listed_servers(),
+            of_backup,
             servers,
         };
         let aim = choose(&here, record, peers);

@@ -86,10 +86,10 @@ pub(super) fn recovered(ctx: &mut Context) -> Result<()> {
         |names: &[String]| names.len() == 3 && destroyed.iter().all(|host| !names.contains(&host.name));
     voters(ctx, &living, &full, "three voters again", 120)?;
     ctx.fact_seconds("three_voters_seconds", began);
-    // A server that was given up keeps its Node until an operator removes it.
-    for host in &destroyed {
-        survivor.shell(&format!("kubectl delete node {}", host.name))?;
-    }
+    ctx.until("the Nodes of the destroyed servers are deleted", 90, || {
+        let nodes = survivor.shell("kubectl get nodes")?;
+        Ok(destroyed.iter().all(|host| !nodes.contains(&host.name)).then_some(()))
+    })?;
     let began = Instant::now();
     let old = &destroyed[0];
     old.start()?;

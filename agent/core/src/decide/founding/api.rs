@@ -1,6 +1,6 @@
 //! No cluster is created while another one answers at a configured API address.
 
-use super::founders;
+use super::{founders, restore};
 use crate::config::Settings;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -24,6 +24,9 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
         let next = "this machine joins when a machine of that cluster answers. It creates no cluster while \
                     that address answers";
         return Some(Why::new(Rule::ApiAnswers, detail, next));
+    }
+    if restore::is_proven(seen, settings) {
+        return None;
     }
     let (address, unread) = seen.api.iter().find_map(|(address, answer)| match answer {
         Known::Unknown(unread) => Some((address, unread)),

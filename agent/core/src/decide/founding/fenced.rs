@@ -1,7 +1,7 @@
 //! Why a machine without a certificate may neither vote nor create a cluster. It keeps listening: a
 //! certificate from its peers ends the wait.
 
-use super::{api, founders};
+use super::{api, founders, restore};
 use crate::config::{FoundingMode, Settings};
 use crate::decide::observed::{Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
@@ -115,7 +115,10 @@ fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Seeking, why).filter(|_| settings.role == WantedRole::Agent)
 }
 
-fn is_never_to_found(_: &Observed, settings: &Settings) -> Option<RuleResult> {
+fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    if restore::is_proven(seen, settings) {
+        return None;
+    }
     let next = "joins as soon as a machine of a cluster answers. Only if there is no cluster, set founding = \
                 \"auto\"";
     let why = Why::new(Rule::FoundingNever, "founding = \"never\" in the configuration", next);

@@ -3,42 +3,86 @@
 use std::time::Duration;
 
 use crate::config::Settings;
+use crate::decide::loss;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::recover::ResetSeen;
 use crate::founding::NewestBackup;
+use crate::gossip::{Role, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Rule, Why};
 
 /// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How long after the last heartbeat the agents wait for new machines, before some of them restore the cluster.
+const NEW_MACHINES_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The pause between attempts to restore a backup.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// The backup to restore automatically, if the configuration allows it and the cluster's heartbeat has
-/// stopped.
+/// The backup to restore automatically, if the configuration allows it and the cluster is lost.
 pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
     let found = seen.permission.backups.yes()?;
-    let restores = settings.backups.store.as_ref().is_some_and(|store| store.restores);
     // A cluster without a heartbeat in the store may still run. Only a person can know.
-    (restores && found.silent_for.yes().is_some_and(|silent| *silent >= HEARTBEAT_TIMEOUT)).then_some(found)
+    let silence = *found.silent_for.yes()?;
+    let is_lost = if loss::needs_proof(seen, settings) {
+        loss::is_cluster_lost(seen)
+    } else {
+        silence >= HEARTBEAT_TIMEOUT
+    };
+    (settings.backups.restores_automatically() && is_lost).then_some(found)
+}
+
+/// Whether this machine restores a cluster whose end the cloud has confirmed. Nothing then needs to guard against
+/// a cluster that is only out of reach.
+pub(super) fn is_proven(seen: &Observed, settings: &Settings) -> bool {
+    loss::needs_proof(seen, settings)
+        && automatic(seen, settings).is_some()
+        && backup(seen, settings).is_some()
+}
+
+/// Whether a machine that knows the lost cluster gives it up, and takes part in the restore.
+fn takes_part(seen: &Observed, settings: &Settings) -> bool {
+    if !is_proven(seen, settings) || !loss::is_view_stable(seen) {
+        return false;
+    }
+    match seen.record.data {
+        Data::None => true,
+        Data::Joining { .. } => !seen.heal.own.votes_by_log && !seen.k3s.votes(),
+        Data::Member { role: Role::Agent, .. } => is_agent_needed(seen, settings),
+        _ => false,
+    }
+}
+
+/// A group that has its size starts no new machine. So as many agents as the vote lacks give up their pods.
+fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
+    let has_waited = seen.permission.heartbeat.as_ref().is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
+    let voters = seen.live().filter(|claim| {
+        claim.eligible && claim.wants != WantedRole::Agent && settings.gives_vote(claim.address)
+    });
+    let voters: Vec<_> = voters.collect();
+    let ahead = voters.iter().filter(|claim| claim.role != Role::Agent || claim.owner < seen.node.id).count();
+
+    has_waited
+        && voters.len() + 1 >= settings.founders
+        && ahead < settings.founders
+        && settings.gives_vote(seen.node.address)
+        && crate::decide::may_vote(seen, settings)
 }
 
 /// The era that a restore on this machine ends, and the reason. It shows a server of that era that its data
 /// is old.
 pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
     let record = &seen.record;
-    if record.certificate.is_some() && !seen.is_bare() {
-        return None;
-    }
     if let Some(request) = &seen.permission.opened
+        && (record.certificate.is_none() || seen.is_bare())
         && request.restores.is_some()
         && request.era > record.era
     {
         return Some((request.era - 1, request.reason.clone()));
     }
-    if record.certificate.is_some() {
+    if record.certificate.is_some() && !takes_part(seen, settings) {
         return None;
     }
     let found = automatic(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;

@@ -7,9 +7,11 @@ use std::time::Duration;
 use super::quorum::lists;
 use super::volumes::{VOLUME_RELEASE_TIMEOUT, confirmed_by_cloud};
 use super::{HealSeen, NodeSeen, Remedy};
+use crate::decide::loss;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
-use crate::gossip::{Peer, Role};
+use crate::gossip::{Claim, Peer, Role};
+use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, span};
 
 /// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
@@ -33,6 +35,17 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(nodes.filter_map(|node| node.instance.clone()));
     }
 
+    if !seen.serves() && !seen.live().any(Claim::serves) {
+        let silent = seen.claims().filter(|(claim, live)| !live && claim.role == Role::Server);
+        wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
+        wanted.extend(loss::missing_servers(seen).into_keys().cloned());
+    }
+
+    if matches!(seen.record.data, Data::Recovering { .. }) {
+        wanted
+            .extend(seen.record.last_given_up().into_iter().flat_map(|given| given.awaited.keys().cloned()));
+    }
+
     wanted
 }
 
@@ -53,7 +66,9 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
     });
 
     abandoned.find_map(|node| {
-        let cause = confirmed_end(seen, node).or_else(|| long_silence(seen, node, forget_after?))?;
+        let cause = confirmed_end(seen, node)
+            .or_else(|| given_up(seen, node))
+            .or_else(|| long_silence(seen, node, forget_after?))?;
         let why =
             Why::new(Rule::MachineGone, format!("{} is gone: {cause}", node.name), "its Node is deleted");
         Some((why, Remedy::Forget { name: node.name.clone(), uid: node.uid.clone() }))
@@ -71,6 +86,15 @@ fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
         Some(report) => (has_waited || !node.held.volumes).then_some(report),
         None => has_waited.then(|| "it was declared destroyed".to_owned()),
     }
+}
+
+/// A recovery does not ask about volumes, so a Node that has some needs a declaration of its own.
+fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
+    let destroyed = &seen.record.last_given_up()?.destroyed;
+    let is_named = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
+    let has_returned = seen.heard().any(|claim| claim.name == node.name && seen.is_current(claim));
+    (is_named && node.server && !node.held.volumes && !has_returned)
+        .then(|| "a recovery declared it destroyed".to_owned())
 }
 
 /// Kubernetes starts the pods of a deleted Node elsewhere, while a machine that is only cut off keeps writing.

@@ -8,6 +8,7 @@
 //!          --> join as new nodes
 //! ```
 
+mod automatic;
 mod fold;
 mod heard;
 pub mod lost;
@@ -29,7 +30,7 @@ use crate::config::Settings;
 use crate::decide::admission::{Operation, admit_now};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::ledger::{Data, Record, RecoveryStep};
+use crate::ledger::{Data, GivenUp, Record, RecoveryStep};
 use crate::types::recovery::{REASON, number};
 use crate::types::{Known, Phase, Recovery, Rule, Why};
 
@@ -68,7 +69,9 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
         return None;
     }
     let first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
-    first(URGENT).or_else(|| first(RECOVERING).filter(|_| parked::decide(seen, settings).is_none()))
+    let recovering =
+        || first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate));
+    first(URGENT).or_else(|| recovering().filter(|_| parked::decide(seen, settings).is_none()))
 }
 
 fn request(seen: &Observed) -> Option<&RecoverRequest> {
@@ -224,7 +227,17 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
         recovery.number,
         if given_up.is_empty() { "the others are".to_owned() } else { given_up.join(", ") }
     );
-    RuleResult::plan(begins(seen, certificate, recovery, detail))
+    let destroyed = seen.record.peers.iter().filter(|(_, peer)| request.destroyed.contains(&peer.name));
+    let given_up = GivenUp {
+        cluster: recovery.cluster.clone(),
+        recovery: recovery.number,
+        destroyed: destroyed.map(|(id, _)| id.clone()).collect(),
+        awaited: Default::default(),
+    };
+
+    let mut plan = begins(seen, certificate, recovery, detail);
+    plan.commit.as_mut()?.given_up = Some(given_up);
+    RuleResult::plan(plan)
 }
 
 fn begins(seen: &Observed, certificate: &Certificate, recovery: Recovery, detail: String) -> Plan {

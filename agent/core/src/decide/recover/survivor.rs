@@ -64,6 +64,13 @@ fn survive(
         let next = "continues when it has, or when it is switched off";
         return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
     }
+    if step == RecoveryStep::Fencing
+        && let Some(name) = super::automatic::awaited_server(seen)
+    {
+        let detail = format!("{name} fell silent before it had moved its data aside");
+        let next = "continues when it answers, or when its cloud reports it as terminated";
+        return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
+    }
     if !begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
         let why = at(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);

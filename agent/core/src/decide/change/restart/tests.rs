@@ -480,6 +480,7 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     }
     let installed = Some(old);
     let here = OwnRelease {
+        of_backup: None,
         node: "node1",
         version: old,
         named: false,

@@ -1,0 +1,86 @@
+//! Recovers a lost quorum without a person, once the cloud has confirmed the end of the missing servers.
+
+use std::collections::BTreeSet;
+
+use super::lost::{lost, newest};
+use super::{begins, decision, heard, is_member, this, witnesses};
+use crate::config::{HealingMode, Settings};
+use crate::decide::admission::{Operation, admit_now};
+use crate::decide::loss;
+use crate::decide::observed::Observed;
+use crate::decide::rules::RuleResult;
+use crate::founding::Certificate;
+use crate::gossip::{Claim, Role};
+use crate::ledger::GivenUp;
+use crate::types::Instance;
+use crate::types::recovery::number;
+
+pub(super) fn recover_on_proof(
+    seen: &Observed,
+    settings: &Settings,
+    certificate: &Certificate,
+) -> Option<RuleResult> {
+    let is_wanted = settings.backups.restores_automatically() && settings.healing.mode == HealingMode::Auto;
+    let is_held = seen.is_paused() || seen.k3s.stopped_by_hand;
+    if !is_wanted || is_held || !has_current_data(seen, certificate) || !loss::is_view_stable(seen) {
+        return None;
+    }
+
+    let terminated = loss::account_for_servers(seen).ok()?;
+    let own = this(seen);
+    let others = witnesses(seen, certificate);
+    let mut ended = lost(&own, &seen.record.voters, &others, &terminated, false).ok()?.silent;
+    ended.retain(|name| terminated.contains(name));
+
+    let is_best = newest(&own, &seen.record.voters, &others)?.name == own.name;
+    if ended.is_empty() || !is_best || admit_now(seen, Operation::Recover).is_err() {
+        return None;
+    }
+
+    let reason = format!("the cloud reports {} as terminated", ended.join(", "));
+    let recovery = decision(seen, certificate, &reason);
+    let servers = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
+    let given_up = GivenUp {
+        cluster: recovery.cluster.clone(),
+        recovery: recovery.number,
+        destroyed: BTreeSet::new(),
+        awaited: servers
+            .map(|claim| Some((claim.instance.clone()?, claim.name.clone())))
+            .collect::<Option<_>>()?,
+    };
+
+    let detail = format!("recovery {}: this server survives, and {reason}", recovery.number);
+    let mut plan = begins(seen, certificate, recovery, detail);
+    plan.commit.as_mut()?.given_up = Some(given_up);
+    RuleResult::plan(plan)
+}
+
+/// Whether this server was a member at the last heartbeat, and nobody has recovered or restored the cluster since.
+fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
+    let Some(roster) = loss::stored_roster(seen) else { return false };
+    let is_listed = seen.heal.instances.own.as_ref().is_some_and(|own| roster.servers.contains_key(own));
+    let recovery = number(seen.record.recovery.as_ref());
+
+    is_member(seen, certificate)
+        && seen.k3s.server_data.yes().is_some()
+        && is_listed
+        && !roster.behind.contains(&seen.node.name)
+        && roster.recovery == recovery
+        && heard::highest(seen, certificate) == recovery
+        && seen.heard().all(|claim| claim.era <= certificate.era)
+}
+
+/// A server that was live at the decision, and may still have its data. No person has ruled out that it continues
+/// the old cluster, so its silence does not end the wait.
+pub(super) fn awaited_server(seen: &Observed) -> Option<&str> {
+    let recovery = seen.record.recovery.as_ref()?;
+    let has_followed =
+        |claim: &Claim| claim.fenced && claim.recovery.as_ref().is_some_and(|one| one.is(recovery));
+    let is_out = |instance: &Instance| {
+        seen.heal.instances.is_terminated(instance)
+            || seen.heard().any(|claim| claim.instance.as_ref() == Some(instance) && has_followed(claim))
+    };
+
+    let mut awaited = seen.record.last_given_up()?.awaited.iter();
+    awaited.find(|(instance, _)| !is_out(instance)).map(|(_, name)| name.as_str())
+}
