@@ -21,6 +21,14 @@ renew_cgroup() {
   mkdir "$BOOT_CGROUP"
 }
 
+# A real boot keeps no cgroup. In a v1 hierarchy, each dead container's would delay the kubelet by seconds.
+remove_pod_cgroups() {
+  while [ "$1" != -- ]; do
+    find "${1%/*}" -depth -type d -path '*/kubepods*' -delete 2>/dev/null
+    shift
+  done
+}
+
 # The network namespace outlives the host. A real kernel keeps no rule, lease or pod network across a boot.
 clear_network() {
   ip netns exec "$HOST_NAMESPACE" sh -c \
@@ -28,7 +36,7 @@ clear_network() {
 }
 
 while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do
-  if [ -n "$CLEARS_NETWORK" ]; then clear_network; fi
+  if [ -n "$CLEARS_NETWORK" ]; then clear_network; remove_pod_cgroups "$@"; fi
   # A shutdown syncs, and so does the making of an image. In a container, systemd leaves that out.
   for disk in $DISKS; do sync --file-system "$disk"; done
   { [ -z "$BOOT_CGROUP" ] || renew_cgroup; } && boot "$@"
