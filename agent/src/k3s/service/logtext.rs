@@ -190,10 +190,23 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
     row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
 }
 
+/// Removes the quotes around a message, and the escapes that each of k3s's layers has added.
+pub(crate) fn unquote(message: &str) -> String {
+    let inner = message.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let is_one_text = |inner: &&str| !inner.replace("\\\"", "").contains('"');
+    let mut text = inner.filter(is_one_text).unwrap_or(message).to_owned();
+
+    while text.contains(r"\\") {
+        text = text.replace(r"\\", r"\");
+    }
+    text.replace("\\\"", "\"").replace(r"\n", " ").replace(r"\t", " ")
+}
+
 /// The line for display: truncated, without tokens and without the logger's prefix.
 pub(crate) fn clean(line: &str) -> String {
     const MAX_CHARS: usize = 300;
     let message = line.split_once(" msg=").map_or(line, |(_, message)| message);
+    let message = unquote(message.trim());
     let mut out = String::new();
     let mut rest = message.trim();
     while let Some(at) = rest.find("K10") {
@@ -358,6 +371,13 @@ mod tests {
             "time=\"x\" level=fatal msg=\"not authorized with K10{hash}::server:hunter2 for K10\\\" end\""
         );
         let findings = read(&line);
-        assert_eq!(findings[0].line, "\"not authorized with K10*** for K10\\\" end\"");
+        assert_eq!(findings[0].line, "not authorized with K10*** for K10\" end");
+    }
+
+    #[test]
+    fn k3s_is_quoted_without_backslashes() {
+        let line = r#"level=error msg="Shutdown request received: \"invalid argument \\\"1,b\\\": parsing \\\\\\\"1\\\\\\\"\"\n""#;
+        assert_eq!(clean(line), r#"Shutdown request received: "invalid argument "1,b": parsing "1"""#);
+        assert_eq!(clean(r#"level=error msg="failed" error="no""#), r#""failed" error="no""#);
     }
 }
