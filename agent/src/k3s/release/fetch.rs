@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{blocking, copy, download, get, read_error, unreadable, write_error};
-use super::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of};
+use super::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of, verified};
 use crate::config::{BinarySource, K3sSettings};
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs::{self, FsError};
@@ -27,6 +27,8 @@ use crate::types::chain;
 
 /// How long a binary may take to print its version.
 const VERSION: Duration = Duration::from_secs(20);
+/// How long a verified binary waits for a source's checksum file.
+const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
 /// Most bytes of a checksum file.
 const SUMS_BYTES: usize = 1024 * 1024;
 
@@ -45,6 +47,11 @@ pub enum Installed {
 }
 
 impl Installed {
+    fn sha256(&self) -> &Sha256 {
+        let (Self::AlreadySo { sha256, .. } | Self::Done { sha256, .. }) = self;
+        sha256
+    }
+
     /// The release that is in place now.
     pub fn version(&self) -> &str {
         let (Self::AlreadySo { version, .. } | Self::Done { version, .. }) = self;
@@ -137,6 +144,7 @@ pub async fn install(
     // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;
     fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
+    let in_place = find_verified(wanted, ask).await;
     let mut attempts = Vec::new();
     for source in &wanted.settings.sources {
         let name = match source {
@@ -144,8 +152,9 @@ pub async fn install(
             BinarySource::Url(url) => url.clone(),
         };
         progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
-        match attempt(source, wanted, ask, progress).await {
+        match attempt(source, wanted, in_place.as_ref(), ask, progress).await {
             Ok(installed) => {
+                verified::remember_sum(fs::directory_of(wanted.lock), installed.sha256());
                 link(wanted.target);
                 return Ok(installed);
             }
@@ -155,7 +164,23 @@ pub async fn install(
             }
         }
     }
-    Err(InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+    in_place.ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+}
+
+/// The binary at the target, if it is the wanted release and was verified earlier.
+async fn find_verified(wanted: &WantedBinary<'_>, ask: &dyn AskVersion) -> Option<Installed> {
+    // A pinned checksum needs no source, and no other one may count.
+    if wanted.settings.sha256.is_some() {
+        return None;
+    }
+
+    let sha256 = Sha256::parse(&sum_of_file(wanted.target).await.ok()??)?;
+    if !verified::read_sums(fs::directory_of(wanted.lock)).contains(&sha256) {
+        return None;
+    }
+
+    let version = version_of(wanted.target, "", wanted, false, ask).await.ok()?;
+    Some(Installed::AlreadySo { sha256, version })
 }
 
 fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
@@ -176,12 +201,18 @@ fn lock(path: &Path) -> Result<File, InstallError> {
 async fn attempt(
     source: &BinarySource,
     wanted: &WantedBinary<'_>,
+    in_place: Option<&Installed>,
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, AttemptError> {
     let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
         .map_err(AttemptError::Source)?;
-    let sha256 = wanted_sum(&candidate).await?;
+    let patience = if in_place.is_some() { SOURCE_PATIENCE } else { Duration::MAX };
+    let answer = tokio::time::timeout(patience, wanted_sum(&candidate)).await;
+    let sha256 = answer.map_err(|_| unreadable(&candidate.sums.to_string(), "it does not answer"))??;
+    if let Some(installed) = in_place.filter(|installed| *installed.sha256() == sha256) {
+        return Ok(installed.clone());
+    }
     let place = candidate.artefact.to_string();
     let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {

@@ -8,6 +8,7 @@
 pub mod archive;
 pub mod fetch;
 pub(super) mod transfer;
+mod verified;
 
 use std::fmt;
 use std::path::PathBuf;

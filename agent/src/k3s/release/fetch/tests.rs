@@ -377,3 +377,23 @@ async fn no_source_at_all_says_what_to_set() {
     let error = Host::new(Vec::new()).install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
     assert!(error.contains("k3s.sources"), "{error}");
 }
+
+#[tokio::test]
+async fn only_a_verified_binary_of_the_wanted_release_needs_no_source() {
+    let mut host = Host::new(Vec::new());
+    let binary = elf(62, 100);
+    let source = host.source("opt", &binary, &format!("{}  k3s\n", sum(&binary)));
+    let ask = version_line_is(RIGHT);
+    host.install(&ask).await.unwrap();
+    fs::remove_tree(&source).unwrap();
+
+    assert!(matches!(host.install(&ask).await, Ok(Installed::AlreadySo { .. })));
+    assert!(host.install(&version_line_is("k3s version v1.32.0+k3s1 (0)")).await.is_err());
+
+    host.settings.sha256 = Some(sum(b"another build"));
+    assert!(host.install(&ask).await.is_err());
+
+    host.settings.sha256 = None;
+    write_atomic(&host.target(), &elf(62, 99), 0o755).unwrap();
+    assert!(host.install(&ask).await.is_err());
+}
