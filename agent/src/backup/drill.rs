@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
 use super::rehearsal::Rehearsal;
-use super::{Finder, snapshot};
+use super::{Finder, sandbox_limits, snapshot};
 use crate::config::Settings;
 use crate::edge::fs::state::StateFile;
 use crate::edge::http::Http;
@@ -229,29 +229,33 @@ async fn attempt(
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
     // An old result must not count for this test.
-    let failed = async || match init.state(service).await {
+    let before = match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
-    let before = failed().await;
     init.start(service).await?;
     let until = clock::since_boot() + limit;
     let counted = sandbox.join("counted.json");
     while clock::since_boot() < until {
+        let state = init.state(service).await;
+        let failure =
+            state.yes().filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != before);
+        if sandbox_limits::ran_out_of_memory(Path::new("/"), service, failure) {
+            return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
+        }
         if let Known::Yes(text) = fs::known_text(&counted) {
             return match serde_json::from_str(&text)? {
                 Counted::Ok(objects) => Ok(objects),
                 Counted::Err(cause) => Err(Attempt::Bad(cause)),
             };
         }
-        let has_failed = failed().await.is_some_and(|since| Some(since) != before);
         // systemd may wait for the count although k3s has ended.
         if rehearsal.is_some()
             && let Some(words) = init.tail(service, 1_000).await.yes().and_then(|log| last_words(log, &mark))
         {
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }
-        if has_failed {
+        if failure.is_some() {
             let log = init.tail(service, 3).await;
             let log = log.yes().map(|log| Vec::from_iter(log.lines().map(logtext::clean)).join("; "));
             let log = log.unwrap_or_default();
@@ -292,7 +296,8 @@ fn lay_out(
     let history = PasswordHistory::of(settings);
     let passwords = history.newest();
     let rekey = |entries| bootstrap::for_restore(entries, &[passwords], &history);
-    snapshot::raised(&from, length, snapshot::RAISE, &snapshot::is_of_a_machine, &rekey, to).map_err(bad)?;
+    snapshot::raised(&from, length, snapshot::RAISE, &sandbox_limits::is_left_out, &rekey, to)
+        .map_err(bad)?;
     let length = snapshot::checked(&target).map_err(bad)?;
     let objects = snapshot::summary(&target, length).map_err(bad)?.objects;
     let api = SocketAddr::new(loopback(&settings.k3s.service_cidr), SUPERVISOR_PORT);
@@ -300,12 +305,13 @@ fn lay_out(
     let file = |path, text, mode| WantedFile { path, content: Secret::new(text), mode };
     let secret = |name: &str, text: &Secret| file(sandbox.join(name), format!("{}\n", text.expose()), 0o600);
     let program = std::env::current_exe()?;
-    let unit = unit(&paths, sandbox, &program, settings, needed, mark);
+    let unit =
+        unit(&paths, sandbox, &program, settings, sandbox_limits::choose_memory_mib(needed, free), mark);
     let files = [
         secret("token", &passwords.server),
         secret("k3s/server/token", &passwords.server),
         secret("agent-token", &passwords.agent),
-        file(sandbox.join("config.yaml"), config(settings, sandbox, rehearsal), 0o600),
+        file(sandbox.join("config.yaml"), config(settings, sandbox, rehearsal, length), 0o600),
         file(paths.root.join(format!("run/systemd/system/{}.service", service(rehearsal))), unit, 0o644),
     ];
     place::put(&files)?;
@@ -329,7 +335,7 @@ fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static st
 }
 
 /// k3s's configuration: an API server over etcd, without any component that acts on the objects.
-fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>) -> String {
+fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>, snapshot_bytes: u64) -> String {
     let at = |name: &str| sandbox.join(name).display().to_string();
     let ips: Vec<&str> =
         addresses(&settings.k3s.cluster_cidr).into_iter().map(|(_, address, _)| address).collect();
@@ -368,6 +374,8 @@ fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>) ->
             keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
         }
     }
+    let etcd_arguments = rehearsal.and_then(|rehearsal| rehearsal.arguments.get("etcd-arg")).cloned();
+    keys["etcd-arg"] = json!(sandbox_limits::add_quota(etcd_arguments.unwrap_or_default(), snapshot_bytes));
     // JSON is valid YAML.
     format!("{keys}\n")
 }

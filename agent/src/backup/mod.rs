@@ -15,6 +15,7 @@ pub mod make;
 pub mod pack;
 pub mod rehearsal;
 pub mod rule;
+mod sandbox_limits;
 pub mod sizes;
 pub mod snapshot;
 pub mod store;
