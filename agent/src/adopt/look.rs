@@ -35,9 +35,27 @@ pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Re
     })
 }
 
+/// A k3s with expired certificates keeps running, and refuses its own administrator.
+fn explain_silent_api(paths: &Paths) -> String {
+    let now = crate::edge::clock::wall_seconds();
+    let certificates = crate::host::certificates(&paths.data_dir);
+    let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
+
+    match expired.map(|certificate| &certificate.path).max_by_key(|path| path.ends_with("-ca.crt")) {
+        Some(path) if path.ends_with("-ca.crt") => {
+            format!("the CA {path} has expired. Replace it (https://docs.k3s.io/cli/certificate)")
+        }
+        Some(path) => format!(
+            "the certificate {path} has expired. To renew it, restart k3s on one machine after the other, \
+             servers first. Kubernetes cannot be read until then"
+        ),
+        None => "k3s must run on this server (see: systemctl status k3s)".to_owned(),
+    }
+}
+
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     let api = local_api(http, paths, K3sRole::Server)?;
-    let nodes = api.nodes("").await.context("k3s must run on this server (see: systemctl status k3s)")?;
+    let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(machine).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
