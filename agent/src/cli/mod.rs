@@ -223,6 +223,7 @@ pub fn main() -> ExitCode {
         Command::Gate { role, k3s_data_dir, watched } => {
             service::gate::gate(ctx, role, k3s_data_dir, watched)
         }
+        Command::EndPods(work) => run_async(async { work.run_here().await.map(|()| DONE) }),
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
         Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),

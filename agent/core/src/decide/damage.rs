@@ -2,7 +2,7 @@
 //! restart, a new member of etcd, and at last another server.
 //!
 //! **etcd's data moves only while a majority of the voters serves without this server, and while no other
-//! server is in trouble.** Nothing is deleted.
+//! server is in trouble.** Nothing is deleted but image layers.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_mem
 use super::rules::{Case, RuleResult};
 use crate::backup::made_at;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::k3s::damage::DamagedFile;
+use crate::k3s::damage::{DamagedFile, time_to_load};
 use crate::ledger::Record;
 use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 
@@ -48,6 +48,16 @@ fn phase(seen: &Observed) -> Phase {
 /// Moves aside the files that k3s or Muster can make or fetch again. The next plan starts k3s.
 pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
+    if seen.k3s.damage.is_ending_pods {
+        let detail = "files of containerd or the kubelet are damaged, and the pods must end before they move";
+        let next = "each pod gets its grace period. Then Muster moves the files aside, and starts k3s";
+        return RuleResult::plan(acts(
+            phase(seen),
+            Why::new(Rule::FilesDamaged, detail, next),
+            [],
+            WAITING_TICK,
+        ));
+    }
     let (first, others) = seen.k3s.damage.files.split_first()?;
     if seen.is_ready(role) || seen.k3s.damage.keeps_files() {
         return None;
@@ -58,6 +68,11 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
         more => format!("{}, and {more} more files are damaged", describe(first)),
     };
     if let Some(next) = holds_back(seen) {
+        if let Some(cause) = &seen.k3s.damage.repair_failure {
+            let detail = format!("{detail}, and its repair has failed: {cause}");
+            let next = "do not move the files yourself: a pod could run twice. Reboot this machine";
+            return RuleResult::note(Why::new(Rule::FilesDamaged, detail, next));
+        }
         return RuleResult::note(Why::new(Rule::FilesDamaged, detail, next));
     }
     let why = Why::new(Rule::FilesDamaged, detail, "Muster moves the damaged files aside, and starts k3s");
@@ -84,7 +99,7 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     // Without servers, or without a quorum, k3s is only waiting.
     let waits =
         if case.is_server() { quorum_lost(seen).is_some() } else { seen.target(certificate).is_none() };
-    if hung < HANG_TIMEOUT * (1_u32 << doublings) || waits {
+    if hung < HANG_TIMEOUT * (1_u32 << doublings) + time_to_load(seen.k3s.damage.etcd_bytes) || waits {
         return None;
     }
     let detail = format!("k3s runs, and has not answered for {} s", hung.as_secs());
@@ -145,7 +160,8 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
 pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let useless = seen.age(seen.watch.useless_since);
-    let is_due = useless >= settings.healing.grace.max(SHORTEST_GRACE) && seen.datastore() == Datastore::Etcd;
+    let limit = settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes);
+    let is_due = useless >= limit && seen.datastore() == Datastore::Etcd;
     if !is_due || !seen.live_in(certificate).any(|claim| claim.is_spare()) {
         return None;
     }

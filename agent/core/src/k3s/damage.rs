@@ -1,6 +1,7 @@
 //! Damage to k3s's files, as the files themselves show it.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::types::Unread;
 
@@ -31,8 +32,22 @@ pub struct DamageSeen {
     pub times_repaired: usize,
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
+    /// Whether a repair waits for the pods to end, or cleans up after them.
+    pub is_ending_pods: bool,
+    /// Why the last such repair has failed.
+    pub repair_failure: Option<String>,
+    /// The size of etcd's database.
+    pub etcd_bytes: u64,
     /// Whether healing is off.
     pub only_reports: bool,
+}
+
+/// The time that a database of this size adds to a start. k3s copies and defragments it before it answers.
+pub fn time_to_load(etcd_bytes: u64) -> Duration {
+    /// Four passes over the file, on a disk that manages 16 MiB a second.
+    const BYTES_PER_SECOND: u64 = 4 << 20;
+
+    Duration::from_secs(etcd_bytes / BYTES_PER_SECOND)
 }
 
 impl DamageSeen {

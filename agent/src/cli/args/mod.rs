@@ -333,6 +333,9 @@ pub(super) enum Command {
     /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
     #[command(hide = true)]
     Clock,
+    /// End all pods of a stopped k3s: the service calls this outside its sandbox, before a repair.
+    #[command(hide = true)]
+    EndPods(crate::k3s::service::end_pods::EndPods),
     /// Prepare or check a machine image before it is copied.
     #[command(subcommand)]
     Image(ImageCommand),
@@ -480,7 +483,7 @@ impl Command {
     /// Whether a service runs this command. A wrongly set variable must not stop it, because nobody would
     /// read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
-        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock)
+        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock | Self::EndPods(_))
     }
 
     /// Whether the command changes k3s or the membership, which Muster does only where it runs k3s itself.

@@ -77,6 +77,7 @@ pub(super) struct K3s {
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when that check has run, and what it reads.
     checked: Option<(Duration, Scope)>,
+    runtime_repair: repair::RuntimeRepair,
     only_reports: bool,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
@@ -142,6 +143,7 @@ impl K3s {
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             checked: None,
+            runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             only_reports: settings.healing.mode == crate::config::HealingMode::Off,
             facts: None,
             tick: Duration::ZERO,

@@ -84,6 +84,9 @@ impl K3s {
     }
 
     pub(crate) async fn start(&mut self, role: K3sRole) -> Outcome {
+        if self.runtime_repair.is_running() {
+            return Outcome::Refused("a repair is still ending this machine's pods".to_owned());
+        }
         // The effect of an order shows only after a moment.
         let now = clock::since_boot();
         if self.ordered.is_some_and(|at| now.saturating_sub(at) < START_RETRY_DELAY) {

@@ -1,19 +1,21 @@
 //! Checks k3s's files in the background, repairs them, and remembers the repairs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use super::K3s;
 use crate::decide::RepairCause;
 use crate::edge::clock;
 use crate::edge::fs::state::StateFile;
 use crate::engine::Outcome;
-use crate::engine::tasks::{Output, Sensor};
+use crate::engine::tasks::{Job, Output, Sensor};
 use crate::k3s::data::damage::{self, DamageSeen, DamagedFile, Scope};
-use crate::k3s::service::leftovers;
+use crate::k3s::service::end_pods::EndPods;
 use crate::k3s::{K3sRole, Paths, is_read_only};
 use crate::ledger::Record;
 use crate::types::{Known, chain};
@@ -72,7 +74,9 @@ impl Sensor for FileCheck {
     type Reading = DamageSeen;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let began = clock::since_boot();
         let found = find(&self.paths, self.scope).await;
+        let took = clock::since_boot().saturating_sub(began);
         let is_confirmed = found == self.last;
         if is_confirmed {
             output.publish(found.clone());
@@ -81,7 +85,8 @@ impl Sensor for FileCheck {
         self.interval = match is_confirmed {
             false => CONFIRM_DELAY,
             true if self.scope.ready && self.last.files.is_empty() => READY_INTERVAL,
-            true => LONGEST_INTERVAL.min(self.interval * 2),
+            // A k3s that starts needs the disk more.
+            true => LONGEST_INTERVAL.min(self.interval * 2).max(took * 10),
         };
         self.interval
     }
@@ -96,6 +101,33 @@ async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     })
 }
 
+/// A repair that ends the pods first. It runs in the background, because their grace may outlast the watchdog.
+pub(super) struct RuntimeRepair {
+    job: Job<anyhow::Result<()>>,
+    failure: Option<String>,
+    run_dir: PathBuf,
+    wake: Arc<Notify>,
+}
+
+impl RuntimeRepair {
+    pub(super) fn new(run_dir: &Path, wake: &Arc<Notify>) -> Self {
+        Self { job: Job::default(), failure: None, run_dir: run_dir.to_owned(), wake: Arc::clone(wake) }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.job.runs()
+    }
+
+    pub(super) fn collect_result(&mut self) {
+        let Some(result) = self.job.poll() else { return };
+
+        self.failure = result.err().map(|error| format!("{error:#}"));
+        if let Some(cause) = &self.failure {
+            tracing::error!("the damaged files stay in place: {cause}");
+        }
+    }
+}
+
 impl K3s {
     /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
     pub(crate) fn check_files(&mut self, now: Duration, record: &Record) {
@@ -105,12 +137,14 @@ impl K3s {
         let unit = role.and_then(|role| facts.unit(role).yes());
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
-        let checks = role.is_some() && !is_left_alone;
+        let checks = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
         self.fetch.has_replaced_broken.fetch_and(checks && !is_ready, Ordering::Relaxed);
         let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
         let (since, before) = same_state.unwrap_or((now, Scope::default()));
-        let large = before.large || has_crashed && !is_ready || now.saturating_sub(since) >= START_TIME;
-        let scope = Scope { server: record.is_member_server(), large, ready: is_ready };
+        let crashed = before.crashed || has_crashed && !is_ready;
+        let start_time = START_TIME + damage::time_to_load(damage::etcd_bytes(&self.paths));
+        let large = before.large || crashed || now.saturating_sub(since) >= start_time;
+        let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };
         let last = std::mem::replace(&mut self.checked, checks.then_some((since, scope)));
         let is_new = last != self.checked;
         if is_new {
@@ -150,6 +184,9 @@ impl K3s {
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
             times_repaired: occasions(&repairs),
+            is_ending_pods: self.runtime_repair.is_running(),
+            repair_failure: self.runtime_repair.failure.clone(),
+            etcd_bytes: damage::etcd_bytes(&self.paths),
             only_reports: self.only_reports,
             is_read_only: has_had_data
                 && self.missing_mount.is_none()
@@ -179,10 +216,30 @@ impl K3s {
             return Ok(Outcome::Refused("etcd's data is damaged or unreadable, too".to_owned()));
         }
         if damage::ends_pods(&self.paths, &found.files) {
-            leftovers::end_pods(&leftovers::programs(&self.paths.data_dir)).await?;
+            self.begin_runtime_repair(role, found.files);
+            return Ok(Outcome::Done);
         }
         damage::move_aside(&self.paths, &found.files)?;
         Ok(Outcome::Done)
+    }
+
+    fn begin_runtime_repair(&mut self, role: K3sRole, files: Vec<DamagedFile>) {
+        let paths = self.paths.clone();
+        let init = Arc::clone(&self.init);
+        let end_pods = EndPods {
+            k3s_data_dir: paths.data_dir.clone(),
+            grace_dir: self.runtime_repair.run_dir.clone(),
+            clean_up: damage::resets_containerd(&paths, &files),
+        };
+
+        self.runtime_repair.job.begin(&self.runtime_repair.wake, async move {
+            end_pods.run_and_confirm(&*init).await?;
+
+            let unit = init.state(role.service()).await.into_result()?;
+            anyhow::ensure!(unit.is_none_or(|unit| unit.is_down()), "k3s was started during the repair");
+
+            tokio::task::spawn_blocking(move || damage::move_aside(&paths, &files)).await?
+        });
     }
 }
 

@@ -21,6 +21,7 @@ use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 
 impl K3s {
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
+        self.runtime_repair.collect_result();
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
         let mut seen = seen(facts, binary);

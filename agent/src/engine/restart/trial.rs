@@ -10,6 +10,7 @@ use crate::engine::Real;
 use crate::engine::heal::survey::Surveyor;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::workloads;
+use crate::k3s::service::end_pods::GracePeriods;
 use crate::types::{Unread, chain};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
@@ -37,14 +38,18 @@ impl Real {
         }
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
         let (surveyor, node) = (Surveyor { role, ..self.surveyor() }, self.node.name.clone());
+        let run_dir = self.settings.run_dir.clone();
         self.check.begin(&self.wake, async move {
             let began = clock::since_boot();
             let found = match surveyor.kube().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),
             };
+            if let Ok(workloads) = &found {
+                GracePeriods::save(&run_dir, &workloads.grace_seconds);
+            }
             let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
-            Check { began, found: found.map_err(unread) }
+            Check { began, found: found.map(|workloads| workloads.running).map_err(unread) }
         });
     }
 }

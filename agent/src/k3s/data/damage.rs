@@ -33,9 +33,10 @@ use crate::edge::fs::mounts::Mounts;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 use crate::types::Unread;
-pub use muster_core::k3s::damage::{DamageSeen, DamagedFile};
+pub use muster_core::k3s::damage::{DamageSeen, DamagedFile, time_to_load};
 
 const CONTAINERD: &str = "agent/containerd";
+const KUBELET: &str = "var/lib/kubelet";
 const ETCD_LOG: &str = "server/db/etcd/member/wal";
 const ETCD_NAME: &str = "server/db/etcd/name";
 const ETCD_DATABASE: &str = "server/db/etcd/member/snap/db";
@@ -68,6 +69,8 @@ pub struct Scope {
     pub large: bool,
     /// k3s is Ready, so it has read all its files but the programs that it runs later, such as `runc`.
     pub ready: bool,
+    /// k3s has crashed since it was last Ready.
+    pub crashed: bool,
 }
 
 /// Whether the content of a small file is whole.
@@ -91,7 +94,8 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     checks.extend(each(&data.join("data"), |path| (name(&path).len() == 64).then(|| release(path, scope))));
     if scope.server && !scope.ready {
         // The repair of other files relies on etcd.
-        let checked = etcd(data, scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_)))));
+        let large = scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_))));
+        let checked = etcd(data, Scope { large, ..scope });
         seen.is_log_in_doubt = !matches!(checked, Ok((_, true)));
         checks.insert(0, checked.map(|(found, _)| found));
     }
@@ -144,7 +148,7 @@ fn key(path: PathBuf) -> Option<Checked> {
 }
 
 fn small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
-    let (data, kubelet) = (&paths.data_dir, paths.root.join("var/lib/kubelet"));
+    let (data, kubelet) = (&paths.data_dir, paths.root.join(KUBELET));
     let mut checks = each(&data.join("agent"), key);
     checks.extend(KUBELET_CHECKPOINTS.map(|name| small_file(kubelet.join(name), is_json)));
     if scope.server {
@@ -298,7 +302,7 @@ fn containerd(part: &Path) -> Checked {
 
 /// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the
 /// files are read to their ends only if their beginnings are wrong: with an empty one, k3s hangs and never crashes.
-fn etcd(data: &Path, large: bool) -> Result<(Option<Finding>, bool), Unread> {
+fn etcd(data: &Path, scope: Scope) -> Result<(Option<Finding>, bool), Unread> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
     // Other rules handle a server without data.
     if fs::known_there(&log).into_result()?.is_none() {
@@ -315,11 +319,14 @@ fn etcd(data: &Path, large: bool) -> Result<(Option<Finding>, bool), Unread> {
     let begins_well = applied.as_ref().is_ok_and(|applied| *applied >= Some(needed))
         && broken_snapshot.is_none()
         && wal::own_id(&log).map_err(unread(&log))?.is_some();
-    if begins_well && !large {
+    if begins_well && !scope.large {
         return Ok((None, true));
     }
     let least = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
-    if wal::last_entry(&log).map_err(unread(&log))?.is_none_or(|end| end.index < least) {
+    let end = wal::last_entry(&log).map_err(unread(&log))?.map(|end| end.index);
+    // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again.
+    let is_behind = end < Some(least);
+    if end < Some(needed) || is_behind && scope.crashed {
         return Ok((Some((log, "lacks entries that etcd has applied")), false));
     }
     let applied = applied?;
@@ -334,7 +341,7 @@ fn etcd(data: &Path, large: bool) -> Result<(Option<Finding>, bool), Unread> {
     } else {
         None
     };
-    Ok((found, applied.is_some_and(|applied| applied >= needed)))
+    Ok((found, !is_behind && applied.is_some_and(|applied| applied >= needed)))
 }
 
 /// The index of the newest whole `.snap` file, and a broken one that is newer. etcd renames those that it meets.
@@ -413,7 +420,28 @@ fn is_cut_program(path: &Path) -> Result<bool, Unread> {
 
 /// Whether the pods of this machine must end before these files move.
 pub fn ends_pods(paths: &Paths, files: &[DamagedFile]) -> bool {
+    resets_containerd(paths, files)
+        || files.iter().any(|file| file.path.starts_with(paths.root.join(KUBELET)))
+}
+
+pub fn resets_containerd(paths: &Paths, files: &[DamagedFile]) -> bool {
     files.iter().any(|file| file.path.starts_with(paths.data_dir.join(CONTAINERD)))
+}
+
+pub fn etcd_bytes(paths: &Paths) -> u64 {
+    let database = fs::known_metadata(&paths.data_dir.join(ETCD_DATABASE));
+    database.assume_absent("a start then gets the usual time").map_or(0, |database| database.len())
+}
+
+/// Deletes the layers in one of containerd's directories. They are useless without its databases, and the
+/// images need their space again.
+fn delete_layers(part: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+    for name in ["blobs", "ingest", "snapshots"] {
+        let Some(layers) = discard::resolved(&part.join(name))? else { continue };
+        anyhow::ensure!(!mounts.beneath(&layers), "something is mounted in {}", layers.display());
+        fs::remove_tree(&part.join(name))?;
+    }
+    Ok(())
 }
 
 /// Moves the files aside, next to k3s's data directory or else within their own file system. k3s must be
@@ -436,7 +464,7 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
         Ok(())
     };
     for file in files.iter().filter(|file| !file.is_etcd) {
-        if ends_pods(paths, std::slice::from_ref(file)) {
+        if resets_containerd(paths, std::slice::from_ref(file)) {
             // k3s would skip the images that this optional list names.
             let imported = paths.data_dir.join("agent/images/.cache.json");
             if fs::known_there(&imported).into_result()?.is_some() {
@@ -446,6 +474,11 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
             let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
             parts.retain(|part| name(part).starts_with("io.containerd."));
             parts.sort_by_key(|part| file.path.starts_with(part));
+            for part in &parts {
+                if let Err(error) = delete_layers(part, &mounts) {
+                    tracing::warn!("some image layers are kept with the damaged files: {error:#}");
+                }
+            }
             parts.iter().try_for_each(|part| away(part))?;
         } else if let Some(content) = original(paths, &file.path)? {
             // k3s would invent another content for a missing file, so it is never missing.

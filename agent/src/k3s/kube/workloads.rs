@@ -28,6 +28,7 @@ type List = objects::List<Object<Spec, Status>>;
 struct Spec {
     replicas: Option<u64>,
     priority_class_name: String,
+    termination_grace_period_seconds: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -37,9 +38,15 @@ struct Status {
     conditions: Vec<Condition>,
 }
 
-/// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the Deployments of
-/// `kube-system`.
-pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<BTreeMap<String, bool>> {
+pub struct Workloads {
+    /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
+    /// Deployments of `kube-system`.
+    pub running: BTreeMap<String, bool>,
+    /// The grace period of each pod on this machine, by its UID.
+    pub grace_seconds: BTreeMap<String, u64>,
+}
+
+pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
     let mut found = BTreeMap::new();
     if role == K3sRole::Server {
         read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
@@ -50,8 +57,22 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Resu
         "/api/v1/pods?resourceVersion=0&fieldSelector={}",
         url_encoded(&format!("spec.nodeName={node}"))
     );
-    found.extend(daemons(read(api, &path, "pods").await?));
-    Ok(found)
+    let pods: List = read(api, &path, "pods").await?;
+    let grace_seconds = collect_grace_periods(&pods);
+    found.extend(daemons(pods));
+    Ok(Workloads { running: found, grace_seconds })
+}
+
+fn collect_grace_periods(pods: &List) -> BTreeMap<String, u64> {
+    let mut periods = BTreeMap::new();
+    for Object { metadata, spec, .. } in &pods.items {
+        // The kubelet knows a static pod by another UID than the API.
+        let uid = metadata.annotations.get("kubernetes.io/config.mirror").unwrap_or(&metadata.uid);
+        if let Some(seconds) = spec.termination_grace_period_seconds {
+            periods.insert(uid.clone(), seconds);
+        }
+    }
+    periods
 }
 
 async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> anyhow::Result<T> {

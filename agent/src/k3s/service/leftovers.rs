@@ -1,22 +1,20 @@
 //! Cleans up after k3s has stopped: pods, their mounts, their network devices and the packet rules.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use nix::mount::{MntFlags, umount2};
 use nix::net::if_::if_nametoindex;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
+use super::end_pods::{GracePeriods, end_processes};
+use super::pod_processes::Pods;
 use crate::edge::fs::mounts::Mounts;
-use crate::edge::{clock, exec, fs};
+use crate::edge::{exec, fs};
 use crate::types::Known;
 
 /// How long the processes of pods get to end by themselves.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The prefixes of the paths at which containerd, the kubelet and the network plug-ins mount things.
 const MOUNTS: [&str; 4] =
@@ -32,8 +30,11 @@ const RULE_MARKS: [&str; 9] =
 pub async fn end(data_dir: &Path) -> Vec<String> {
     let programs = programs(data_dir);
     let (mut left, shown) = (Vec::new(), |error: anyhow::Error| format!("{error:#}"));
-    left.extend(end_pods(&programs).await.err().map(|cause| format!("pods may still run: {cause}")));
-    left.extend(unmount().unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]));
+    let ended = end_processes(Pods::OfContainerd, &GracePeriods::fixed(STOP_TIMEOUT)).await;
+    left.extend(ended.err().map(|cause| format!("pods may still run: {cause}")));
+    left.extend(
+        unmount(&MOUNTS).unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]),
+    );
     // `/sys` may show the devices of another network namespace.
     for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
         left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
@@ -49,67 +50,18 @@ pub fn programs(data_dir: &Path) -> PathBuf {
     std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"))
 }
 
-/// The parent of every process that runs.
-fn parents(proc: &Path) -> anyhow::Result<BTreeMap<i32, i32>> {
-    let parent = |name: &String| {
-        let stat = fs::read_text(&proc.join(name).join("stat")).ok()??;
-        // The name in brackets may contain anything. The state and the parent follow it.
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-        fields.next().filter(|state| *state != "Z")?;
-        Some((name.parse().ok()?, fields.next()?.parse().ok()?))
-    };
-    let names = fs::known_names(proc).into_result()?;
-    let pids = names.iter().flatten().filter(|name| name.parse::<i32>().is_ok());
-    let found: BTreeMap<i32, i32> = pids.filter_map(parent).collect();
-    // A readable list has at least this process.
-    ensure!(!found.is_empty(), "{} cannot be read", proc.display());
-    Ok(found)
-}
-
-fn descendants(roots: &BTreeSet<i32>, parents: &BTreeMap<i32, i32>) -> BTreeSet<i32> {
-    let ancestors =
-        |pid: i32| std::iter::successors(parents.get(&pid), |pid| parents.get(*pid)).take(parents.len());
-    parents.keys().copied().filter(|pid| ancestors(*pid).any(|ancestor| roots.contains(ancestor))).collect()
-}
-
-/// Every pod runs under a shim of k3s's own containerd. The pods of another runtime are left alone.
-pub async fn end_pods(programs: &Path) -> anyhow::Result<()> {
-    let is_shim = |pid: &i32| {
-        let program = fs::known_link(Path::new(&format!("/proc/{pid}/exe")));
-        let program = program.assume_absent("only a known shim is ended").unwrap_or_default();
-        program.starts_with(programs)
-            && program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("containerd"))
-    };
-    let running = || -> anyhow::Result<_> {
-        let parents = parents(Path::new("/proc"))?;
-        let shims: BTreeSet<i32> = parents.keys().copied().filter(is_shim).collect();
-        Ok((descendants(&shims, &parents), shims))
-    };
-    // A process may have ended meanwhile.
-    let signal =
-        |pids: &BTreeSet<i32>, signal| pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
-    signal(&running()?.0, Signal::SIGTERM);
-    let deadline = clock::since_boot() + STOP_TIMEOUT;
-    while !running()?.0.is_empty() && clock::since_boot() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let (pods, shims) = running()?;
-    signal(&pods, Signal::SIGKILL);
-    signal(&shims, Signal::SIGKILL);
-    Ok(())
-}
-
 /// The mounts of pods, the innermost first.
-fn pod_mounts(mounts: Known<Mounts>) -> anyhow::Result<Vec<PathBuf>> {
+fn pod_mounts(mounts: Known<Mounts>, prefixes: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let Known::Yes(mounts) = mounts else { bail!("the table of mounts cannot be read") };
-    let is_of_pod = |point: &&Path| MOUNTS.iter().any(|start| point.to_string_lossy().starts_with(start));
+    let is_of_pod = |point: &&Path| prefixes.iter().any(|start| point.to_string_lossy().starts_with(start));
     Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
 }
 
-fn unmount() -> anyhow::Result<Vec<String>> {
+/// Unmounts the paths that begin with one of the prefixes. Returns those that remain.
+pub(super) fn unmount(prefixes: &[&str]) -> anyhow::Result<Vec<String>> {
     // One path may have several mounts on top of each other.
     for _ in 0..4 {
-        for point in pod_mounts(Mounts::now())? {
+        for point in pod_mounts(Mounts::now(), prefixes)? {
             if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
                 && point.starts_with("/run/netns")
             {
@@ -117,7 +69,7 @@ fn unmount() -> anyhow::Result<Vec<String>> {
             }
         }
     }
-    let left = pod_mounts(Mounts::now())?;
+    let left = pod_mounts(Mounts::now(), prefixes)?;
     Ok(left.iter().map(|point| format!("{} is still mounted", point.display())).collect())
 }
 
@@ -157,15 +109,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_does_not_count_as_ended() {
-        let unmounted = tempfile::tempdir().unwrap();
-        assert!(parents(unmounted.path()).is_err());
-        assert!(pod_mounts(Known::unknown("mountinfo", "denied")).is_err());
-    }
-
-    #[test]
-    fn only_processes_under_a_shim_belong_to_pods() {
-        let parents = [(1, 0), (10, 1), (11, 10), (12, 11), (20, 1), (21, 20)].into();
-        assert_eq!(descendants(&[10].into(), &parents), [11, 12].into());
+        assert!(pod_mounts(Known::unknown("mountinfo", "denied"), &MOUNTS).is_err());
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod cluster;
 mod context;
 mod cuts;
 mod damage;
+mod damage_live;
 mod database;
 mod death;
 mod discover;
@@ -213,6 +214,7 @@ pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates
 const FILES: &[&[Scenario]] = &[
     surroundings::SCENARIOS,
     damage::SCENARIOS,
+    damage_live::SCENARIOS,
     recover::SCENARIOS,
     mixed::SCENARIOS,
     address::SCENARIOS,

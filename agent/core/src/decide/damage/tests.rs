@@ -226,3 +226,37 @@ fn a_founder_without_votes_whose_cluster_cannot_start_begins_again() {
         }
     }
 }
+
+#[test]
+fn k3s_stays_stopped_while_pods_end_and_a_survivor_is_named() {
+    let ours = settings(&[]);
+    let mut seen = unwell(3, &ours).0;
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
+    let starts =
+        |seen: &Observed| decide(seen, &ours).acts.iter().any(|act| matches!(act, Act::Start { .. }));
+    assert!(starts(&seen));
+
+    seen.k3s.damage.is_ending_pods = true;
+    assert!(!starts(&seen));
+
+    seen.k3s.damage.is_ending_pods = false;
+    seen.k3s.damage.recent_repairs = MOST_REPAIRS;
+    seen.k3s.damage.repair_failure = Some("process 7".into());
+    let plan = decide(&with_damage(seen, false), &ours);
+    assert!(plan.why.iter().any(|why| why.detail.contains("process 7")), "{plan:?}");
+}
+
+#[test]
+fn a_large_etcd_gets_time_to_load_before_it_is_restarted_or_given_up() {
+    let ours = settings(&[]);
+    let (mut seen, born) = unwell(3, &ours);
+    hears(&mut seen, Claim { role: Role::Agent, eligible: true, ..server(4, &born, &ours) }, &ours);
+    seen.k3s.damage.etcd_bytes = 8 << 30;
+
+    for (minutes, is_repaired) in [(30, false), (45, true)] {
+        let since = Some(seen.now - Duration::from_secs(minutes * 60));
+        seen.watch.useless_since = since;
+        seen.watch.hung_since = since;
+        assert_eq!(repairs(&decide(&seen, &ours)), is_repaired, "after {minutes} min");
+    }
+}

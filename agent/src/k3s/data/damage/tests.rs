@@ -1,7 +1,7 @@
 use super::*;
 use crate::backup::bolt::{BoltBucket, Writer};
 
-const ALL: Scope = Scope { server: true, large: true, ready: false };
+const ALL: Scope = Scope { server: true, large: true, ready: false, crashed: true };
 const KEY: &[u8] = b"-----BEGIN EC PRIVATE KEY-----\nMAYCAQECAQI=\n-----END EC PRIVATE KEY-----\n";
 const LOG: &str = "server/db/etcd/member/wal/0.wal";
 const META: &str = "agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
@@ -92,6 +92,8 @@ fn a_database_must_fit_its_log_and_its_snapshots_and_a_healthy_start_does_not_re
     put(&log, include_bytes!("../reset/voter.wal"));
     database(&path, 1_000);
     assert_eq!((damaged(&paths, ALL).len(), damaged(&paths, small).len()), (1, 0));
+    let only_behind = find(&paths, Scope { crashed: false, ..ALL });
+    assert!(only_behind.files.is_empty() && only_behind.is_log_in_doubt, "{only_behind:?}");
     put(&paths.node_password(), b"");
     assert!(find(&paths, small).keeps_files(), "other damage has etcd checked");
     fs::remove(&paths.node_password()).unwrap();
@@ -199,7 +201,8 @@ fn a_program_must_be_as_long_as_its_segments() {
 fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     let root = tempfile::tempdir().unwrap();
     let (paths, files) = server(root.path());
-    let (layer, volume) = ("agent/containerd/io.containerd.content.v1.content/blob", "storage/volume/file");
+    let (layer, volume) =
+        ("agent/containerd/io.containerd.content.v1.content/blobs/a", "storage/volume/file");
     [layer, volume].iter().for_each(|path| put(&paths.data_dir.join(path), b"whole"));
     [&files[0], &files[11], &paths.data_dir.join(META), &paths.node_password()]
         .iter()
@@ -212,7 +215,8 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     restore_password(&paths).unwrap();
     assert_eq!(**read(&paths.node_password()).unwrap().unwrap(), *b"0123456789abcdef\n");
     let aside = paths.data_dir.with_file_name("k3s-discarded-1");
-    for kept in ["agent/client-kubelet.key", META, layer, "password", "server/tls/client-admin.crt"] {
+    assert!([&aside, &paths.data_dir].iter().all(|place| read(&place.join(layer)).unwrap().is_none()));
+    for kept in ["agent/client-kubelet.key", META, "password", "server/tls/client-admin.crt"] {
         assert!(read(&aside.join(kept)).unwrap().is_some(), "{kept}");
     }
     assert!(read(&paths.data_dir.join(volume)).unwrap().is_some() && read(&files[1]).unwrap().is_some());
