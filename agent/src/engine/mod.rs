@@ -18,6 +18,7 @@ mod listen;
 mod node;
 mod observe;
 pub(crate) mod permission;
+mod pod_test;
 mod prune;
 mod recover;
 pub(crate) mod report;
@@ -94,6 +95,7 @@ pub struct Real {
     /// The lineage for which the pruner runs.
     prunes: Option<crate::ledger::Lineage>,
     check: tasks::Job<crate::decide::change::Check>,
+    pod_tests: pod_test::PodTests,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,
 }

@@ -137,6 +137,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         pruner: Probe::new(&wake),
         prunes: None,
         check: Job::default(),
+        pod_tests: super::pod_test::PodTests::new(&wake),
         decisions,
         reporter: Reporter::new(&settings.run_dir, started),
         wake,

@@ -12,6 +12,7 @@
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
 //! | deleting redundant data | `prune.rs` | on a Ready member | 1 h | |
+//! | k3s's repeated error | `pod_test/mod.rs` | while the pod test fails | 30 s | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |

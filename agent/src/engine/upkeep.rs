@@ -69,6 +69,7 @@ impl Real {
         self.host.run_probes(&self.settings);
         self.backups.run_probes(seen);
         self.steer_trial(seen);
+        self.steer_pod_tests(seen);
         self.k3s.check_files(seen.now, &seen.record);
         self.steer_revisions(seen);
         self.k3s.stage_images(seen.now);

@@ -234,6 +234,8 @@ pub struct Healing {
     pub forget_agents: Option<Duration>,
     /// Whether this machine leaves the cluster when its cloud announces its termination.
     pub notices: bool,
+    /// Whether a machine must show that it runs a pod.
+    pub tests_pods: bool,
     pub reboots: Reboots,
 }
 
@@ -260,6 +262,7 @@ impl Default for Healing {
             drain: Duration::from_secs(60),
             forget_agents: None,
             notices: true,
+            tests_pods: true,
             reboots: Reboots::ByHand,
         }
     }

@@ -137,6 +137,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     change::passwords::change(seen, certificate, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
     plan.why.extend(notes);
+    plan.why.extend(super::pod_test::report_tests(seen));
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));
     if settings.balances {

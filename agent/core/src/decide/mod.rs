@@ -32,6 +32,7 @@ pub mod obstacle;
 mod parked;
 pub mod pause;
 mod plan;
+pub mod pod_test;
 mod progress;
 mod readings;
 mod ready;

@@ -13,6 +13,7 @@ use super::heal::{
     HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen, TokenSeen,
 };
 use super::pause::PauseTimer;
+use super::pod_test::{PodReading, PodTest};
 use super::since::{Departures, Since, Watcher};
 use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::backup::BackupsSeen;
@@ -111,6 +112,7 @@ pub struct TrialReading {
     pub kubelet: Option<String>,
     /// A check that has just ended, and the saved list of workloads that ran before.
     pub check: Option<(Check, Known<BTreeSet<String>>)>,
+    pub pods: PodReading,
     pub untried: Option<Untried>,
     /// Changes whenever k3s is given other settings.
     pub settings_version: u64,
@@ -126,6 +128,7 @@ pub struct Memory {
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
     trial: Trial,
+    pod_test: PodTest,
     settings_trial: SettingsTrial,
     settings_version: u64,
     /// The verdict on k3s's settings, until it is saved.
@@ -145,6 +148,7 @@ impl Memory {
             adopting: (None, now),
             pause: PauseTimer::default(),
             trial,
+            pod_test: PodTest::default(),
             settings_trial,
             settings_version: 0,
             settings_verdict: None,
@@ -198,6 +202,7 @@ impl Memory {
         let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
         let mut heal = HealSeen { pause, ..heal.interpret(&seen) };
         if let Some(trial) = trial {
+            heal.restart.wellness.pods = self.pod_test.observe(&seen, trial.pods);
             self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
             if let Some((check, saved)) = trial.check {
                 self.unsaved_workloads = self.trial.record_against(check, saved);

@@ -111,6 +111,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         wanted: record.wanted().cloned().filter(|_| server),
         halted: release::halted(record, &seen.peers).cloned(),
         unwell: change::unwell_claim(seen, role),
+        pod_test: seen.heal.restart.wellness.pods.request.clone().map(Box::new),
         agents_wait: change::agents_wait_claim(seen),
         images: seen.heal.restart.images.clone(),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.

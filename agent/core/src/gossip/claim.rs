@@ -165,6 +165,8 @@ pub struct RestartClaim {
     pub muster: Option<Box<MusterProgress>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unwell: Option<Unwell>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_test: Option<Box<PodTestClaim>>,
     /// The agent that the other agents wait for. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,
@@ -196,6 +198,17 @@ pub struct Unwell {
     /// Whether it has lasted longer than a start of k3s explains.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lasts: bool,
+}
+
+/// A machine's request for a pod test. It is published until the test passes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodTestClaim {
+    /// Only a pod that has started since this time counts: seconds since 1970, by that machine's clock.
+    pub since: i64,
+    pub image: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
 }
 
 /// An agent whose turn left it unhealthy, or that tries a release before the others.

@@ -9,8 +9,8 @@ pub mod testing;
 mod view;
 
 pub use claim::{
-    AgentsWait, Ask, BackupClaim, Claim, Defragmentation, Fitness, KeysClaim, NoVote, RefusalClaim,
-    RestartClaim, Role, TokenClaim, Unwell, WantedRole, role_or_unknown,
+    AgentsWait, Ask, BackupClaim, Claim, Defragmentation, Fitness, KeysClaim, NoVote, PodTestClaim,
+    RefusalClaim, RestartClaim, Role, TokenClaim, Unwell, WantedRole, role_or_unknown,
 };
 pub use departure::Departure;
 pub use signed::Signer;

@@ -33,7 +33,12 @@ fn state(status: &Status) -> String {
             match (status.phase, silent) {
                 (_, Some(silent)) => silent,
                 (Phase::Degraded, None) if !detail.is_empty() => format!("{name} lacks something: {detail}"),
-                _ => cluster.counts(),
+                _ => match status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
+                    Some(why) => {
+                        format!("{}; {}", cluster.counts(), why.detail.split(':').next().unwrap_or_default())
+                    }
+                    None => cluster.counts(),
+                },
             }
         }
         _ if status.certificate.is_none() => {

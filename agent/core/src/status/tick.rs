@@ -105,7 +105,7 @@ pub fn status(
             unit: unit_state(unit).to_owned(),
             version: k3s_version,
             next: seen.heal.restart.release.next.clone(),
-            unwell: seen.heal.restart.wellness.unwell.is_some(),
+            unwell: seen.heal.restart.wellness.find_obstacle().is_some(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),

@@ -12,7 +12,7 @@ use super::{NOT_RUNNING, OLD, code};
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
 use crate::report::status::StatusSummary;
-use crate::types::{Phase, Rule};
+use crate::types::{Phase, Rule, Why};
 
 /// How often the status is read during a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,6 +34,8 @@ enum StatusRead {
     Nothing(String),
     /// There is no status, and no room for one.
     Full(String),
+    /// The machine serves, and has not passed its pod test.
+    WithoutPods { line: String, has_failed: bool, age: i64 },
     /// The status, with its age in seconds. The age is negative if the clock was set back since.
     Status { phase: Phase, word: String, name: String, why: String, age: i64 },
 }
@@ -50,7 +52,8 @@ pub(crate) fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8>
     if ctx.json {
         let (phase, age) = match &seen {
             StatusRead::Nothing(_) | StatusRead::Full(_) => (None, None),
-            StatusRead::Status { word, age, .. } => (Some(word), Some(*age)),
+            StatusRead::Status { word, age, .. } => (Some(word.as_str()), Some(*age)),
+            StatusRead::WithoutPods { age, .. } => (Some(Phase::Serving.word()), Some(*age)),
         };
         let healthy = health.code == DONE;
         print_json(&serde_json::json!({
@@ -72,7 +75,9 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
         let now = clock::since_boot();
         parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
         let parked = parked_since.map(|since| now.saturating_sub(since));
-        if health.code == DONE || !keeps_waiting(asked.wait, now.saturating_sub(began), parked) {
+        let awaits_pod = asked.ready && matches!(seen, StatusRead::WithoutPods { .. });
+        if health.code == DONE && !awaits_pod || !keeps_waiting(asked.wait, now.saturating_sub(began), parked)
+        {
             return (seen, health);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,13 +119,15 @@ fn read_status(path: &Path) -> StatusRead {
     let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
     let modified = || fs::known_metadata(path).assume_absent("the status then counts as old");
     let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
-    StatusRead::Status {
-        phase: summary.phase,
-        word: summary.phase_name,
-        name: summary.name,
-        why,
-        age: clock::wall_seconds().saturating_sub(written.unwrap_or(0)),
+    let age = clock::wall_seconds().saturating_sub(written.unwrap_or(0));
+    if summary.phase == Phase::Serving
+        && age.abs() <= OLD
+        && let Some(test) = find_pod_test(&text, &summary.name)
+    {
+        let line = format!("{}: {}: {}: {}", summary.name, summary.phase_name, test.rule, test.detail);
+        return StatusRead::WithoutPods { line, has_failed: test.rule == Rule::PodsDoNotStart, age };
     }
+    StatusRead::Status { phase: summary.phase, word: summary.phase_name, name: summary.name, why, age }
 }
 
 /// The rule and the text that say that this machine is not well, although it serves.
@@ -131,6 +138,18 @@ fn unwell(status: &str, name: &str) -> Option<(String, String)> {
         let is_own = rule == Rule::MachineUnwell.name() && detail.split(' ').next() == Some(name);
         (is_own || rule == Rule::K3sSettingsFailed.name()).then(|| (rule.to_owned(), detail.to_owned()))
     })
+}
+
+/// This machine's own pod test, while it is pending or fails.
+fn find_pod_test(status: &str, name: &str) -> Option<Why> {
+    #[derive(serde::Deserialize)]
+    struct Reasons {
+        why: Vec<Why>,
+    }
+
+    let reasons: Reasons = serde_json::from_str(status).ok()?;
+    let is_own = |why: &Why| why.detail.split(' ').next() == Some(name);
+    reasons.why.into_iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
 /// Whether a file system has no room at all.
@@ -145,6 +164,10 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
         // It is unknown whether the agent runs, which is no reason to replace the machine.
         StatusRead::Full(line) => {
             return Health { code: if ready { WAITING } else { DONE }, line: line.clone() };
+        }
+        // Every start of Muster repeats the test, which must not take a machine out of a load balancer.
+        StatusRead::WithoutPods { line, has_failed, .. } => {
+            return Health { code: if ready && *has_failed { WAITING } else { DONE }, line: line.clone() };
         }
         StatusRead::Status { phase, word, name, why, age } => (*phase, word, name, why, *age),
     };
@@ -161,7 +184,6 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
 mod tests {
     use super::*;
     use crate::report::status::stuck;
-    use crate::types::Why;
 
     fn word(phase: Phase, age: i64) -> StatusRead {
         let (word, why) = (phase.word().into(), ": some-rule: detail".into());

@@ -312,6 +312,7 @@ impl<'a> Checker<'a> {
                     Ok(Duration::from_secs(seconds))
                 })
                 .filter(|limit| !limit.is_zero()),
+            tests_pods: self.keyword(Key::HealingPodTest) == "auto",
             notices: self.keyword(Key::HealingNotices) == "leave",
             reboots: match self.keyword(Key::HostReboots) {
                 word @ ("in-turn" | "forced") if is_off => {

@@ -11,7 +11,7 @@ use crate::engine::heal::survey::Surveyor;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::workloads;
 use crate::k3s::service::end_pods::GracePeriods;
-use crate::types::{Unread, chain};
+use crate::types::{Unread, chain, lock};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
@@ -24,7 +24,13 @@ impl Real {
         let check = self.check.poll().map(|check| (check, working()));
         let (untried, settings_version) =
             (self.k3s.last_good.untried(), self.k3s.last_good.written.version());
-        TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
+        TrialReading {
+            kubelet: node.map(|node| node.version.clone()),
+            check,
+            pods: self.read_pod_test(),
+            untried,
+            settings_version,
+        }
     }
 
     pub(crate) fn steer_trial(&mut self, seen: &Observed) {
@@ -39,6 +45,7 @@ impl Real {
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
         let (surveyor, node) = (Surveyor { role, ..self.surveyor() }, self.node.name.clone());
         let run_dir = self.settings.run_dir.clone();
+        let stuck_pod = std::sync::Arc::clone(&self.pod_tests.stuck_pod);
         self.check.begin(&self.wake, async move {
             let began = clock::since_boot();
             let found = match surveyor.kube().required("k3s has not written its certificates") {
@@ -47,6 +54,7 @@ impl Real {
             };
             if let Ok(workloads) = &found {
                 GracePeriods::save(&run_dir, &workloads.grace_seconds);
+                lock(&stuck_pod).clone_from(&workloads.stuck_pod);
             }
             let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
             Check { began, found: found.map(|workloads| workloads.running).map_err(unread) }

@@ -1,8 +1,12 @@
-//! Makes containerd sync each layer of an image that it unpacks. Otherwise a power cut leaves the layer's files
+//! containerd's configuration: what k3s has written, and Muster's drop-in.
+//!
+//! The drop-in makes containerd sync each layer that it unpacks. Otherwise a power cut leaves the layer's files
 //! empty while its database lists the layer as complete, and no pod with that image starts again.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use crate::decide::pod_test::Runtime;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::Paths;
 
@@ -27,6 +31,29 @@ pub fn write_drop_in(paths: &Paths) -> Result<(), FsError> {
     fs::create_directory(&paths.data_dir, 0o755)?;
     fs::create_directory(fs::directory_of(&path), 0o700)?;
     fs::write_atomic(&path, TEXT.as_bytes(), 0o600)
+}
+
+/// Reads the configuration that k3s writes at every start. With another runtime there is none.
+pub fn read_runtime(paths: &Paths) -> Option<Runtime> {
+    const REASON: &str = "no pod is tested without it";
+    let main = paths.data_dir.join("agent/etc/containerd/config.toml");
+    let start = fs::known_metadata(&main).assume_absent(REASON)?.mtime();
+
+    let directory = main.with_file_name("config-v3.toml.d");
+    let mut names = fs::known_names(&directory).assume_absent(REASON).unwrap_or_default();
+    names.retain(|name| name.ends_with(".toml"));
+    names.sort();
+
+    let mut last_first = names.iter().rev().map(|name| directory.join(name)).chain([main]);
+    let pause_image = last_first.find_map(|file| find_pause_image(fs::known_text(&file).yes()?))?;
+    Some(Runtime { start, pause_image })
+}
+
+fn find_pause_image(config: &str) -> Option<String> {
+    let mut settings = config.lines().filter_map(|line| line.split_once('='));
+    let (_, value) = settings.find(|(key, _)| matches!(key.trim(), "sandbox" | "sandbox_image"))?;
+
+    value.split(['"', '\'']).nth(1).map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -195,7 +195,8 @@ fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
         let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
         // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
         let is_torn_down = meta["deletionGracePeriodSeconds"].as_u64().is_some_and(|seconds| seconds > 0);
-        !(daemon || mirror || ended && !is_torn_down)
+        let is_test = !meta["labels"][super::test_pod::MARK].is_null();
+        !(daemon || mirror || is_test || ended && !is_torn_down)
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let pods = list["items"].as_array().into_iter().flatten().filter(moves);

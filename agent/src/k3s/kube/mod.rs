@@ -10,6 +10,7 @@ pub(crate) mod objects;
 pub mod reports;
 pub mod snapshots;
 pub mod taints;
+pub mod test_pod;
 pub mod workloads;
 
 use std::collections::BTreeMap;

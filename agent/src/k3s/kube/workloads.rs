@@ -7,8 +7,11 @@ use anyhow::Context;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::KubeApi;
 use super::objects::{self, Condition, Object};
+use super::test_pod::{self, ContainerStatus};
+use super::{KubeApi, KubeError};
+use crate::decide::change::helm_jobs;
+use crate::edge::clock;
 use crate::k3s::K3sRole;
 use crate::types::url_encoded;
 
@@ -20,7 +23,7 @@ const SYSTEM: &str = "kube-system";
 /// this: with a wrong key, that one would break the other servers.
 const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
-/// A list of Deployments or pods, with the fields that matter here.
+/// A list of Deployments, Jobs or pods, with the fields that matter here.
 type List = objects::List<Object<Spec, Status>>;
 
 #[derive(Default, Deserialize)]
@@ -35,15 +38,20 @@ struct Spec {
 #[serde(default, rename_all = "camelCase")]
 struct Status {
     available_replicas: u64,
+    succeeded: u64,
+    start_time: String,
+    container_statuses: Vec<ContainerStatus>,
     conditions: Vec<Condition>,
 }
 
 pub struct Workloads {
     /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
-    /// Deployments of `kube-system`.
+    /// Deployments of `kube-system`. A Helm job counts once it has finished.
     pub running: BTreeMap<String, bool>,
     /// The grace period of each pod on this machine, by its UID.
     pub grace_seconds: BTreeMap<String, u64>,
+    /// The UID of the newest pod whose containers this machine does not get started.
+    pub stuck_pod: Option<String>,
 }
 
 pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
@@ -52,6 +60,7 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Resu
         read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
         let path = format!("/apis/apps/v1/namespaces/{SYSTEM}/deployments");
         found.extend(deployments(read(api, &path, "Deployments").await?));
+        found.extend(read_helm_jobs(api).await.context("Jobs cannot be read through it")?);
     }
     let path = format!(
         "/api/v1/pods?resourceVersion=0&fieldSelector={}",
@@ -59,8 +68,36 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Resu
     );
     let pods: List = read(api, &path, "pods").await?;
     let grace_seconds = collect_grace_periods(&pods);
+    let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
     found.extend(daemons(pods));
-    Ok(Workloads { running: found, grace_seconds })
+    Ok(Workloads { running: found, grace_seconds, stuck_pod })
+}
+
+async fn read_helm_jobs(api: &KubeApi<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
+    let path =
+        format!("/apis/batch/v1/namespaces/{SYSTEM}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart");
+    let jobs: List = match api.read(&path, LIST_BYTES, "a list").await {
+        Err(KubeError::Status { status: 404, .. }) => return Ok(BTreeMap::new()),
+        jobs => jobs?,
+    };
+
+    let installs = jobs.items.iter().filter(|job| job.metadata.name.starts_with("helm-install-"));
+    let name = |job: &str| format!("{}{SYSTEM}/{job}", helm_jobs::PREFIX);
+    Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
+}
+
+fn find_stuck_pod(pods: &List, now_unix: i64) -> Option<String> {
+    const STUCK_AFTER_SECONDS: i64 = 10;
+    const REASONS: [&str; 4] =
+        ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
+
+    let latest_start = clock::utc(now_unix - STUCK_AFTER_SECONDS);
+    let stuck = pods.items.iter().filter(|pod| {
+        let waits =
+            pod.status.container_statuses.iter().any(|container| REASONS.contains(&container.waits_for()));
+        waits && pod.status.start_time < latest_start && !pod.metadata.labels.contains_key(test_pod::MARK)
+    });
+    stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
 }
 
 fn collect_grace_periods(pods: &List) -> BTreeMap<String, u64> {

@@ -9,3 +9,4 @@ pub mod permit;
 mod pod_network;
 pub mod pod_processes;
 pub(crate) mod proxy;
+pub mod repeated_error;

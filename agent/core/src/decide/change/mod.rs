@@ -4,6 +4,7 @@
 pub(super) mod due;
 pub mod etcd_space;
 pub(super) mod expired;
+pub mod helm_jobs;
 pub mod last_good;
 pub mod muster_trial;
 pub mod passwords;

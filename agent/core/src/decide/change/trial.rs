@@ -1,14 +1,18 @@
 //! Decides whether a machine is healthy, based on what its k3s actually does and not on "Ready".
 //!
-//! Every start of k3s begins a trial. The machine passes when its API serves reads, and the system's
-//! workloads that ran before run again. Until then it is unwell: other machines do not begin their turns, and
+//! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test has
+//! ended, and the system's workloads that ran before run again.
+//!
+//! Until then it is unwell: other machines do not begin their turns, and
 //! a new release does not yet become the rollback target. After the trial, only failed reads make it unwell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::helm_jobs::{self, HelmJobs};
 use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
+use crate::decide::pod_test::{PodResult, PodsSeen};
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
@@ -30,6 +34,9 @@ const BROKEN_AFTER: Duration = Duration::from_secs(600);
 /// The time between checks while a result is pending, and otherwise.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
+/// Stands for a passed pod test in the list of workloads that ran before.
+const TEST_POD: &str = "a test pod";
+
 /// One check through the local k3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
@@ -48,6 +55,21 @@ pub struct Wellness {
     pub stopped: Option<String>,
     /// The workloads that have not run for a long time, whether or not they ever did. They hold nothing back.
     pub broken: Vec<String>,
+    pub pods: PodsSeen,
+    /// A Helm job that an upgrade still waits for.
+    pub helm_job: Option<Unwell>,
+}
+
+impl Wellness {
+    /// Whether a pod has run here since k3s started, or the test does not apply.
+    pub fn runs_pods(&self) -> bool {
+        matches!(self.pods.result, PodResult::Passed | PodResult::Skipped)
+    }
+
+    /// Why other machines and commands wait for this one.
+    pub fn find_obstacle(&self) -> Option<&Unwell> {
+        self.unwell.as_ref().or(self.helm_job.as_ref())
+    }
 }
 
 /// The state kept between checks.
@@ -68,6 +90,8 @@ pub struct Trial {
     down: BTreeMap<String, Duration>,
     /// Since when each workload has not run.
     idle: BTreeMap<String, Duration>,
+    pods: PodsSeen,
+    helm_jobs: HelmJobs,
 }
 
 impl Trial {
@@ -82,18 +106,22 @@ impl Trial {
         self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
         self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
+        self.pods.clone_from(&heal.restart.wellness.pods);
+        self.helm_jobs
+            .observe(new_release, seen.other_servers().all(|claim| claim.k3s_version.as_deref() == runs));
     }
 
     fn follow(&mut self, now: Duration, start: (Option<String>, Option<Duration>), is_ready: bool) {
         if !is_ready || start != self.start {
             let in_turn = self.in_turn || start.1 != self.start.1;
-            *self = Self { start, in_turn, ..Self::default() };
+            let helm_jobs = std::mem::take(&mut self.helm_jobs);
+            *self = Self { start, in_turn, helm_jobs, ..Self::default() };
         }
         self.ready = self.ready.or(Some(now)).filter(|_| is_ready);
     }
 
     pub fn wants_check(&self, now: Duration) -> bool {
-        let is_open = !self.passed || self.fault.is_some();
+        let is_open = !self.passed || self.fault.is_some() || self.helm_jobs.find_obstacle(now).is_some();
         let interval = if is_open { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
         self.ready.is_some() && self.checked.is_none_or(|at| now.saturating_sub(at) >= interval)
     }
@@ -120,8 +148,8 @@ impl Trial {
             return;
         }
         self.checked = Some(now);
-        let workloads = match check.found {
-            Ok(workloads) => workloads,
+        let (jobs, workloads): (BTreeMap<_, _>, _) = match check.found {
+            Ok(found) => found.into_iter().partition(|(name, _)| name.starts_with(helm_jobs::PREFIX)),
             Err(unread) => return self.fails(unread.cause.into_owned(), now),
         };
         let idle = workloads.iter().filter(|(_, runs)| !**runs).map(|(name, _)| name);
@@ -132,15 +160,35 @@ impl Trial {
         if let Some(name) = self.down.keys().next().filter(|_| !self.passed) {
             return self.fails(format!("{name} ran before k3s was restarted, and does not run now"), now);
         }
+        // If no change has caused the failure, its fix may need a restart of every machine.
+        let ran_pods = working.contains(TEST_POD);
+        if let PodResult::Failed(cause) = &self.pods.result
+            && ran_pods
+            && !self.passed
+            && (self.is_changed || self.in_turn)
+        {
+            return self.fails(format!("its pod test has failed since k3s was restarted: {cause}"), now);
+        }
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
-        let needed = if working.is_empty() && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
-        self.passed |= now.saturating_sub(good_since) >= needed;
+        let awaits_nothing = working.iter().all(|name| name == TEST_POD);
+        let needed = if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
+        self.passed |= now.saturating_sub(good_since) >= needed && self.pods.result != PodResult::Pending;
         if self.passed {
             self.in_turn = false;
             self.down.retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
+            let jobs = self.helm_jobs.record(now, jobs, working);
             let counts = |(name, runs): &(String, bool)| *runs || self.down.contains_key(name);
-            *working = workloads.into_iter().filter(counts).map(|(name, _)| name).collect();
+            *working = workloads.into_iter().filter(counts).map(|(name, _)| name).chain(jobs).collect();
+
+            let runs_pods = match self.pods.result {
+                PodResult::Passed => true,
+                PodResult::Failed(_) => false,
+                PodResult::Skipped | PodResult::Pending => ran_pods,
+            };
+            if runs_pods {
+                working.insert(TEST_POD.to_owned());
+            }
         }
     }
 
@@ -162,6 +210,8 @@ impl Trial {
             unwell,
             in_turn: self.in_turn,
             stopped,
+            pods: self.pods.clone(),
+            helm_job: self.helm_jobs.find_obstacle(now),
             broken: broken.map(|(name, _)| name.clone()).collect(),
         }
     }
@@ -173,7 +223,7 @@ pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let shows_health = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
     let tries = || super::settings::trial_claim(seen).filter(|_| role == Role::Server);
     super::settings::failure_claim(seen)
-        .or_else(|| wellness.unwell.clone().or_else(tries).filter(|_| shows_health))
+        .or_else(|| wellness.find_obstacle().cloned().or_else(tries).filter(|_| shows_health))
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only
@@ -199,7 +249,7 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
 /// The machines that are unwell, this one first, each with its name.
 pub(super) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
     let wellness = &seen.heal.restart.wellness;
-    let own = wellness.unwell.as_ref().map(|unwell| (&*seen.node.name, unwell));
+    let own = wellness.find_obstacle().map(|unwell| (&*seen.node.name, unwell));
     let others = seen.live_in_own();
     own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unwell.as_ref()?))))
 }
@@ -360,5 +410,24 @@ mod tests {
         (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
         machine.0.observe(&seen, &heal, None);
         assert_eq!([100, 114, 115].map(|second| machine.is_well(second, &[])), [false, false, true]);
+    }
+
+    #[test]
+    fn a_trial_waits_for_the_pod_test_and_fails_only_if_a_change_has_broken_pods() {
+        for (before, is_changed, passes) in
+            [(&[TEST_POD][..], true, false), (&[], true, true), (&[TEST_POD], false, true)]
+        {
+            let mut machine = Machine::started(before);
+            machine.0.is_changed = is_changed;
+            machine.0.pods.result = PodResult::Pending;
+            assert!(!machine.is_well(1, &[]) && !machine.is_well(40, &[]));
+
+            machine.0.pods.result = PodResult::Failed("no address".into());
+            assert_eq!(machine.is_well(50, &[]), passes, "{before:?} {is_changed}");
+
+            machine.0.pods.result = PodResult::Passed;
+            machine.is_well(60, &[]);
+            assert!(machine.is_well(75, &[]) && machine.1.contains(TEST_POD));
+        }
     }
 }

@@ -174,6 +174,14 @@ rules! {
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
             | "see [after a restart](maintenance.md#after-a-restart)";
+        PodTest "pod-test" Muster:
+            "k3s has started, and this machine has yet to show that it can start a pod"
+            | "waits for a new pod there, or runs a short-lived one"
+            | "nothing";
+        PodsDoNotStart "pods-do-not-start" Person:
+            "a machine's Node is Ready, but a new pod does not start there, or the API does not reach its kubelet"
+            | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
+            | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
         WorkloadDown "workload-down" Person:
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"

@@ -1,0 +1,84 @@
+use super::*;
+use crate::decide::heal::tests::healer;
+use crate::decide::tests::{decide, heal_of, hears, record, server, settings};
+use crate::types::Phase;
+
+fn reading(start: i64, now_unix: i64) -> PodReading {
+    PodReading {
+        runtime: Some(Runtime { start, pause_image: "pause".into() }),
+        now_unix,
+        ..Default::default()
+    }
+}
+
+fn answered(start: i64, since: i64, result: PodResult) -> PodReading {
+    PodReading { answer: Some(PodAnswer { since, result }), ..reading(start, since + 5) }
+}
+
+#[test]
+fn each_start_needs_its_own_answer() {
+    let (seen, _) = healer(&settings(&[]));
+    let mut test = PodTest::default();
+    assert_eq!(test.observe(&seen, reading(1, 100)).result, PodResult::Pending);
+
+    let passed = test.observe(&seen, answered(1, 100, PodResult::Passed));
+    assert_eq!(passed, PodsSeen { result: PodResult::Passed, ..PodsSeen::default() });
+
+    assert_eq!(test.observe(&seen, answered(2, 100, PodResult::Passed)).result, PodResult::Pending);
+    assert_eq!(test.observe(&seen, PodReading::default()), PodsSeen::default(), "it was switched off");
+}
+
+#[test]
+fn a_stuck_pod_opens_one_more_test_and_is_no_failure_itself() {
+    let (seen, _) = healer(&settings(&[]));
+    let mut test = PodTest::default();
+    test.observe(&seen, reading(1, 100));
+    test.observe(&seen, answered(1, 100, PodResult::Passed));
+    let stuck = |reading| PodReading { suspect: Some("web".into()), ..reading };
+
+    let again = test.observe(&seen, stuck(reading(1, 200)));
+    assert!(again.request.is_some() && again.result == PodResult::Passed);
+
+    test.observe(&seen, stuck(answered(1, 200, PodResult::Passed)));
+    assert_eq!(test.observe(&seen, stuck(reading(1, 300))).request, None);
+}
+
+#[test]
+fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_the_plan() {
+    let ours = settings(&[]);
+    let (mut seen, _) = healer(&ours);
+    let mut test = PodTest::default();
+    test.observe(&seen, reading(1, 100));
+    seen.now += ANSWER_TIMEOUT;
+    assert_eq!(test.observe(&seen, reading(1, 250)).result, PodResult::Skipped);
+    let healthy = decide(&seen, &ours);
+
+    let mut failed = answered(1, 100, PodResult::Failed("no sandbox".into()));
+    failed.repeated_error = Some("failed calling webhook \"nodes.example\"".into());
+    heal_of(&mut seen).restart.wellness.pods = test.observe(&seen, failed);
+
+    let plan = decide(&seen, &ours);
+    let why = plan.why.iter().find(|why| why.rule == Rule::PodsDoNotStart).unwrap();
+    assert!(why.detail.contains("no sandbox") && why.detail.contains("nodes.example"), "{why:?}");
+    assert!(why.next.contains("failurePolicy") && !seen.heal.restart.wellness.runs_pods());
+    assert!(plan.phase == Phase::Serving && plan.acts == healthy.acts);
+}
+
+#[test]
+fn an_older_server_is_not_expected_to_test_agents() {
+    let ours = settings(&[]);
+    for (version, tests) in [("0.3.0", false), ("0.4.0", true)] {
+        let (mut seen, born) = healer(&ours);
+        let first =
+            Claim { name: "a".into(), muster_version: Some(version.into()), ..server(2, &born, &ours) };
+        let mut agent = Claim { role: Role::Agent, ..server(9, &born, &ours) };
+        agent.restart.pod_test = Some(Box::default());
+        hears(&mut seen, first, &ours);
+        hears(&mut seen, agent, &ours);
+        assert_eq!(list_assignments(&seen).is_empty(), tests, "{version}");
+
+        record(&mut seen).data = Data::member(Role::Agent, &born);
+        let result = PodTest::default().observe(&seen, reading(1, 100)).result;
+        assert_eq!(result == PodResult::Pending, tests, "{version}");
+    }
+}

@@ -1,0 +1,62 @@
+use super::*;
+
+fn pod(status: Value) -> Pod {
+    serde_json::from_value(json!({ "metadata": { "name": "test" }, "status": status })).unwrap()
+}
+
+fn is_skipped(progress: &Progress) -> bool {
+    matches!(progress, Progress::Skipped(_))
+}
+
+#[test]
+fn only_the_taints_of_faults_block_and_only_a_persons_cordon_skips() {
+    let tainted = |key: &str| judge_node(&json!({ "spec": { "taints": [{ "key": key }] } }));
+    assert_eq!(tainted("gpu"), None);
+    assert!(matches!(tainted("node.kubernetes.io/disk-pressure"), Some(Progress::Blocked(_))));
+
+    let mut node = json!({ "spec": { "unschedulable": true } });
+    assert!(is_skipped(&judge_node(&node).unwrap()));
+    node["metadata"]["labels"][CORDONED] = json!("true");
+    assert_eq!(judge_node(&node), None);
+}
+
+#[test]
+fn a_policy_is_no_failure_and_a_webhook_that_is_down_is_one() {
+    for (status, message, is_policy) in [
+        (403, "exceeded quota: none", true),
+        (500, "admission webhook \"a\" denied the request", true),
+        (500, "failed calling webhook \"a\"", false),
+        (403, "error looking up service account kube-system/default", false),
+    ] {
+        assert_eq!(is_skipped(&judge_refusal(status, message.into())), is_policy, "{message}");
+    }
+}
+
+#[test]
+fn a_full_node_is_no_failure() {
+    let node = json!({ "status": { "allocatable": { "pods": "1" } } });
+    assert!(is_full(&node, &[pod(json!({ "phase": "Running" }))]));
+    assert!(!is_full(&node, &[pod(json!({ "phase": "Succeeded" }))]));
+
+    let unplaced = json!({ "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "1 Insufficient cpu" });
+    for status in [json!({ "conditions": [unplaced] }), json!({ "reason": "OutOfpods" })] {
+        assert!(is_skipped(&judge_pod(&pod(status), Some("FailedScheduling".into()))));
+    }
+}
+
+#[test]
+fn a_pod_on_the_hosts_network_proves_nothing() {
+    let mut running =
+        pod(json!({ "podIP": "10.42.0.2", "containerStatuses": [{ "state": { "running": {} } }] }));
+    assert!(runs_with_address(&running));
+
+    running.spec.host_network = true;
+    assert!(!runs_with_address(&running));
+}
+
+#[test]
+fn an_event_reads_the_same_for_each_attempt() {
+    let event =
+        format!("rpc error: code = Unknown desc = no network for sandbox \"{}\": full", "a1".repeat(32));
+    assert_eq!(drop_ids(&event), "no network for sandbox: full");
+}
