@@ -9,7 +9,8 @@ use crate::wait;
 
 /// The add-ons that run in a lab with their images.
 pub const WITH_IMAGES: [&str; 3] = ["coredns", "local-storage", "metrics-server"];
-/// The add-ons that never run. They would take ports 80 and 443 of every host, and much processor time.
+/// The add-ons that are off. Traefik would take ports 80 and 443 of every host, and much processor time.
+/// ServiceLB runs only with [`crate::workloads`].
 pub const NEVER: [&str; 2] = ["traefik", "servicelb"];
 /// What a lab without images says.
 pub const OFF_NOTICE: &str =

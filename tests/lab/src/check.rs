@@ -11,6 +11,7 @@ use muster::types::lock;
 use crate::host::Host;
 use crate::probe;
 use crate::status::{Certificate, Status};
+use crate::workloads::writers::find_double_writer;
 
 /// How often every host's status is read.
 const EVERY: Duration = Duration::from_millis(200);
@@ -30,6 +31,9 @@ const VOTED: u64 = 75;
 /// For how many samples all APIs may be down while a majority votes: a minute, longer than k3s needs to
 /// start.
 const API_DOWN: u64 = 300;
+
+/// How often the writers of volumes are counted.
+const EVERY_WRITERS: Duration = Duration::from_secs(1);
 
 /// The state of one host at one moment.
 #[derive(Debug, Clone, Default)]
@@ -280,9 +284,16 @@ fn watch(hosts: &Mutex<Vec<Host>>, found: &Mutex<BTreeMap<String, Invariants>>, 
     let mut clusters: BTreeMap<String, String> = BTreeMap::new();
     let mut asked: BTreeMap<u8, Instant> = BTreeMap::new();
     let (mut members_at, mut turn) = (Instant::now(), 0_usize);
+    let mut writers_at = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         let hosts = lock(hosts).clone();
         let mut samples: Vec<Sample> = hosts.iter().map(|host| sample(host, &mut asked)).collect();
+        if writers_at.elapsed() > EVERY_WRITERS {
+            writers_at = Instant::now();
+            for violation in hosts.iter().filter(|host| host.real).filter_map(find_double_writer) {
+                lock(found).entry(String::new()).or_default().violations.insert(violation);
+            }
+        }
         if members_at.elapsed() > EVERY_MEMBERS {
             members_at = Instant::now();
             turn += 1;

@@ -341,7 +341,7 @@ impl Database {
 }
 
 /// A program of the newest PostgreSQL that is installed; Debian keeps them off the path.
-fn postgres(program: &str) -> Result<PathBuf> {
+pub(crate) fn postgres(program: &str) -> Result<PathBuf> {
     let versions = fs::read_dir(POSTGRES).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found: Vec<PathBuf> =
         versions.map(|dir| dir.join("bin").join(program)).filter(|file| file.exists()).collect();

@@ -42,4 +42,5 @@ pub mod view;
 pub mod wait;
 pub mod wire;
 pub mod worker;
+pub mod workloads;
 pub mod writer;

@@ -21,6 +21,7 @@ pub(crate) struct Cluster<'a> {
     bare_k3s: bool,
     watched: bool,
     add_ons: bool,
+    workloads: bool,
     loses_unsynced: bool,
     configure: Box<dyn Fn(&mut Conf) + 'a>,
     changes: Vec<Change<'a>>,
@@ -38,6 +39,7 @@ impl Context {
             bare_k3s: false,
             watched: true,
             add_ons: false,
+            workloads: false,
             loses_unsynced: false,
             configure: Box::new(|_| ()),
             changes: Vec::new(),
@@ -80,6 +82,11 @@ impl<'a> Cluster<'a> {
         Self { add_ons: true, ..self }
     }
 
+    /// On a real k3s, brings what [`crate::workloads`] needs: its image, and ServiceLB if the add-ons run.
+    pub fn with_workloads(self) -> Self {
+        Self { workloads: true, ..self }
+    }
+
     /// Gives each host a disk on which a power cut loses what was not synced.
     pub fn losing_unsynced_data(self) -> Self {
         Self { loses_unsynced: true, ..self }
@@ -109,6 +116,13 @@ impl<'a> Cluster<'a> {
         let shared = if ctx.syncs { Storage::Shared } else { Storage::Volatile };
         let storage = if self.loses_unsynced { Storage::Own } else { shared };
         let mut spec = Spec { enabled, bare_k3s, storage, owned: true, hurried: true, ..usual };
+        let scratch = tempfile::tempdir()?;
+        if self.workloads && ctx.binaries.real {
+            if !spec.images.is_empty() {
+                spec.conf.disable.retain(|add_on| add_on != "servicelb");
+            }
+            spec.images.push(crate::workloads::image::write_archive(&ctx.rootfs, scratch.path())?);
+        }
         (self.configure)(&mut spec.conf);
         let lab = Lab::create(&spec, &ctx.binaries, &ctx.rootfs)?;
         ctx.checker = self.watched.then(|| Checker::start(&lab.hosts));

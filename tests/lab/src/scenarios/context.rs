@@ -17,6 +17,7 @@ use crate::setup::binaries::Binaries;
 use crate::status::{Certificate, Status, Why};
 use crate::view::{self, Row};
 use crate::wait;
+use crate::workloads::Workloads;
 
 /// The polling interval for waits that take seconds.
 const EVERY: Duration = Duration::from_millis(250);
@@ -41,6 +42,7 @@ pub struct Context {
     pub inherited: bool,
     /// The watcher of invariants, once there is a lab.
     pub checker: Option<Checker>,
+    pub workloads: Option<Workloads>,
     /// Whether the hosts' syncs reach this machine's disk. Set it before there is a lab, to measure a disk.
     pub syncs: bool,
 }
@@ -56,6 +58,7 @@ impl Context {
             lab: None,
             inherited: false,
             checker: None,
+            workloads: None,
             syncs: false,
         }
     }
@@ -76,6 +79,27 @@ impl Context {
         }
         self.lab = Some(lab.clone());
         Ok(host)
+    }
+
+    /// On a real k3s, checks the workloads. It starts them on this server first, unless one of the machines has
+    /// their volume.
+    ///
+    /// # Errors
+    /// As [`Workloads::verify`].
+    pub fn verify_workloads(&mut self, server: &Host, machines: &[Host]) -> Result<()> {
+        if !self.binaries.real {
+            return Ok(());
+        }
+        let workloads = match self.workloads.take() {
+            Some(workloads) if machines.iter().any(|host| workloads.has_volume_on(host)) => workloads,
+            _ => Workloads::start(server)?,
+        };
+
+        let rows = workloads.verify(machines, self.limit(40));
+        self.unbroken()?;
+        self.fact("committed_rows", rows?);
+        self.workloads = Some(workloads);
+        Ok(())
     }
 
     /// Notes something for the report.

@@ -51,8 +51,9 @@ const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev
 
 /// Three servers and an agent. With the add-ons, each host has a local volume with a line in it.
 fn cluster(ctx: &mut Context) -> Result<Lab> {
-    let lab = ctx.cluster().servers(3).agents(1).with_add_ons().up()?;
+    let lab = ctx.cluster().servers(3).agents(1).with_add_ons().with_workloads().up()?;
     let server = with_role(&lab, "server")?;
+    ctx.verify_workloads(&server, &lab.hosts)?;
     if ctx.inherited {
         return Ok(lab);
     }
@@ -93,7 +94,7 @@ fn write(ctx: &Context, server: &Host, name: &str) -> Result<()> {
     ctx.until("the pod is written", 20, posted)
 }
 
-fn has_lost_nothing(ctx: &Context, lab: &Lab, written: &[&str]) -> Result<()> {
+fn has_lost_nothing(ctx: &mut Context, lab: &Lab, written: &[&str]) -> Result<()> {
     for server in lab.hosts.iter().filter(|host| role(host) == "server") {
         written
             .iter()
@@ -102,7 +103,9 @@ fn has_lost_nothing(ctx: &Context, lab: &Lab, written: &[&str]) -> Result<()> {
     if lab.hosts.len() == 1 {
         return Ok(());
     }
-    in_each_volume(ctx, lab, &with_role(lab, "server")?, "grep -q kept /data/line")
+    let server = with_role(lab, "server")?;
+    ctx.verify_workloads(&server, &lab.hosts)?;
+    in_each_volume(ctx, lab, &server, "grep -q kept /data/line")
 }
 
 /// Cuts the power of these hosts, damages their files, and boots them.

@@ -1,17 +1,25 @@
 //! Machines that are damaged while their pods run.
 
+use std::time::Instant;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
 
+use super::pod_test::NEEDS_PODS;
 use super::{Context, Scenario};
 use crate::conf::K3S_SOURCE;
+use crate::damage::{self, Harm, KINDS, REMADE, REPAIRS};
 use crate::host::Host;
+use crate::lab::Lab;
+use crate::workloads::Workloads;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "damage-ends-pods",
     "containerd's files move only after containers of another user, without a shim, have had their grace period and ended; k3s then starts without its source",
     ends_pods,
-)];
+).stand_in_only("a real kubelet ends the containers of pods that it does not know"),
+Scenario::new("damage-live", "files are damaged under a running PostgreSQL, and then before a boot: one writer, no lost row, no leaked address", repair_under_workloads).real_only(NEEDS_PODS).long(),
+];
 
 const CONTAINERD_DATABASE: &str =
     "/var/lib/rancher/k3s/agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
@@ -69,4 +77,65 @@ fn ends_pods(ctx: &mut Context) -> Result<()> {
     ensure!(host.path("/tmp/stopped-in-order").exists(), "a container did not get its grace period");
 
     ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().with_add_ons().with_workloads().up()?;
+    let host = &lab.hosts[0];
+    ctx.verify_workloads(host, &lab.hosts)?;
+    Workloads::add_webhook(host)?;
+
+    for round in ["containerd", "kubelet", "others"] {
+        let is_in_round = |kind: &str| match kind {
+            "containerd" | "snapshotter" => round == "containerd",
+            "kubelet" => round == "kubelet",
+            _ => round == "others" && !kind.starts_with("etcd"),
+        };
+        let kinds = KINDS.iter().filter(|(kind, _)| is_in_round(kind));
+        let patterns: Vec<&str> = kinds.flat_map(|(_, patterns)| patterns.split(' ')).collect();
+        let before = Workloads::read_slow_log(host)?;
+
+        host.shell("systemctl kill --kill-whom=main --signal=STOP k3s")?;
+        damage::apply(host, &patterns, Harm::Overwritten)?;
+        host.shell("systemctl kill --kill-whom=main --signal=KILL k3s")?;
+        await_repair(ctx, &lab, round)?;
+
+        let expected = if round == "others" { before } else { format!("{before}stopped\nstarted\n") };
+        let log = Workloads::read_slow_log(host)?;
+        ensure!(log == expected, "{round}: the slow pod has logged {log:?}, not {expected:?}");
+    }
+
+    host.power_cut()?;
+    damage::apply(host, REMADE, Harm::CutShort)?;
+    host.start()?;
+    await_repair(ctx, &lab, "boot")?;
+
+    let layers =
+        host.shell("find /var/lib/rancher/k3s-discarded-*/agent/containerd -name blobs -o -name snapshots")?;
+    ensure!(layers.is_empty(), "image layers were kept: {layers}");
+    Ok(())
+}
+
+fn await_repair(ctx: &mut Context, lab: &Lab, round: &str) -> Result<()> {
+    let host = &lab.hosts[0];
+    let began = Instant::now();
+    ctx.until(&format!("{round}: Muster repairs"), 30, || Ok(host.path(REPAIRS).exists().then_some(())))?;
+    ctx.formed(lab, &lab.hosts, 1, 60)?;
+    ctx.verify_workloads(host, &lab.hosts)?;
+    ctx.fact_seconds(&format!("{round}_seconds"), began);
+
+    ctx.until(&format!("{round}: only pods that run have an address, a namespace or a rule"), 20, || {
+        let running = host.shell("k3s crictl pods -q --state ready")?;
+        let namespaces = host.shell("ls /run/netns")?;
+        let owners = host.shell(
+            "{ cat /var/lib/cni/networks/cbr0/10.*; /var/lib/rancher/k3s/data/current/bin/aux/iptables-save -t nat; } \
+             | sed 's/eth0/ /' | grep -Eo '[0-9a-f]{64}'",
+        )?;
+
+        let is_clean = owners.lines().all(|id| running.contains(id)) && namespaces.lines().count() == running.lines().count();
+        Ok(is_clean.then_some(()))
+    })?;
+    host.shell("muster health --ready --wait 200")?;
+    host.unlink(REPAIRS);
+    Ok(())
 }

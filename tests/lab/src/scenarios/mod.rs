@@ -48,6 +48,7 @@ mod mixed;
 mod outside;
 mod packages;
 mod page;
+mod pod_test;
 mod recover;
 mod revisions;
 mod routine;
@@ -215,6 +216,7 @@ const FILES: &[&[Scenario]] = &[
     surroundings::SCENARIOS,
     damage::SCENARIOS,
     damage_live::SCENARIOS,
+    pod_test::SCENARIOS,
     recover::SCENARIOS,
     mixed::SCENARIOS,
     address::SCENARIOS,
@@ -396,6 +398,9 @@ mod tests {
                 "damage-each-empty",
                 "damage-each-cut",
                 "damage-each-overwritten",
+                "damage-live",
+                "pods-broken",
+                "pods-cluster",
                 "token-new-cas",
                 "budgets",
                 "cuts-image"

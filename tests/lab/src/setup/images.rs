@@ -68,7 +68,8 @@ pub fn add_to_layer(root: &Path, rootfs: &Path, add_ons: &[PathBuf]) -> Result<(
         0o644,
         containerd.as_bytes(),
     )?;
-    put(root, &format!("{AGENT_FILES}/images/lab.tar"), 0o644, &archive(&rootfs.join("bin/busybox"))?)?;
+    let busybox = archive(&rootfs.join("bin/busybox"), &[PAUSE_IMAGE, TEST_IMAGE], |_| Ok(()))?;
+    put(root, &format!("{AGENT_FILES}/images/lab.tar"), 0o644, &busybox)?;
     for (number, from) in add_ons.iter().enumerate() {
         // Under its own name, Muster would ask for the next release's archive before an upgrade.
         let to =
@@ -90,8 +91,8 @@ pub fn add_to_layer(root: &Path, rootfs: &Path, add_ons: &[PathBuf]) -> Result<(
     Ok(())
 }
 
-/// Both images in the format of `docker save`. They are one image with two names.
-fn archive(busybox: &Path) -> Result<Vec<u8>> {
+/// An image in the format of `docker save`: busybox, and what `add_files` puts into its root.
+pub(crate) fn archive(busybox: &Path, names: &[&str], add_files: fn(&Path) -> Result<()>) -> Result<Vec<u8>> {
     let work = tempfile::tempdir().context("make a directory for the images")?;
     let file = |name: &str| work.path().join(name);
     for directory in ["tree/bin", "tree/tmp"] {
@@ -102,8 +103,9 @@ fn archive(busybox: &Path) -> Result<Vec<u8>> {
     for program in programs.lines().filter(|name| *name != "busybox") {
         symlink("busybox", file("tree/bin").join(program))?;
     }
+    add_files(&file("tree"))?;
     let tar = || Run::new("tar").dir(work.path());
-    tar().args(["-cf", "layer.tar", "-C", "tree", "bin", "tmp"]).ok()?;
+    tar().args(["-cf", "layer.tar", "-C", "tree", "--mode=a+rX", "."]).ok()?;
     let config = json!({
         "os": "linux",
         "architecture": muster::k3s::release::Arch::here().context("k3s does not run on this processor")?.to_string(),
@@ -111,8 +113,7 @@ fn archive(busybox: &Path) -> Result<Vec<u8>> {
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", sha256(&file("layer.tar"))?)] },
     });
     fs::write(file("config.json"), config.to_string())?;
-    let manifest =
-        json!([{ "Config": "config.json", "RepoTags": [PAUSE_IMAGE, TEST_IMAGE], "Layers": ["layer.tar"] }]);
+    let manifest = json!([{ "Config": "config.json", "RepoTags": names, "Layers": ["layer.tar"] }]);
     fs::write(file("manifest.json"), manifest.to_string())?;
     tar().args(["-cf", "images.tar", "manifest.json", "config.json", "layer.tar"]).ok()?;
     Ok(fs::read(file("images.tar"))?)

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use muster::types::lock;
+use rand::Rng;
 use serde_json::json;
 
 use self::client::Client;
@@ -31,6 +32,7 @@ use crate::conf::{self, K3S_SOURCE, NEXT_K3S_SOURCE};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::pods;
+use crate::workloads::Workloads;
 
 /// Muster's `healing.drain-s`.
 const DRAIN_SECONDS: u64 = 45;
@@ -121,12 +123,24 @@ impl Life<'_> {
         self.played.push(line);
     }
 
+    fn verify_workloads(&mut self) -> Result<()> {
+        let servers = self.servers();
+        let machines = self.machines();
+        self.ctx.verify_workloads(&servers[0], &machines)
+    }
+
     fn live(&mut self, mut schedule: Schedule, time: Duration) -> Result<()> {
         self.recover()?;
+        self.verify_workloads()?;
         self.say("the cluster and its pods run");
+        if self.ctx.dice.random_bool(0.5) {
+            Workloads::add_webhook(&self.servers()[0])?;
+            self.say("a webhook that fails closed checks every new pod");
+        }
         let first_step = Instant::now();
         while let Some(step) = schedule.next().filter(|_| first_step.elapsed() < time) {
             self.play(step, schedule.next_during(step.kind))?;
+            self.verify_workloads()?;
             self.say("  all checks pass");
         }
         Ok(())
@@ -142,7 +156,7 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> 
     let began = Instant::now();
     let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
     let plan = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits();
-    let lab = plan.with_add_ons().losing_unsynced_data().off()?;
+    let lab = plan.with_add_ons().with_workloads().losing_unsynced_data().off()?;
     lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, SERVERS.into(), 90)?;

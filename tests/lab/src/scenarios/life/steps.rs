@@ -189,6 +189,7 @@ impl Life<'_> {
 
     /// Gives new volumes to the pods that had theirs on a disk that is gone.
     fn replace_volumes_of(&mut self, host: &Host) -> Result<()> {
+        self.ctx.workloads.take_if(|workloads| workloads.has_volume_on(host));
         let Some(volumes) = &self.shared.volumes else { return Ok(()) };
         let pods = volumes.pods_on(host);
         pods.iter().for_each(|pod| volumes.forget(pod));
