@@ -30,7 +30,7 @@ mod manual;
 pub mod report;
 mod revisions;
 
-pub use muster_core::{decide, founding, identity, profile, types};
+pub use muster_core::{decide, founding, identity, order, profile, types};
 pub use muster_gossip as gossip;
 
 /// The commit that this program was built from, where that is known.

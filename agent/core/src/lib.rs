@@ -31,6 +31,7 @@ pub mod gossip;
 pub mod identity;
 pub mod k3s;
 pub mod ledger;
+pub mod order;
 pub mod profile;
 pub mod status;
 pub mod types;

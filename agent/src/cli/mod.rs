@@ -16,6 +16,7 @@ mod host;
 mod image;
 mod invite;
 mod kubeconfig;
+mod order;
 mod pause;
 mod reboot;
 mod recover;
@@ -34,6 +35,7 @@ mod uninstall;
 mod up;
 mod upgrade;
 mod user_data;
+mod watched;
 mod workstation;
 
 use std::process::ExitCode;
@@ -155,7 +157,7 @@ pub fn main() -> ExitCode {
         return exit_code(remote::run(ctx, kubeconfig, cli.command), only_shows);
     }
     if cli.command.needs_own_k3s()
-        && let Err(error) = adopt::refuse_if_watched(ctx)
+        && let Err(error) = watched::refuse_if_watched(ctx)
     {
         terminal::screen::error(&error.to_string());
         return ExitCode::from(FAILED);
@@ -173,7 +175,7 @@ pub fn main() -> ExitCode {
         Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(ctx),
-        Command::Leave { on_poweroff: true, .. } => run_async(remove::leave::leave_on_poweroff(ctx)),
+        Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
         Command::Leave { cancel: true, .. } => remove::leave::cancel(ctx),
         Command::Leave { reason, ignore_budgets, yes, wait, .. } => {
             remove::leave::leave(ctx, &reason, ignore_budgets, yes, wait)
@@ -203,11 +205,11 @@ pub fn main() -> ExitCode {
         Command::Backup(command) => backup::backup(ctx, command),
         Command::Drill(command) => drill::drill(ctx, command),
         Command::Upgrade { command } => upgrade::upgrade(ctx, command),
-        Command::Fold { into, yes } => recover::fold(ctx, &into, yes),
+        Command::Fold { into, yes, wait } => recover::fold(ctx, &into, yes, wait),
         Command::Founding(FoundingCommand::Show) => founding::show(ctx),
         Command::Founding(FoundingCommand::Open { reason, yes }) => founding::open::open(ctx, &reason, yes),
-        Command::Founding(FoundingCommand::Annul { reason, destroyed, yes }) => {
-            founding::annul(ctx, &reason, destroyed, yes)
+        Command::Founding(FoundingCommand::Annul { reason, destroyed, yes, wait }) => {
+            founding::annul(ctx, &reason, destroyed, yes, wait)
         }
         Command::Config(ConfigCommand::Show(detail)) => config::show(ctx, detail.is_verbose()),
         Command::Config(ConfigCommand::Cluster(command)) => revisions::run(ctx, command),
@@ -291,7 +293,7 @@ fn run_async(command: impl Future<Output = anyhow::Result<u8>>) -> anyhow::Resul
 
 /// Prints a value as JSON in one line.
 fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    println!("{}", serde_json::to_string(value)?);
+    output::say_json(&serde_json::to_string(value)?);
     Ok(())
 }
 

@@ -5,11 +5,14 @@
 use std::fmt::Arguments;
 use std::io::{self, Write};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::stat::{Mode, fchmod, fstat};
 
 /// The first reason why something could not be printed.
 static LOST: OnceLock<String> = OnceLock::new();
+/// Whether standard output is reserved for JSON.
+static IS_DIVERTED: AtomicBool = AtomicBool::new(false);
 
 macro_rules! print {
     ($($arg:tt)*) => { $crate::cli::output::say(format_args!($($arg)*), "") };
@@ -31,7 +34,20 @@ macro_rules! eprintln {
 
 /// Prints to standard output, if it can.
 pub(super) fn say(text: Arguments<'_>, end: &str) {
-    note(write(&mut io::stdout().lock(), text, end));
+    if IS_DIVERTED.load(Ordering::Relaxed) {
+        let _ = write(&mut io::stderr().lock(), text, end);
+    } else {
+        note(write(&mut io::stdout().lock(), text, end));
+    }
+}
+
+/// Sends everything but JSON to standard error from now on.
+pub(super) fn divert_text() {
+    IS_DIVERTED.store(true, Ordering::Relaxed);
+}
+
+pub(super) fn say_json(json: &str) {
+    note(write(&mut io::stdout().lock(), format_args!("{json}"), "\n"));
 }
 
 /// Prints a line to standard error, if it can.

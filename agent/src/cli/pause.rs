@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 
+use super::order::{Follow, describe, submit_and_follow};
 use super::status::{self, log::milliseconds};
-use super::terminal::follow::reason;
 use super::terminal::screen;
-use super::{DONE, Invocation, PARKED, WAITING, print_json, require_root, runtime};
-use crate::decide::admission::own;
+use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, require_root};
 use crate::edge::clock;
 use crate::engine::requests;
 use crate::gossip::Role;
+use crate::order::check::own;
+use crate::order::rollout::read_pause;
+use crate::order::{Blocker, Cause};
 use crate::report::pause::{StatusPause, names};
 use crate::report::{Status, span};
 use crate::types::Pause;
@@ -22,7 +24,6 @@ const LONGEST_DAYS: u64 = 30;
 const MAX_REASON_CHARS: usize = 200;
 /// How long the servers may take to receive an order.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct PauseArgs {
@@ -48,7 +49,9 @@ fn reason_text(text: &str) -> anyhow::Result<String> {
 
 pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster pause")?;
-    let after = give(ctx, &before, args.reason.as_deref().unwrap_or_default(), args.seconds)?;
+    let Some(after) = give(ctx, &before, args.reason.as_deref().unwrap_or_default(), args.seconds)? else {
+        return Ok(FAILED);
+    };
     finish(ctx, &after, || {
         let mut lines = vec![format!(
             "Paused for {}: no replacement, planned restart or reboot begins. Backups and the floating address continue.",
@@ -70,7 +73,7 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
 pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster resume")?;
     // Also without a pause: a silent server may have one that no other machine has received.
-    let after = give(ctx, &before, "", 0)?;
+    let Some(after) = give(ctx, &before, "", 0)? else { return Ok(FAILED) };
     finish(ctx, &after, || {
         let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
         let silent = before.machines().into_iter().filter(|one| one.role == Role::Server && !one.live);
@@ -87,8 +90,13 @@ fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
     Ok(status)
 }
 
-/// Leaves the order, and waits until the live servers have it.
-fn give(ctx: &Invocation, status: &Status, reason: &str, seconds: u64) -> anyhow::Result<StatusPause> {
+/// Leaves the order, and waits until the live servers have it. `None` if it was refused.
+fn give(
+    ctx: &Invocation,
+    status: &Status,
+    reason: &str,
+    seconds: u64,
+) -> anyhow::Result<Option<StatusPause>> {
     let cluster = status.certificate.as_ref().context("this machine knows no cluster")?.cluster_id.clone();
     let (state_dir, own) = (ctx.state_dir(), &status.node.name);
     let waiting = requests::read::<Pause>(&state_dir)
@@ -96,22 +104,22 @@ fn give(ctx: &Invocation, status: &Status, reason: &str, seconds: u64) -> anyhow
         .map(|order| order.number);
     let known = waiting.max(status.pause.as_ref().map(|pause| pause.number)).unwrap_or(0);
     let order = Pause::after(known, clock::wall_seconds(), cluster, own, reason, seconds);
-    requests::submit(&state_dir, &order)?;
-    let (runtime, deadline) = (runtime()?, clock::since_boot() + DELIVERY_TIMEOUT);
-    loop {
-        let is_late = clock::since_boot() >= deadline;
-        match ctx.status()?.pause.filter(|shown| shown.number >= order.number) {
-            Some(shown) if shown.number > order.number || shown.by != *own => bail!(
-                "another order was given on {} at the same time, and that one counts. See: muster status",
-                shown.by
-            ),
-            Some(shown) if shown.unaware.is_empty() || is_late => return Ok(shown),
-            None if is_late => {
-                bail!("Muster has not taken the order yet. It does when it runs: systemctl status muster")
-            }
-            _ => runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await }),
-        }
+
+    let follow = Follow { timeout: Some(DELIVERY_TIMEOUT), prints_receipt: false, ..Follow::default() };
+    let answer = submit_and_follow(
+        ctx,
+        follow,
+        || requests::submit(&state_dir, &order),
+        |status| read_pause(status, &order),
+    )?;
+    if answer.code == FAILED {
+        return Ok(None);
     }
+
+    let shown = ctx.status()?.pause.filter(|shown| shown.number >= order.number);
+    shown
+        .context("Muster has not taken the order yet. It does when it runs: systemctl status muster")
+        .map(Some)
 }
 
 fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
@@ -121,7 +129,7 @@ fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>
         lines().iter().for_each(|line| screen::paragraph(line));
     }
     if let Some(why) = pause.ignored() {
-        screen::error(&reason(&why));
+        screen::error(&describe(&Blocker::from_reason(Cause::Machine, &why)));
         return Ok(PARKED);
     }
     if !pause.unaware.is_empty() {

@@ -6,19 +6,21 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
 
+use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
-use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::admission::machines::reboots;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::restart::reboot_order::{ANNOTATION, is_open};
 use crate::k3s::kube::NodeInfo;
-use crate::report::{Status, StatusPeer, listed};
+use crate::order::check::machines::reboots;
+use crate::order::reboot::{RebootNode, read_receipt};
+use crate::order::{Blocker, Cause, Receipt, State};
+use crate::report::{Status, listed};
+use crate::types::brief;
 use crate::types::labels::{CORDONED, ORDER};
-use crate::types::{Rule, brief};
 
 /// How often the Nodes are listed while the command waits.
 const LIST_INTERVAL: Duration = Duration::from_secs(3);
@@ -47,7 +49,7 @@ pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> 
     let api = runtime
         .block_on(ready_api(ctx, &http))
         .context("the API of this server takes no requests. Nothing was changed. See: muster why")?;
-    let mut nodes = runtime.block_on(api.nodes(""))?;
+    let nodes = runtime.block_on(api.nodes(""))?;
     let annotate = |node: &NodeInfo, boot: Option<&str>| {
         let fields = json!({ "metadata": { "annotations": { ANNOTATION: boot } } });
         runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
@@ -62,27 +64,29 @@ pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> 
         }
         return Ok(DONE);
     }
+    reserve_stdout(ctx);
     let (ordered, left_out) =
         choose(&status, named, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
     left_out.iter().chain(&announcement(&status, &ordered)).for_each(|line| screen::paragraph(line));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    ordered.iter().try_for_each(|node| annotate(node, Some(&node.boot_id)))?;
-    if !args.wait.is_wanted() {
-        println!("To see the progress: muster status. To stop: muster reboot --cancel");
-        return Ok(DONE);
-    }
-    let mut listed_at = None;
-    follow(ctx, |status| {
-        let now = clock::since_boot();
-        if listed_at.is_none_or(|at| now.saturating_sub(at) >= LIST_INTERVAL)
-            && let Ok(fresh) = runtime.block_on(api.nodes(""))
-        {
-            (nodes, listed_at) = (fresh, Some(now));
+
+    let submit = || ordered.iter().try_for_each(|node| annotate(node, Some(&node.boot_id)));
+    let mut current = None;
+    let mut next_list = Duration::ZERO;
+    let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
+        if clock::since_boot() >= next_list {
+            current = runtime.block_on(api.nodes("")).ok();
+            next_list = clock::since_boot() + LIST_INTERVAL;
         }
-        progress(status, &ordered, listed_at.map(|_| &*nodes))
-    })
+        receipt(status, &ordered, current.as_deref())
+    })?;
+
+    Ok(answer.conclude(
+        &format!("Done: {} rebooted.", names(&ordered)),
+        "To see the progress: muster status. To stop: muster reboot --cancel",
+    ))
 }
 
 fn names(nodes: &[NodeInfo]) -> String {
@@ -125,44 +129,29 @@ fn pause_note(status: &Status) -> Option<String> {
 }
 
 /// `ordered` are the Nodes as they were before the order, and `nodes` as they are.
-fn progress(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Progress {
-    let (machines, mut cancelled) = (status.machines(), Vec::new());
-    let mut step = |before: &NodeInfo| {
-        let Some(nodes) = nodes else { return Step::new(false, &before.name, "the Nodes cannot be listed") };
-        let node = nodes.iter().find(|node| node.name == before.name);
-        let machine = machines.iter().find(|one| one.live && one.name == before.name);
-        let has = |label: &str| node.is_some_and(|node| node.labels.contains_key(label));
-        let has_booted = node.is_some_and(|node| node.boot_id != before.boot_id);
-        let is_done = has_booted && machine.is_some_and(StatusPeer::serves) && !has(ORDER);
-        let (stage, note) = match () {
-            () if is_done => (Stage::Done, "done"),
-            () if has_booted => (Stage::Running, "k3s is starting"),
-            () if has(ORDER) => (Stage::Running, "reboots"),
-            () if !node.is_some_and(is_open) => {
-                cancelled.push(before.clone());
-                (Stage::Pending, "cancelled")
-            }
-            () if has(CORDONED) => (Stage::Running, "its pods move away"),
-            () if machine.is_none() => (Stage::Pending, "does not answer"),
-            () => (Stage::Pending, "waits for its turn"),
+fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
+    let compare = |before: &NodeInfo| {
+        let name = before.name.clone();
+        let Some(node) = nodes.into_iter().flatten().find(|node| node.name == name) else {
+            return RebootNode { name, ..RebootNode::default() };
         };
-        Step { stage, name: before.name.clone(), note: note.to_owned() }
-    };
-    let steps: Vec<Step> = ordered.iter().map(&mut step).collect();
-    let left = steps.iter().filter(|step| step.stage != Stage::Done).count();
-    let ending = match left {
-        0 => Some(Ending::new(DONE, format!("Done: {} rebooted.", names(ordered)))),
-        _ if left == cancelled.len() => {
-            Some(Ending::new(FAILED, format!("the reboot of {} was cancelled", names(&cancelled))))
-        }
-        _ => {
-            ordered.iter().find_map(|node| Ending::if_refused(status, &[Rule::RebootHeld], Some(&node.name)))
+        RebootNode {
+            name,
+            is_ordered: is_open(node),
+            is_cordoned: node.labels.contains_key(CORDONED),
+            has_turn: node.labels.contains_key(ORDER),
+            has_booted: node.boot_id != before.boot_id,
         }
     };
-    let is_idle = steps.iter().all(|step| step.stage != Stage::Running);
-    let hint =
-        || is_idle.then(|| "If this lasts, run muster why on that machine and on the servers.".to_owned());
-    Progress { steps, notes: pause_note(status).or_else(hint).into_iter().collect(), ending }
+
+    let receipt = read_receipt(status, &Vec::from_iter(ordered.iter().map(compare)));
+    if nodes.is_none() {
+        return Receipt::new(
+            receipt.id,
+            State::Waiting(Blocker::new(Cause::Silent, "the Nodes cannot be listed")),
+        );
+    }
+    receipt
 }
 
 #[cfg(test)]
@@ -209,9 +198,9 @@ mod tests {
     fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
         let code = |now: Option<NodeInfo>| {
             let nodes = now.map(|node| [node]);
-            progress(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..]))
-                .ending
-                .map(|end| end.code)
+            let state =
+                receipt(&cluster(), &[node(2, "old", &[])], nodes.as_ref().map(|nodes| &nodes[..])).state;
+            state.is_final().then_some(if state == State::Done { DONE } else { FAILED })
         };
         assert_eq!(code(None), None);
         assert_eq!(code(Some(node(2, "old", &[]))), None);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::Value;
 
+use super::order::{Follow, submit_and_follow};
 use super::rollout::ServingServer;
-use super::terminal::follow::{self, Ending, Step};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, backup, require_root, required, runtime};
 use crate::backup::rehearsal::Rehearsal;
@@ -18,6 +18,7 @@ use crate::edge::clock;
 use crate::edge::fs::text;
 use crate::k3s::config::cluster_files::{self, AUDIT, DROP_INS, MANIFESTS, REGISTRIES};
 use crate::k3s::config::unreadable;
+use crate::order::{self, Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
 use crate::report::{listed, span};
 use crate::revisions::exchange::MAX_BYTES;
 use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, check};
@@ -227,7 +228,7 @@ fn change(
     let (proposal, settings) = propose(ctx, &here, known.as_ref(), &overview, after).map_err(unchanged)?;
     let older = overview.machines.iter().filter(|one| one.revision.is_none());
     let older = Vec::from_iter(older.map(|one| (&*one.name, one.role)));
-    crate::decide::admission::machines::refuse_revision(&older, agents).map_err(anyhow::Error::msg)?;
+    crate::order::check::machines::refuse_revision(&older, agents).map_err(anyhow::Error::msg)?;
     let names = listed(&Vec::from_iter(older.iter().map(|(name, _)| *name)));
 
     println!("Revision {}:", proposal.stamp.number);
@@ -344,44 +345,62 @@ fn state(machine: &Machine, copy: &Stamp) -> Option<String> {
 
 /// Submits a copy that changes the settings in force, and follows the machines to the end.
 fn finish(ctx: &Invocation, settings: &Settings, copy: &Revisions, args: ChangeArgs) -> anyhow::Result<u8> {
-    submit(ctx, copy)?;
     let number = copy.stamp.number;
-    let code = follow::follow(ctx, |_| {
-        let (Ok(Some(now)), Ok(overview)) = (stored(ctx), overview(ctx)) else { return Default::default() };
-        let step = |one: &Machine| {
-            let state = state(one, &now.stamp.clone().max(copy.stamp.clone()));
-            Step::new(state.is_none(), &one.name, state.unwrap_or_default())
-        };
-        let steps: Vec<Step> =
-            overview.machines.iter().filter(|one| one.revision.is_some()).map(step).collect();
-        let is_settled = steps.iter().all(|step| step.stage == follow::Stage::Done);
-        let failure = now.failure().map(|Failure { machine, cause }| format!("{machine}: {cause}"));
-        let is_ours = now.stamp.at(copy.stamp.stage) == copy.stamp && now.after == copy.after;
-        let refusal = overview.machines.first().and_then(|own| own.revision.as_ref());
-        let refusal = refusal.filter(|own| own.refuses.as_ref() == Some(&copy.stamp));
-        let ending = match now.stamp.stage {
-            _ if now.stamp < copy.stamp => refusal.map(|own| (FAILED, own.cause.clone())),
-            _ if !is_ours => Some((FAILED, "another change has followed. See muster config history".into())),
-            _ if args.no_wait => {
-                Some((DONE, "It has begun. To see how far it is: muster config diff".into()))
-            }
-            Stage::Done => Some((DONE, format!("Every live machine has revision {number}."))),
-            Stage::Undone if is_settled => {
-                let code = if copy.stamp.stage == Stage::Undone { DONE } else { FAILED };
-                Some((
-                    code,
-                    format!("Revision {number} was taken back. {}", failure.clone().unwrap_or_default()),
-                ))
-            }
-            _ => None,
-        };
-        let goes_back = failure.filter(|_| now.stamp.stage == Stage::Undone && ending.is_none());
-        follow::Progress {
-            steps,
-            notes: goes_back.map(|cause| format!("The change goes back. {cause}")).into_iter().collect(),
-            ending: ending.map(|(code, text): (u8, String)| Ending::new(code, text)),
-        }
-    })?;
+    let id = OrderId::new(OrderKind::Revision, number);
+    let mut conclusion = String::new();
+    let answer = submit_and_follow(
+        ctx,
+        Follow { prints_receipt: false, ..Follow::default() },
+        || submit(ctx, copy),
+        |_| {
+            let (Ok(Some(now)), Ok(overview)) = (stored(ctx), overview(ctx)) else {
+                return Receipt::new(id.clone(), State::Running);
+            };
+            let step = |one: &Machine| {
+                let state = state(one, &now.stamp.clone().max(copy.stamp.clone()));
+                Step::new(state.is_none(), &one.name, state.unwrap_or_default())
+            };
+            let steps: Vec<Step> =
+                overview.machines.iter().filter(|one| one.revision.is_some()).map(step).collect();
+            let is_settled = steps.iter().all(|step| step.stage == order::Stage::Done);
+            let failure = now.failure().map(|Failure { machine, cause }| format!("{machine}: {cause}"));
+            let is_ours = now.stamp.at(copy.stamp.stage) == copy.stamp && now.after == copy.after;
+            let refusal = overview.machines.first().and_then(|own| own.revision.as_ref());
+            let refusal = refusal.filter(|own| own.refuses.as_ref() == Some(&copy.stamp));
+            let ending = match now.stamp.stage {
+                _ if now.stamp < copy.stamp => refusal.map(|own| (FAILED, own.cause.clone())),
+                _ if !is_ours => {
+                    Some((FAILED, "another change has followed. See muster config history".into()))
+                }
+                _ if args.no_wait => {
+                    Some((DONE, "It has begun. To see how far it is: muster config diff".into()))
+                }
+                Stage::Done => Some((DONE, format!("Every live machine has revision {number}."))),
+                Stage::Undone if is_settled => {
+                    let code = if copy.stamp.stage == Stage::Undone { DONE } else { FAILED };
+                    Some((
+                        code,
+                        format!("Revision {number} was taken back. {}", failure.clone().unwrap_or_default()),
+                    ))
+                }
+                _ => None,
+            };
+            let goes_back = failure.filter(|_| now.stamp.stage == Stage::Undone && ending.is_none());
+            let state = match (ending, goes_back) {
+                (Some((DONE, text)), _) => {
+                    conclusion = text;
+                    State::Done
+                }
+                (Some((_, text)), _) => State::Refused(Blocker::new(Cause::Failed, text)),
+                (None, Some(cause)) => {
+                    State::Waiting(Blocker::new(Cause::Failed, format!("The change goes back. {cause}")))
+                }
+                (None, None) => State::Running,
+            };
+            Receipt { id: id.clone(), state, steps }
+        },
+    )?;
+    let code = answer.conclude(&conclusion, "");
     if code == DONE && !args.no_wait && backup::taken(ctx, settings).is_err() {
         println!("The next backup will have these settings.");
     }

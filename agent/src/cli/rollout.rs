@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
+use super::order::{Follow, follow_order};
 use super::status::current;
-use super::terminal::follow::{Ending, Progress, Step, follow};
-use super::{DONE, Invocation, WAITING, backup, record, require_root};
+use super::{Invocation, backup, record, require_root};
 use crate::config::Settings;
-use crate::decide::admission::machines::refuse_old;
-use crate::decide::admission::{Operation, admit_by_status, own};
+use crate::decide::admission::Operation;
 use crate::decide::heal::quorum;
-use crate::edge::clock;
 use crate::gossip::Role;
 use crate::ledger::Record;
+use crate::order::check::machines::refuse_old;
+use crate::order::check::{admit_by_status, own};
+use crate::order::rollout::{Rotation, read_rotation};
 use crate::report::{Status, StatusPeer};
-use crate::types::{ClusterId, Phase, Rule};
+use crate::types::ClusterId;
 
 pub(super) struct ServingServer<'a> {
     ctx: &'a Invocation,
@@ -60,34 +61,17 @@ impl<'a> ServingServer<'a> {
         Ok(())
     }
 
-    /// Follows a change that Muster reports under a rule, until it is over. Returns false on timeout.
+    /// Follows a part of `muster token rotate`, whose output is the token. Returns false on timeout.
     pub(super) fn follow(
         &self,
-        rule: Rule,
-        patience: Duration,
+        rotation: Rotation,
+        timeout: Duration,
         is_over: impl Fn() -> bool,
     ) -> anyhow::Result<bool> {
-        let name = match rule {
-            Rule::TokenChanging => "Change the token",
-            Rule::K3sPasswordsChanging => "Change k3s's passwords",
-            _ => "Change the key",
-        };
-        let until = clock::since_boot() + patience;
-        let code = follow(self.ctx, |status| {
-            let own = status.why.iter().chain(&status.host).find(|why| why.rule == rule);
-            let blocks = status.why.first().filter(|_| status.phase != Phase::Serving);
-            let note = own.map(|why| why.next.to_string());
-            let note = note.or_else(|| blocks.map(|why| format!("this server reports {}", why.rule)));
-            let done = is_over();
-            let detail = own.filter(|_| !done).map(|why| why.detail.to_string()).unwrap_or_default();
-            let code = if done { Some(DONE) } else { (clock::since_boot() >= until).then_some(WAITING) };
-            Progress {
-                steps: vec![Step::new(done, name, detail)],
-                notes: note.into_iter().collect(),
-                ending: code.map(|code| Ending::new(code, "")),
-            }
-        })?;
-        Ok(code == DONE)
+        let follow = Follow { timeout: Some(timeout), prints_receipt: false, ..Follow::default() };
+        let answer =
+            follow_order(self.ctx, follow, &mut |status| read_rotation(status, rotation, is_over()))?;
+        Ok(answer.is_done())
     }
 }
 

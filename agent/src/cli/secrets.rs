@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::order::{Follow, follow_order, reserve_stdout};
 use super::rollout::{ServingServer, ask_agent};
 use super::{DONE, FAILED, Invocation, WAITING, record, require_root, runtime};
 use crate::decide::admission::Operation;
-use crate::decide::admission::own;
 use crate::decide::admission::requirements::KeyRotation;
 use crate::decide::change::KeysRequest;
 use crate::edge::fs;
@@ -23,7 +23,10 @@ use crate::k3s::secrets::encryption::{self, EncryptionApi};
 use crate::k3s::secrets::key_file;
 use crate::k3s::secrets::key_repair::{API_SERVER_PORT, KeyRepair, Repaired};
 use crate::k3s::{K3sRole, Paths, loopback};
-use crate::types::{Known, Rule};
+use crate::order::check::own;
+use crate::order::rollout::{Rotation, read_rotation};
+use crate::order::{Blocker, Cause, State};
+use crate::types::Known;
 
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 
@@ -89,6 +92,7 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     ask_agent(&ctx.status()?, Operation::RotateKey)?;
     let server = ServingServer::here(ctx, "muster secrets rotate")?;
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
@@ -109,15 +113,26 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     };
     println!("The servers restart one at a time, in three rounds. Ctrl-C does not stop them.");
     let is_over = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
-    if !server.follow(Rule::SecretsKeyChanging, ROTATION_TIMEOUT, is_over)? {
-        println!("It is not finished, and continues by itself. To see what it waits for: muster why");
-        return Ok(WAITING);
+    let follow = Follow { timeout: Some(ROTATION_TIMEOUT), ..Follow::default() };
+    let answer = follow_order(ctx, follow, &mut |status| {
+        let mut receipt = read_rotation(status, Rotation::Key, is_over());
+        if receipt.state == State::Done && !state().is_some_and(|now| now.is_finished_since(&from)) {
+            let blocker = Blocker::new(Cause::Cancelled, "this machine stopped being a server");
+            receipt.state = State::Refused(blocker.with_advice("run the command on another one"));
+        }
+        receipt
+    })?;
+
+    match answer.code {
+        DONE => println!(
+            "Every Secret is encrypted with the new key. Older backups contain the key that they need."
+        ),
+        WAITING => {
+            println!("It is not finished, and continues by itself. To see what it waits for: muster why")
+        }
+        _ => {}
     }
-    if !state().is_some_and(|now| now.is_finished_since(&from)) {
-        bail!("this machine stopped being a server. To continue, run the command on another one");
-    }
-    println!("Every Secret is encrypted with the new key. Older backups contain the key that they need.");
-    Ok(DONE)
+    Ok(answer.code)
 }
 
 fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {

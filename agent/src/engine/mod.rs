@@ -44,6 +44,7 @@ pub(crate) use tasks::record_panics;
 
 use crate::balance::Ready;
 use crate::config::Settings;
+use crate::decide::admission::Admitted;
 use crate::decide::guard::{GuardFacts, Question};
 use crate::decide::{Act, Memory, Observed, Standstill};
 use crate::discovery::Discovery;
@@ -160,7 +161,7 @@ impl World for Real {
             identity_hashes: self.duplicates.hashes,
             k3s_version: Some(self.k3s.version()),
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-            refusal: self.reporter.refusal.clone(),
+            receipts: self.reporter.receipts.clone(),
             pods_by_route: self.k3s.pods_by_route,
             token: TokenClaim { past: self.old_tokens.sealed_keys(role), ..self.rotation.claim() },
         }
@@ -183,7 +184,8 @@ impl World for Real {
         }
     }
 
-    async fn perform(&mut self, act: Act) -> Outcome {
+    async fn perform(&mut self, act: Admitted<Act>) -> Outcome {
+        let act = act.into_inner();
         self.decisions.before(&act);
         let marker = self.prepare_marker(&act);
         let outcome = self.act(act).await.unwrap_or_else(Outcome::failed);

@@ -20,7 +20,7 @@ pub(crate) use muster_core::status::testing;
 pub use muster_core::status::{
     self, Discarded, PhaseTime, Status, StatusBackup, StatusDatastore, StatusDecisions, StatusEtcd,
     StatusEvent, StatusFloating, StatusK3s, StatusLacking, StatusNode, StatusPeer, StatusVitals,
-    StatusWanted, Timeline, findings, pause, refusal,
+    StatusWanted, Timeline, findings, pause,
 };
 pub use summary::summary;
 pub use table::{status_table, why_text};

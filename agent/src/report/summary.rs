@@ -125,11 +125,11 @@ fn entry(problem: &Finding, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::admission::machines::takes_orders;
     use crate::report::pause::StatusPause;
     use crate::report::status_table;
     use crate::report::testing::cluster;
     use crate::types::Why;
+    use crate::types::version::takes_orders;
 
     /// The healer counts from its verdict, which comes later than the silence.
     fn server_down() -> Status {

@@ -67,6 +67,8 @@ pub enum Control {
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
     NoAdmission,
+    /// Overlaps: machines do not answer their orders.
+    NoReceipts,
 }
 
 impl Control {
@@ -117,7 +119,7 @@ impl Control {
             Kind::Restoring
         } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {
             Kind::Upgrading
-        } else if matches!(self, Control::HastyRestart | Control::NoAdmission) {
+        } else if matches!(self, Control::HastyRestart | Control::NoAdmission | Control::NoReceipts) {
             Kind::Overlapping
         } else {
             Kind::Founding

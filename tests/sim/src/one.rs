@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::admission::{Admitted, admit_act};
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
 use muster_core::decide::{
@@ -307,7 +308,9 @@ impl Door for One<'_> {
     fn own_facts(&mut self, _role: Role) -> OwnFacts {
         let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
         let token = self.world.machine(self.number).maintenance.tokens.claim.clone();
-        OwnFacts { k3s_version, token, ..OwnFacts::default() }
+        let receipts = self.world.issued_receipts(self.number);
+        let muster_version = self.world.overlap.as_ref().map(|_| env!("CARGO_PKG_VERSION").to_owned());
+        OwnFacts { k3s_version, muster_version, receipts, token, ..OwnFacts::default() }
     }
 
     async fn publish(&mut self, mut claim: Claim) {
@@ -331,7 +334,8 @@ impl Door for One<'_> {
         self.world.say_claim(number, claim);
     }
 
-    async fn perform(&mut self, act: Act) -> Outcome {
+    async fn perform(&mut self, act: Admitted<Act>) -> Outcome {
+        let act = act.into_inner();
         let heals = matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::ResetEtcd { .. });
         let in_turn = matches!(
             act,
@@ -470,7 +474,17 @@ impl Door for One<'_> {
         if crashed { Outcome::Failed("power cut".to_owned()) } else { outcome }
     }
 
-    async fn report(&mut self, _seen: &Observed, _report: &Report) {}
+    async fn report(&mut self, seen: &Observed, report: &Report) {
+        if self.crashed {
+            return;
+        }
+        if let Some((act, Outcome::Refused(_))) = report.done.last()
+            && let Err(refusal) = admit_act(seen, act)
+        {
+            self.world.broken(|| format!("a rule has planned {act:?} without asking the table: {refusal}"));
+        }
+        self.world.check_receipts(self.number, seen, report);
+    }
 
     async fn wait(&mut self, _at_most: Duration) {}
 }

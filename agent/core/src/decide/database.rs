@@ -315,6 +315,7 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     let mut plan =
         acts(Phase::Joining, Why::new(Rule::K3sStarting, detail, "k3s starts from it"), steps, FAST_TICK);
     plan.why.splice(0..0, seen.k3s.reasons());
+    plan.asks = seen.k3s.ask_for_name();
     Some(plan)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::admission::{Hazard, Operation, Refusal, admit_now, hazard};
+use super::admission::{Hazard, Refusal, admit_now, hazard, leave_operation};
 use super::hand_over;
 use super::heal::quorum;
 use super::heal::{self, Remedy};
@@ -177,18 +177,7 @@ fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
 
 fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
-    // Waiting for other servers gains nothing if this one is broken itself, and nothing stops a half-removed one.
-    let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let operation = if seen.heal.requests.leave.as_ref()?.unattended || is_half_removed {
-        Operation::LeaveUnattended
-    } else if !case.is_server()
-        || seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts)
-    {
-        Operation::LeaveAtOnce
-    } else {
-        Operation::Leave
-    };
-    let Refusal { hazard: cause, why } = admit_now(seen, operation).err()?;
+    let Refusal { hazard: cause, why } = admit_now(seen, leave_operation(seen)).err()?;
     let needs_a_person = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
         && !hazard(seen, cause).is_unknown();
     if !needs_a_person {

@@ -1,6 +1,8 @@
 //! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
 //! enabled, and report whether it serves.
 
+use std::time::Duration;
+
 use super::admission::{Operation, admit_now};
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
@@ -13,7 +15,7 @@ use super::rules::{Case, RuleResult, Step, first};
 use super::{by_hand, damage, database, drill, hand_over, leaves};
 use crate::config::{HealingMode, Settings};
 use crate::decide::change;
-use crate::gossip::{Role, WantedRole};
+use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Phase, Rule, Why};
 
@@ -30,7 +32,7 @@ const MEMBER: &[Step] = &[
     has_lost_an_agents_data,
     server::is_cut_off,
     // An operator's request takes precedence over the cluster's actions on this machine.
-    leaves::decide,
+    follows_order_to_leave,
     removed::was_removed,
     database::was_replaced,
     heal::was_promoted,
@@ -62,6 +64,14 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
         plan.commit = heal::voters_changed(case.seen).map(saved);
     }
     plan
+}
+
+/// A machine that still waits to leave asks for nothing, so it keeps no other server from leaving.
+fn follows_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
+    match leaves::decide(case)? {
+        RuleResult::Plan(plan) => RuleResult::plan(Plan { asks: Some(Ask::Leaving), ..plan }),
+        note => Some(note),
+    }
 }
 
 /// A running k3s needs neither the binary's source nor a prepared host.
@@ -113,6 +123,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if let Some(why) = split(case).or_else(|| by_hand::data_replaced(seen)) {
         // Not `serving`, so that operators and other machines notice.
         let mut plan = waits(Phase::Degraded, why, STEADY_TICK);
+        plan.asks = announce_split(case);
         plan.why.push(serving(settings, role));
         plan.why.extend(notes);
         return plan;
@@ -195,6 +206,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     steps.extend(database::takes_its_name(seen).filter(|_| case.is_server()));
     steps.extend(removed::asks(seen, certificate));
     let mut plan = acts(phase, starting(seen, role), steps, FAST_TICK);
+    plan.asks = announce_split(case).or(seen.k3s.ask_for_name());
     heal::registers(seen, role, certificate, &mut plan);
     change::goes_back(seen, role, &mut plan);
     plan.acts.extend(change::restores_settings(seen, role));
@@ -223,6 +235,12 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
         server::running_through(seen, role, case.runs()).or_else(|| server::stable_server(seen, certificate));
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
+}
+
+/// Only a server that sees the split itself announces it. Otherwise two reports would keep each other alive.
+fn announce_split(case: &Case<'_>) -> Option<Ask> {
+    let has_lasted = |since: &Duration| case.seen.age(*since) >= heal::SPLIT_DELAY;
+    (case.is_server() && case.seen.heal.since.strangers.values().any(has_lasted)).then_some(Ask::Split)
 }
 
 /// Servers that disagree about the members, or about the keys for Secrets.

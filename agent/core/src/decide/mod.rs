@@ -36,6 +36,7 @@ pub mod pod_test;
 mod progress;
 mod readings;
 mod ready;
+mod receipts;
 pub mod recover;
 pub mod redundant;
 pub mod release;
@@ -69,7 +70,10 @@ pub use observed::{
 pub use obstacle::Obstacle;
 pub use plan::{Act, BackupStep, K3sWanted, Plan, RepairCause, TokenStep};
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
+pub(crate) use receipts::UPGRADE_FAILURES;
+pub use receipts::issue_receipts;
 pub use report::{Outcome, Report};
+pub(crate) use retired::is_token_retired;
 pub use since::Since;
 pub use standstill::Standstill;
 

@@ -12,7 +12,7 @@ use super::heal::Remedy;
 use super::observed::Observed;
 use crate::config::Stage;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
 
@@ -236,6 +236,10 @@ pub struct Plan {
     pub commit: Option<Box<Record>>,
     /// Steps in order.
     pub acts: Vec<Act>,
+    /// This machine's request to the others.
+    pub asks: Option<Ask>,
+    /// Whether it joins, and k3s has met nothing but the usual waits. The next server may then start, too.
+    pub starts_well: bool,
     /// Whether this node may vote and create the cluster, as published in its claim.
     pub eligible: bool,
     /// The role it has, or is taking.
@@ -258,6 +262,8 @@ pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
         why: vec![why],
         commit: None,
         acts: Vec::new(),
+        asks: None,
+        starts_well: false,
         eligible: false,
         role: Role::Undecided,
         wake,

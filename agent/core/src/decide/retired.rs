@@ -39,6 +39,11 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     }
 }
 
+/// Whether this machine has no cluster, and knows that its token is retired.
+pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
+    parks(seen, settings).is_some()
+}
+
 /// The same reason on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn named(seen: &Observed) -> Option<Why> {
     let detail = "the cluster's token was changed, and this machine has the old one. The others ignore its messages; k3s keeps running";

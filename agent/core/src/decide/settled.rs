@@ -2,9 +2,10 @@
 
 use super::database;
 use super::observed::Observed;
-use super::plan::{Act, FAST_TICK, MOVED_ASIDE, STEADY_TICK, acts, commits, waits};
+use super::plan::{Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, acts, commits, waits};
 use super::rules::RuleResult;
 use crate::config::Settings;
+use crate::gossip::Ask;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
@@ -32,16 +33,21 @@ pub(super) fn moves_data_aside(seen: &Observed) -> Option<RuleResult> {
     // any data.
     let gone = seen.k3s.has_no_data() && seen.k3s.configuration.is_absent();
     let why = |rule: Rule| Why::new(rule, reason.to_owned(), MOVED_ASIDE);
+    // A server that has left has no role meanwhile, and must not look like one that joins.
+    let asks = seen.heal.requests.leave.as_ref().map(|_| Ask::Leaving);
     if gone {
         let mut next = seen.record.with_data(Data::None);
         next.kept_against = None;
         // The list of voters belongs to the old cluster: this machine may vote again at another address.
         next.voters.clear();
         next.discarded = next.next_discarded();
-        return RuleResult::plan(commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next));
+        return RuleResult::plan(Plan {
+            asks,
+            ..commits(Phase::Joining, why(Rule::ProvisionalDiscarded), next)
+        });
     }
     let step = Act::Discard { number: seen.record.next_discarded() };
-    RuleResult::plan(acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK))
+    RuleResult::plan(Plan { asks, ..acts(Phase::Joining, why(Rule::Discarding), vec![step], FAST_TICK) })
 }
 
 #[cfg(test)]

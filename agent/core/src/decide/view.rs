@@ -9,7 +9,7 @@ use super::heal::quorum::{self, has_vote, voters};
 use super::observed::{K3sSeen, Observed, UnitSeen};
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest};
-use crate::gossip::{Claim, Departure, NoVote, Role};
+use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
@@ -225,12 +225,7 @@ impl Observed {
     /// Whether this machine has joined: its own member votes and is healthy, the API is ready, and the Node
     /// is Ready. An agent needs only the last.
     pub(super) fn is_ready(&self, role: Role) -> bool {
-        let ready = self.k3s.ready == Known::Yes(true);
-        match role {
-            Role::Server => self.k3s.serves() && ready,
-            Role::Agent => ready,
-            Role::Undecided | Role::Unknown => false,
-        }
+        self.k3s.service(role).is_ready()
     }
 
     /// Whether this machine is a serving server: its own member votes, and its API is ready.
@@ -309,7 +304,21 @@ impl K3sSeen {
 
     /// Whether it votes, and the API is ready.
     pub(super) fn serves(&self) -> bool {
-        self.votes() && self.api == Known::Yes(true)
+        self.service(Role::Server).serves()
+    }
+
+    fn service(&self, role: Role) -> Service {
+        Service {
+            role,
+            voter: self.voter.yes().copied(),
+            api: self.api.yes().copied(),
+            ready: self.ready.yes().copied(),
+        }
+    }
+
+    /// The request that follows from k3s's refusal of this machine's name.
+    pub(super) fn ask_for_name(&self) -> Option<Ask> {
+        self.has_trouble(Rule::NameHeld).then_some(Ask::Name)
     }
 }
 

@@ -3,11 +3,14 @@
 use std::borrow::Cow;
 
 use crate::config::Settings;
-use crate::decide::{Observed, Plan, adoption, change, permission_claim, release, requested_backup};
-use crate::gossip::{Ask, Claim, Fitness, RefusalClaim, RestartClaim, Role, TokenClaim};
+use crate::decide::{
+    Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
+};
+use crate::gossip::{Claim, Fitness, RestartClaim, Role, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
-use crate::types::{Known, Phase, Rule};
+use crate::order::{Receipt, older};
+use crate::types::{Known, Phase};
 
 /// The facts for the claim that no rule reads.
 #[derive(Debug, Default)]
@@ -15,8 +18,8 @@ pub struct OwnFacts {
     pub identity_hashes: IdentityHashes,
     pub k3s_version: Option<String>,
     pub muster_version: Option<String>,
-    /// The request that the previous tick refused.
-    pub refusal: Option<Box<RefusalClaim>>,
+    /// The receipts of the previous tick.
+    pub receipts: Vec<Receipt>,
     pub pods_by_route: bool,
     /// The tokens that gossip uses now, and the retired ones.
     pub token: TokenClaim,
@@ -38,7 +41,7 @@ pub fn build_claim(
     // founder's member list may show it.
     let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
     let certified = record.certificate.is_some();
-    let asks = asks(seen, plan);
+    let asks = plan.asks;
     Claim {
         v: 1,
         owner: seen.node.id.clone(),
@@ -74,10 +77,12 @@ pub fn build_claim(
         identity_hashes: own.identity_hashes,
         k3s_version: own.k3s_version,
         muster_version: own.muster_version,
-        refusal: own.refusal,
+        refusal: older::write_refusal(&seen.node.name, &own.receipts),
+        receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
+        starts_well: (server && plan.phase == Phase::Joining).then_some(plan.starts_well),
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
-            retired: !certified && is_token_retired(plan),
+            retired: !certified && is_token_retired(seen, settings),
             password: change::passwords::running(seen).filter(|_| server).map(str::to_owned),
             ..own.token
         },
@@ -128,20 +133,6 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
             Box::new(own)
         }),
     }
-}
-
-fn is_token_retired(plan: &Plan) -> bool {
-    plan.why.iter().any(|why| why.rule == Rule::TokenRetired)
-}
-
-/// The plan's request to other machines. It may come from any reason, because the first reason is chosen for
-/// display.
-fn asks(seen: &Observed, plan: &Plan) -> Option<Ask> {
-    // A server that has left has no role while it moves its data aside. It must not look like one that joins.
-    let discards = plan.why.iter().any(|why| why.is_any(&[Rule::Discarding, Rule::ProvisionalDiscarded]));
-    let leaves = (discards && seen.heal.requests.leave.is_some()).then_some(Ask::Leaving);
-    let asks = plan.why.iter().find_map(|why| Ask::of(&why.rule)).or(leaves);
-    asks.filter(|_| plan.phase != Phase::Serving)
 }
 
 /// The blocking rule; empty for a node that serves.

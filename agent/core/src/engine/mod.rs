@@ -16,6 +16,7 @@ pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 pub use revisions::{Applied, RevisionKeeper, RevisionStore};
 
 use crate::config::Settings;
+use crate::decide::admission::{Admitted, admit_act};
 use crate::decide::guard::{self, GuardFacts, Question};
 use crate::decide::{Act, Observed, decide, should_gossip};
 use crate::gossip::{Claim, Role};
@@ -44,7 +45,7 @@ pub trait World {
     /// Publishes the claim under the next counter, if its content has changed.
     async fn publish(&mut self, claim: Claim);
     /// Does one step.
-    async fn perform(&mut self, act: Act) -> Outcome;
+    async fn perform(&mut self, act: Admitted<Act>) -> Outcome;
     async fn report(&mut self, seen: &Observed, report: &Report);
     /// Switches between gossip and polling. It comes last, because it changes the view that acts read.
     fn set_gossip(&mut self, _gossips: bool) {}
@@ -83,7 +84,10 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
         let facts = world.answer(&guard::asks(&act), &seen).await;
         let record = plan.commit.as_deref().unwrap_or(&seen.record);
         let outcome = match guard::holds(&act, record, &facts) {
-            Ok(()) => world.perform(act.clone()).await,
+            Ok(()) => match admit_act(&seen, &act) {
+                Ok(admitted) => world.perform(admitted).await,
+                Err(refusal) => Outcome::Refused(refusal.why.detail.into_owned()),
+            },
             Err(refusal) => Outcome::Refused(refusal.to_string()),
         };
         if let Outcome::Refused(cause) | Outcome::Failed(cause) = &outcome {

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::Service;
 use crate::config::revisions::RevisionClaim;
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
+use crate::types::receipt::Receipt;
 use crate::types::{
     AdoptionClaim, ClusterId, Instance, KeyState, MusterProgress, NodeId, ParametersHash, Pause, Phase,
-    Recovery, Rule, Upgrade,
+    Recovery, Rule, Upgrade, or_default,
 };
 
 /// The role asked for in the configuration.
@@ -267,8 +269,7 @@ impl TokenClaim {
     }
 }
 
-/// Work that a machine refuses or cannot do, so that a command on another machine can show it. It is only for
-/// display.
+/// The form in which versions before 0.4.0 publish and read a receipt that needs a person.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RefusalClaim {
@@ -360,6 +361,12 @@ pub struct Claim {
     pub muster_version: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
+    /// Its answers to the orders that it has.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub receipts: Vec<Receipt>,
+    /// Set while it joins as a server. Read it through [`Claim::starts_well`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub starts_well: Option<bool>,
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
     /// Its token, by public IDs only.
@@ -402,6 +409,10 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The waits of every k3s that joins as a server.
+    pub(crate) const USUAL_WAITS: [Rule; 4] =
+        [Rule::K3sStarting, Rule::K3sNotYetVoter, Rule::K3sAnotherLearner, Rule::K3sEtcdUnhealthy];
+
     /// The first claim of an ordinary machine that knows no cluster. Tests build their claims from it.
     pub fn new(owner: NodeId, name: String, address: IpAddr, parameters: ParametersHash) -> Self {
         Self {
@@ -438,6 +449,8 @@ impl Claim {
             k3s_version: None,
             muster_version: None,
             refusal: None,
+            receipts: Vec::new(),
+            starts_well: None,
             restart: RestartClaim::default(),
             token: TokenClaim::default(),
             pods_by_route: false,
@@ -457,6 +470,13 @@ impl Claim {
     /// reason.
     pub fn asks(&self) -> Option<Ask> {
         self.asks.or_else(|| Ask::of(&self.why))
+    }
+
+    /// Whether it joins, and its k3s has met nothing but the usual waits. Versions before 0.4.0 express that
+    /// through the name of their first reason.
+    pub fn starts_well(&self) -> bool {
+        let by_reason = || Self::USUAL_WAITS.iter().any(|rule| self.why == *rule);
+        self.phase == Phase::Joining && self.starts_well.unwrap_or_else(by_reason)
     }
 
     /// The k3s release that it starts with next; `None` if it reports no release.
@@ -485,9 +505,16 @@ impl Claim {
         self.role == Role::Server && self.voter == Some(true)
     }
 
-    /// Whether it is a server that votes and whose API is ready.
+    fn service(&self) -> Service {
+        Service { role: self.role, voter: self.voter, api: self.api, ready: self.ready }
+    }
+
     pub fn serves(&self) -> bool {
-        self.votes() && self.api == Some(true)
+        self.service().serves()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.service().is_ready()
     }
 
     /// Whether an operator on that machine allowed creating this era's cluster.

@@ -3,6 +3,7 @@
 mod claim;
 mod departure;
 pub mod recovery_signature;
+mod service;
 pub mod signed;
 #[doc(hidden)]
 pub mod testing;
@@ -13,5 +14,6 @@ pub use claim::{
     RefusalClaim, RestartClaim, Role, TokenClaim, Unwell, WantedRole, role_or_unknown,
 };
 pub use departure::Departure;
+pub use service::Service;
 pub use signed::Signer;
 pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};

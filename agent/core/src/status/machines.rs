@@ -2,7 +2,7 @@
 
 use super::headline::{Cluster, is_superseded};
 use super::{Status, StatusPeer};
-use crate::gossip::Role;
+use crate::gossip::{Role, Service};
 use crate::types::{Phase, Rule};
 
 impl Status {
@@ -51,6 +51,7 @@ impl Status {
             ignores_remove: false,
             adoption: self.node.adoption.clone(),
             refusal: self.refusal.clone(),
+            receipts: self.receipts.clone(),
         }
     }
 }
@@ -66,9 +67,19 @@ impl StatusPeer {
         (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
     }
 
-    /// Whether it answers, serves, and is not known to be unready.
+    /// The status has no field for a peer's API. A server's phase is `serving` only while that is ready.
+    fn service(&self) -> Service {
+        Service {
+            role: self.role,
+            voter: self.voter,
+            api: Some(self.phase == Phase::Serving),
+            ready: self.ready,
+        }
+    }
+
+    /// Whether it answers, and is ready in the phase `serving`. A balancer has no k3s that could be ready.
     pub fn serves(&self) -> bool {
-        self.live && self.phase == Phase::Serving && self.ready != Some(false)
+        self.live && self.phase == Phase::Serving && (self.balances || self.service().is_ready())
     }
 
     pub fn runs_k3s(&self) -> bool {

@@ -7,7 +7,6 @@ pub mod findings;
 pub mod headline;
 mod machines;
 pub mod pause;
-mod refusal;
 #[doc(hidden)]
 pub mod testing;
 mod tick;
@@ -18,11 +17,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use refusal::refusal;
 pub use tick::{status, stuck};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
@@ -34,7 +31,8 @@ use crate::decide::founding::annul::Objectors;
 use crate::decide::recover::Outlook;
 use crate::founding::Certificate;
 use crate::gossip::{GossipCounters, RefusalClaim, Role, role_or_unknown};
-use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Upgrade, Why, brief};
+use crate::types::receipt::Receipt;
+use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Upgrade, Why, brief, or_default};
 
 /// For how many seconds an event is shown.
 const EVENT_SECONDS: i64 = 7 * 86_400;
@@ -90,7 +88,10 @@ pub struct Status {
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
-    /// Work that this machine refuses or cannot do.
+    /// This machine's answers to the orders that it has.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub receipts: Vec<Receipt>,
+    /// The first receipt that needs a person, for versions before 0.4.0.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
     /// Data that was moved aside and is still on this machine.
@@ -104,11 +105,6 @@ pub struct Status {
     pub timeline: Vec<PhaseTime>,
     #[serde(default, deserialize_with = "or_default")]
     pub gossip: GossipCounters,
-}
-
-/// A value of another type, from another version, counts as missing.
-fn or_default<'de, D: Deserializer<'de>, T: Default + DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    Ok(serde_json::from_value(Value::deserialize(from)?).unwrap_or_default())
 }
 
 impl Status {
@@ -326,7 +322,10 @@ pub struct StatusPeer {
     /// Set if another tool installed its k3s.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Box<AdoptionClaim>>,
-    /// Work that it refuses or cannot do.
+    /// Its answers to the orders that it has.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub receipts: Vec<Receipt>,
+    /// The first receipt that needs a person, for versions before 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Box<RefusalClaim>>,
 }

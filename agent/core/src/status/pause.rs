@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Status;
 use crate::decide::Observed;
-use crate::decide::admission::machines::takes_orders;
 use crate::gossip::{Claim, Role};
+use crate::types::version::takes_orders;
 use crate::types::{Pause, Rule, Why, brief, listed, span};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,13 +10,13 @@ use super::{
 };
 use crate::config::{FoundingMode, HealingMode, Settings};
 use crate::decide::admission::refused_requests;
-use crate::decide::admission::requirements::FIRST_VERSION;
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen};
 use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
+use crate::types::version::FIRST_VERSION;
 use crate::types::{Known, Phase, Why, brief};
 
 /// The part of a status that follows from a tick and the settings. The engine adds the rest.
@@ -85,6 +85,7 @@ pub fn status(
                 ignores_remove: peer.claim.muster_version.is_none(),
                 adoption: peer.claim.adoption.clone(),
                 refusal: peer.claim.refusal.clone(),
+                receipts: peer.claim.receipts.clone(),
             })
             .collect(),
         wanted: StatusWanted {
@@ -186,6 +187,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         pause: None,
         history: Vec::new(),
         refusal: None,
+        receipts: Vec::new(),
         floating_address: None,
         discarded: Discarded::default(),
         discovery: Vec::new(),

@@ -75,7 +75,9 @@ fn outlook(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) 
         notes += &wrap(&text, "", "  ", screen::width());
     }
     let command = match found.storage {
-        _ if super::is_watched(ctx) => return notes + "Muster watches this cluster. See: muster status\n",
+        _ if crate::cli::watched::is_watched(ctx) => {
+            return notes + "Muster watches this cluster. See: muster status\n";
+        }
         Storage::Sqlite => {
             notes.extend(
                 sqlite::outage(paths).map(|text| wrap(&format!("{text}."), "", "  ", screen::width())),

@@ -4,25 +4,25 @@ use anyhow::{Context, anyhow, ensure};
 
 use super::AdoptArgs;
 use crate::adopt::flags::K3sFlags;
+use crate::cli::order::{Follow, reserve_stdout, submit_and_follow};
 use crate::cli::recover::destroyed::ready_api;
 use crate::cli::rollout::ServingServer;
-use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
 use crate::cli::terminal::screen;
-use crate::cli::upgrade::awaited_machines;
-use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::cli::{FAILED, Invocation, runtime};
 use crate::decide::admission::adoption::TakeOverFacts;
 use crate::decide::adoption::AdoptRequest;
 use crate::edge::http::Http;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
-use crate::report::{Status, StatusPeer, listed};
-use crate::types::{Rule, brief};
+use crate::order::rollout::read_take_over;
+use crate::report::listed;
 
 pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     ensure!(
         ctx.record().is_ok_and(|record| record.adoption.is_some()),
         "Muster has not adopted this machine. Run this on a server that it has, or begin with: muster adopt --yes"
     );
+    reserve_stdout(ctx);
     let here = ServingServer::here(ctx, "muster adopt --take-over")?;
     let (http, runtime) = (Http::new(), runtime()?);
     let api = runtime.block_on(ready_api(ctx, &http)).context("the API of this server takes no requests")?;
@@ -77,30 +77,10 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     }
     here.back_up()?;
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
-    requests::submit(&here.settings.state_dir, &AdoptRequest::TakeOver { order })?;
-    follow(ctx, |status| progress(status, order))
-}
-
-fn progress(status: &Status, order: u64) -> Progress {
-    let machines = awaited_machines(status);
-    let step = |one: &StatusPeer| match one.adoption.as_deref() {
-        _ if !one.live => Step::new(false, &one.name, "does not answer"),
-        Some(claim) if claim.switching => Step::new(false, &one.name, "k3s restarts"),
-        Some(claim) if claim.watched => Step::new(false, &one.name, "waits for its turn"),
-        _ => Step::new(true, &one.name, "done"),
-    };
-    let steps: Vec<Step> = machines.iter().map(step).collect();
-    let stopped = machines.iter().find_map(|one| {
-        let claim = one.adoption.as_deref().filter(|claim| claim.order >= order && !claim.switching)?;
-        let cause = brief(claim.obstacle.as_ref()?);
-        Some(Ending::new(
-            FAILED,
-            format!("{0} keeps its old files: {cause}. For the next step, on {0}: muster why", one.name),
-        ))
-    });
-    let is_done = steps.iter().all(|step| step.stage == Stage::Done);
-    let done = is_done.then(|| Ending::new(DONE, "Done: Muster runs k3s on every machine that answers."));
-    let waits = status.why.iter().filter(|why| why.rule == Rule::Adopting && why.next.starts_with("waits"));
-    let notes = waits.map(|why| format!("{}: {}", status.node.name, why.next)).collect();
-    Progress { steps, notes, ending: done.or(stopped) }
+    let submit = || requests::submit(&here.settings.state_dir, &AdoptRequest::TakeOver { order });
+    let answer = submit_and_follow(ctx, Follow::default(), submit, |status| read_take_over(status, order))?;
+    if answer.is_done() {
+        paragraph!("Done: Muster runs k3s on every machine that answers.");
+    }
+    Ok(answer.code)
 }

@@ -249,6 +249,8 @@ pub(super) enum Command {
         /// Do it. Without --yes the command only says what it would do.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Make this machine a new node: it forgets which node it was, and joins the cluster again.
     ///
@@ -422,6 +424,8 @@ pub(super) enum FoundingCommand {
         /// Do it. Without --yes the command only says what it would end.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
 }
 

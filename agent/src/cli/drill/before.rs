@@ -2,10 +2,10 @@
 
 use super::{Drill, DrillCommand};
 use crate::cli::status::cluster::ClusterHealth;
-use crate::decide::admission::own::{address_drill, drill_place};
 use crate::decide::admission::requirements::{DrillHealth, DrillOutage};
 use crate::decide::heal::Off;
 use crate::drill::shortfall;
+use crate::order::check::own::{address_drill, drill_place};
 use crate::report::Status;
 use crate::report::findings::FixedBy;
 

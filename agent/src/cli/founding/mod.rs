@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 
+use super::order::{Follow, Wait, follow_order, reserve_stdout};
 use super::{DONE, FAILED, Invocation, print_json, record, status};
 use crate::decide::AnnulRequest;
-use crate::decide::admission::own;
 use crate::decide::founding::annul::Objectors;
 use crate::engine::requests;
+use crate::order::check::own;
+use crate::order::recover::read_annulment;
 use crate::types::Rule;
 
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -56,7 +58,14 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes: bool) -> anyhow::Result<u8> {
+pub(super) fn annul(
+    ctx: &Invocation,
+    reason: &str,
+    destroyed: Vec<String>,
+    yes: bool,
+    wait: Wait,
+) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     if reason.trim().is_empty() {
@@ -107,8 +116,14 @@ pub(super) fn annul(ctx: &Invocation, reason: &str, destroyed: Vec<String>, yes:
         println!("Refused: {}; {}.", why.detail, why.next);
         return Ok(FAILED);
     }
-    println!("Muster ends era {} within seconds. To see it: muster why", record.era);
-    Ok(DONE)
+
+    let era = record.era;
+    let answer =
+        follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| read_annulment(status, era))?;
+    Ok(answer.conclude(
+        &format!("Era {era} has ended. To see what follows: muster why"),
+        &format!("Muster ends era {era} within seconds. To see it: muster why"),
+    ))
 }
 
 /// The operator's options after a refusal.

@@ -6,11 +6,11 @@ use crate::cli::backup::store;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
 use crate::database::{self, Keys};
-use crate::decide::admission::own;
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
 use crate::founding::{NewestBackup, Permission};
 use crate::k3s::config::spec::Passwords;
+use crate::order::check::own;
 use crate::types::Known;
 
 /// The store's newest backup. If one exists, only an operator may allow an empty cluster.

@@ -6,15 +6,16 @@ use std::net::SocketAddr;
 use anyhow::{Context, bail};
 
 use super::RecoverArgs;
-use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, follow};
-use crate::cli::{DONE, FAILED, Invocation, runtime};
-use crate::decide::admission::removal::sign_of_life;
+use crate::cli::order::{Follow, follow_order};
+use crate::cli::{FAILED, Invocation, runtime};
 use crate::edge::http::Http;
 use crate::k3s::K3sRole;
 use crate::k3s::kube::KubeApi;
-use crate::report::{Status, span};
+use crate::order::check::removal::sign_of_life;
+use crate::order::recover::read_destroyed;
+use crate::report::span;
+use crate::types::Known;
 use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
-use crate::types::{Known, Rule};
 
 /// Returns `None` if this machine reaches no API with a quorum.
 pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
@@ -23,34 +24,18 @@ pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<
     if !runtime.block_on(declare(ctx, args, &api))? {
         return Ok(Some(FAILED));
     }
-    if !args.wait.is_wanted() {
-        println!(
-            "\nA server carries it out within a minute, unless a machine still answers at that address."
-        );
-        println!("To see whether it did: muster status");
-        return Ok(Some(DONE));
-    }
     let is_free = |name: &str| match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node.taints.iter().any(|taint| taint == OUT_OF_SERVICE),
         Known::Absent => true,
         Known::Unknown(_) => false,
     };
-    let progress = |status: &Status| {
-        let step =
-            |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
-        let steps: Vec<Step> = args.destroyed.iter().map(step).collect();
-        let refused = |name: &String| Ending::if_refused(status, &[Rule::RemedyFailed], Some(name));
-        let is_back = |name: &&String| status.peers.iter().any(|peer| peer.live && peer.name == **name);
-        let back =
-            |name: &String| Ending::new(FAILED, format!("{name} answers again, so nothing is taken from it"));
-        let names = || args.destroyed.iter();
-        let ending = match steps.iter().all(|step| step.stage == Stage::Done) {
-            true => Some(Ending::new(DONE, "Done. Kubernetes starts the pods on other machines.")),
-            false => names().find(is_back).map(back).or_else(|| names().find_map(refused)),
-        };
-        Progress { steps, notes: Vec::new(), ending }
-    };
-    follow(ctx, progress).map(Some)
+    let follow = Follow { wait: args.wait, ..Follow::default() };
+    let answer = follow_order(ctx, follow, &mut |status| read_destroyed(status, &args.destroyed, is_free))?;
+    Ok(Some(answer.conclude(
+        "Done. Kubernetes starts the pods on other machines.",
+        "\nA server carries it out within a minute, unless a machine still answers at that address.\n\
+         To see whether it did: muster status",
+    )))
 }
 
 /// The API of this server, if it takes requests.

@@ -13,11 +13,10 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::backup;
+use super::order::{Follow, Wait, follow_order, reserve_stdout, submit_and_follow};
 use super::rollout::ask_agent;
-use super::terminal::follow::{Ending, Progress, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::decide::admission::Operation;
-use crate::decide::admission::own::{RecoverySource, keeps_cluster};
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
 use crate::edge::http::Http;
@@ -27,10 +26,12 @@ use crate::gossip::Role;
 use crate::k3s::data::reset::wal;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::{K3sRole, Paths};
-use crate::ledger::Record;
-use crate::report::{Status, StatusPeer, listed, yes_or_no};
+use crate::ledger::{Data, Record};
+use crate::order::check::own::{RecoverySource, keeps_cluster};
+use crate::order::recover::{read_fold, read_recovery};
+use crate::report::{Status, StatusPeer, yes_or_no};
 use crate::types::recovery::number;
-use crate::types::{Known, Phase, Rule};
+use crate::types::{Known, Rule};
 
 /// How long `muster fold` waits for the machine that stays, and how often it checks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
@@ -62,6 +63,9 @@ pub(super) struct RecoverArgs {
 }
 
 pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8> {
+    if args.yes {
+        reserve_stdout(ctx);
+    }
     // With a quorum, only the pods of those machines need recovering.
     if !args.destroyed.is_empty()
         && args.survivor.is_none()
@@ -155,45 +159,14 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
 
 /// Follows the recovery after the one of this number, if the operator waits for it.
 fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
-    if !args.wait.is_wanted() {
-        println!("To follow it: muster why");
-        return Ok(DONE);
-    }
     let state_dir = ctx.state_dir();
-    follow(ctx, |status| {
-        let record = record(&state_dir).ok().filter(|record| number(record.recovery.as_ref()) > after);
-        recovery_progress(status, record.map(|record| record.is_member_server()))
-    })
-}
-
-/// `is_member` is none until the recovery is in the ledger, and true when this server has its own cluster
-/// again.
-fn recovery_progress(status: &Status, is_member: Option<bool>) -> Progress {
-    const STEPS: [&str; 3] =
-        ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
-    let reported = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
-    let machines = status.machines();
-    let is_late = |one: &&StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
-    let late: Vec<&str> = machines.iter().filter(is_late).map(|one| &*one.name).collect();
-    let first = status.why.first().filter(|why| why.rule != Rule::Serving);
-    let detail = first.map(|why| why.detail.to_string()).unwrap_or_default();
-    let (step, note) = match is_member {
-        None => (0, String::new()),
-        Some(false) if reported(&[Rule::RecoveryWaitsForFence]).is_some() => (0, detail),
-        Some(true) if status.phase == Phase::Serving && late.is_empty() => (STEPS.len(), String::new()),
-        Some(true) if status.phase == Phase::Serving => (2, format!("waiting for {}", listed(&late))),
-        Some(_) => (1, detail),
-    };
-    let ending = match reported(&[Rule::RecoveryRefused, Rule::RecoveryResetFailed]) {
-        _ if step == STEPS.len() => {
-            Some(Ending::new(DONE, "Done: the cluster serves. To check it: muster status"))
-        }
-        Some(why) => Some(Ending::because(FAILED, why)),
-        None => Ending::if_parked(status),
-    };
-    let waits =
-        reported(&[Rule::RecoveryWaitsForFence, Rule::RecoveryNotAlone]).map(|why| why.next.to_string());
-    Progress { steps: Step::sequence(&STEPS, step, &note), notes: waits.into_iter().collect(), ending }
+    let follow = Follow { wait: args.wait, ..Follow::default() };
+    let answer = follow_order(ctx, follow, &mut |status| {
+        // The agent deletes the request after it has written the ledger, so the request is read first.
+        let is_requested = !requests::read::<RecoverRequest>(&state_dir).is_absent();
+        read_recovery(status, record(&state_dir).ok().as_ref(), after, is_requested)
+    })?;
+    Ok(answer.conclude("Done: the cluster serves. To check it: muster status", "To follow it: muster why"))
 }
 
 /// The full command that carries out the plan shown.
@@ -313,7 +286,8 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }
 
-pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8> {
+pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     let status = ctx.status()?;
@@ -360,9 +334,16 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool) -> anyhow::Result<u8
         return Ok(unconfirmed());
     }
     let request = FoldRequest { into: peer.address.to_string(), asked_unix: clock::wall_seconds() };
-    requests::submit(&state_dir, &request)?;
-    println!("Muster carries it out. To follow it: muster why");
-    Ok(DONE)
+    let has_moved =
+        || record.data == Data::None || ctx.record().is_ok_and(|now| now.discarded > record.discarded);
+    let submit = || requests::submit(&state_dir, &request);
+    let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
+        read_fold(status, &peer.name, has_moved())
+    })?;
+    Ok(answer.conclude(
+        &format!("Done: this machine is in the cluster of {}.", peer.name),
+        "Muster carries it out. To follow it: muster why",
+    ))
 }
 
 /// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
@@ -416,20 +397,6 @@ mod tests {
     use crate::config::Flags;
     use crate::report::file::{status_path, write_status};
     use crate::report::status::stuck;
-
-    #[test]
-    fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
-        let code = |status: &Status, is_member| {
-            recovery_progress(status, is_member).ending.map(|ending| ending.code)
-        };
-        let mut status = crate::report::testing::cluster();
-        assert_eq!(
-            [None, Some(false), Some(true)].map(|is_member| code(&status, is_member)),
-            [None, None, Some(DONE)]
-        );
-        status.peers[0].phase = Phase::Joining;
-        assert_eq!(code(&status, Some(true)), None);
-    }
 
     #[test]
     fn a_machine_that_is_not_heard_yet_is_waited_for() {

@@ -5,7 +5,6 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
-use crate::decide::admission::own;
 use crate::decide::admission::wipe::admit_deletion;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
@@ -90,7 +89,7 @@ fn serves(status: &Status) -> Known<bool> {
     if status::age(status).abs() > status::OLD {
         return Known::unknown("a current status", "Muster's service does not run");
     }
-    Known::Yes(own::serves(status))
+    Known::Yes(status.own().serves())
 }
 
 /// The first file system that is mounted at or below a path, by the list of the kernel.

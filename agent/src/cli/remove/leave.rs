@@ -5,59 +5,54 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use crate::cli::terminal::follow::{Ending, Progress, Step, Wait, follow};
+use crate::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::uninstall::installed::VOLUMES;
-use crate::cli::{DONE, FAILED, Invocation, record, unconfirmed};
+use crate::cli::{DONE, FAILED, Invocation, record, runtime, unconfirmed};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::{clock, exec, fs};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::ledger::Data;
-use crate::report::Status;
-use crate::types::{Known, Phase, Rule, brief};
+use crate::order::leave::LeaveOrder;
+use crate::types::{Known, brief};
 
-const POWERED_OFF: &str = "powered off";
 /// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the status is read.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a machine that shuts down may take to leave. It is less than the unit's own timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
-/// Leaves if systemd is on its way to power off or to halt, and waits until the agent says that it is out, or that it stays.
-pub(crate) async fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
-    let jobs = exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT)
-        .await
+/// Leaves if systemd is on its way to power off or to halt. It keeps trying for all of its time, because a blocker
+/// often passes when another server has left or joined.
+pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
+    let jobs = runtime()?
+        .block_on(exec::run("systemctl", &["list-jobs", "--no-legend", "--plain"], SYSTEMD_TIMEOUT))
         .context("ask systemd what it is about to do")?;
     if !goes_down(&jobs.stdout) {
         println!("this machine is not being powered off: it stays a member");
         return Ok(DONE);
     }
-    let run_dir = ctx.run_dir();
+    // No service starts during a shutdown, so a Muster that does not run would never answer.
+    ctx.status()?;
+
+    let request = LeaveRequest::unattended("powered off");
+    let mut order = LeaveOrder::new(&request);
+    let follow = Follow { timeout: Some(LEAVE_TIMEOUT), is_unattended: true, ..Follow::default() };
     // On a file system of this boot: a machine that is powered on again joins.
-    requests::submit_for_this_boot(&run_dir, &LeaveRequest::unattended(POWERED_OFF))?;
-    let end = clock::since_boot() + LEAVE_TIMEOUT;
-    while clock::since_boot() < end {
-        let status = ctx.status()?;
-        let reported = |rule: Rule| status.why.iter().find(|why| why.rule == rule);
-        // The refusal of an earlier request may still be in the status.
-        if let Some(why) = reported(Rule::LeaveRefused).filter(|why| why.detail.contains(POWERED_OFF)) {
-            println!("this machine goes down as a member: {}", why.detail);
-            return Ok(FAILED);
-        }
-        // Another server has confirmed the removal. Moving the data aside needs k3s to stop, which waits for
-        // this command, so it happens at the next start.
-        let out = reported(Rule::Leaving).is_some() && status.phase == Phase::Joining;
-        if out || reported(Rule::LeftCluster).is_some() {
-            println!("this machine has left the cluster");
-            return Ok(DONE);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let submit = || requests::submit_for_this_boot(&ctx.run_dir(), &request);
+    let answer = submit_and_follow(ctx, follow, submit, |status| order.read_here(status))?;
+
+    if answer.is_done() {
+        println!("this machine has left the cluster");
+        return Ok(DONE);
     }
-    println!(
-        "this machine goes down as a member: it was not out of the cluster after {} s",
-        LEAVE_TIMEOUT.as_secs()
-    );
+    match answer.receipt.state.blocker() {
+        Some(blocker) => println!("this machine goes down as a member: {}", blocker.detail),
+        None => println!(
+            "this machine goes down as a member: it was not out of the cluster after {} s",
+            LEAVE_TIMEOUT.as_secs()
+        ),
+    }
     Ok(FAILED)
 }
 
@@ -90,6 +85,7 @@ pub(crate) fn leave(
     yes: bool,
     wait: Wait,
 ) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     match &record.data {
@@ -121,22 +117,32 @@ pub(crate) fn leave(
     if !yes {
         return Ok(unconfirmed());
     }
-    requests::submit(
-        &state_dir,
-        &LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds()),
-    )?;
-    if !wait.is_wanted() {
-        println!("Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel");
-        return Ok(DONE);
-    }
-    let code = follow(ctx, leaving)?;
-    if code == DONE {
-        println!("This machine has left. To join again: muster leave --cancel");
-        if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
-            println!("To delete its Node, on a server: muster remove {}", ctx.status()?.node.name);
-        }
+
+    let request = LeaveRequest::by_person(reason.trim(), ignores_budgets, clock::wall_seconds());
+    let answer = order_to_leave(ctx, &request, Follow { wait, ..Follow::default() })?;
+    let code = answer.conclude(
+        "This machine has left. To join again: muster leave --cancel",
+        "Muster carries it out. To follow it: muster why. To take it back: muster leave --cancel",
+    );
+    if answer.is_done() && matches!(record.data, Data::Member { role: Role::Agent, .. }) {
+        println!("To delete its Node, on a server: muster remove {}", ctx.status()?.node.name);
     }
     Ok(code)
+}
+
+/// Orders this machine to leave, and to stay out across reboots.
+pub(crate) fn order_to_leave(
+    ctx: &Invocation,
+    request: &LeaveRequest,
+    follow: Follow,
+) -> anyhow::Result<Answer> {
+    let mut order = LeaveOrder::new(request);
+    submit_and_follow(
+        ctx,
+        follow,
+        || requests::submit(&ctx.state_dir(), request),
+        |status| order.read_here(status),
+    )
 }
 
 /// Prints the local volumes on this machine, and what happens to them.
@@ -157,36 +163,9 @@ fn claim_of(directory: &str) -> String {
     brief(&directory.split_once('_').map_or(directory, |(_, claim)| claim).replacen('_', "/", 1))
 }
 
-/// This machine's progress in leaving.
-pub(crate) fn leaving(status: &Status) -> Progress {
-    let reported = |rules: &[Rule]| status.why.iter().find(|why| why.is_any(rules));
-    let is_out = reported(&[Rule::LeftCluster]).is_some();
-    let ending = match reported(&[Rule::LeaveRefused]) {
-        _ if is_out => Some(Ending::new(DONE, "")),
-        Some(why) => Some(Ending::because(FAILED, why)),
-        None => Ending::if_parked(status),
-    };
-    let note = reported(&[Rule::Leaving, Rule::LeavingWaits]).map(|why| why.next.to_string());
-    let steps = vec![Step::new(is_out, "Leave the cluster", note.unwrap_or_default())];
-    Progress { steps, notes: Vec::new(), ending }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Why;
-
-    #[test]
-    fn leaving_ends_with_its_result() {
-        let code = |phase, rule| {
-            let status =
-                Status { phase, why: vec![Why::new(rule, "", "")], ..crate::report::testing::cluster() };
-            leaving(&status).ending.map(|ending| ending.code)
-        };
-        assert_eq!(code(Phase::Degraded, Rule::Leaving), None);
-        assert_eq!(code(Phase::Parked, Rule::LeftCluster), Some(DONE));
-        assert_eq!(code(Phase::Serving, Rule::LeaveRefused), Some(FAILED));
-    }
 
     #[test]
     fn a_local_volume_is_named_by_its_claim() {

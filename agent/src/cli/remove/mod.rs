@@ -10,30 +10,27 @@ pub(super) mod leave;
 pub(super) mod reset;
 pub(super) mod wipe_check;
 
-use std::time::Duration;
-
 use anyhow::{anyhow, bail};
 use serde_json::json;
 
+use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
-use super::terminal::follow::{Ending, Progress, REFUSAL_PATIENCE, Step, Wait, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, runtime};
-use crate::decide::admission::removal::{self, Removal, SilentNode, machine};
+use crate::decide::heal::LeaveRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
 use crate::gossip::Role;
 use crate::k3s::kube::NodeInfo;
-use crate::k3s::kube::drain::REFUSES_TO_EVICT;
 use crate::ledger::Record;
+use crate::order::check::removal::{self, Removal, SilentNode, machine};
+use crate::order::leave::LeaveOrder;
+use crate::order::{Receipt, State};
 use crate::report::{Status, StatusPeer, counted};
+use crate::types::Known;
 use crate::types::labels::OUT_OF_SERVICE;
-use crate::types::{Known, Phase, Rule};
-
-/// How long a machine may take to find the order on its Node.
-const ORDER_DELAY: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct RemoveArgs {
@@ -48,6 +45,7 @@ pub(super) struct RemoveArgs {
 }
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let ServingServer { status, record, .. } = ServingServer::here(ctx, "muster remove")?;
     let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
     let machine = machine(&known, &args.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
@@ -72,6 +70,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         Known::Yes(node) => node,
         Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
             println!("{name} has left the cluster already.");
+            ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
             return Ok(DONE);
         }
         Known::Absent if machine.is_some_and(|one| one.live) => {
@@ -107,16 +106,19 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    if let Removal::Leave(identity) = &removal {
-        let order =
-            leave_order::order(identity, &status.node.name, clock::wall_seconds(), args.ignore_budgets);
-        let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: order } } });
-        runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?;
-        let code = follow(ctx, |status| progress(status, name, identity, args.ignore_budgets))?;
+
+    let now_unix = clock::wall_seconds();
+    let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
+    if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
+        let annotation = leave_order::order(identity, &status.node.name, now_unix, args.ignore_budgets);
+        let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: annotation } } });
+        let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
+        let code = order_remote_leave(ctx, &request, target, submit)?;
         if code != DONE {
             return Ok(code);
         }
     }
+
     // A server has deleted its Node itself. The uid protects a new machine of the same name.
     if !runtime.block_on(api.node(name)).is_absent() {
         runtime.block_on(api.delete_node(name, &node.uid))?;
@@ -125,7 +127,29 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     if removal != Removal::DeleteSilentNode {
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
     }
+    ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
     Ok(DONE)
+}
+
+/// It prints the receipt only after a failure, because the removal is done when the Node is gone, too.
+fn order_remote_leave(
+    ctx: &Invocation,
+    request: &LeaveRequest,
+    target: &StatusPeer,
+    submit: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<u8> {
+    eprintln!("If you stop watching, run this command again to delete the Node.");
+    let began = clock::since_boot();
+    let mut order = LeaveOrder::new(request);
+    let follow = Follow { prints_receipt: false, ..Follow::default() };
+
+    let answer = submit_and_follow(ctx, follow, submit, |status| {
+        order.read_remotely(status, target, clock::since_boot().saturating_sub(began))
+    })?;
+    if !answer.is_done() {
+        ctx.print(&answer.receipt, String::new)?;
+    }
+    Ok(answer.code)
 }
 
 /// What the cluster is like without this machine.
@@ -159,39 +183,6 @@ fn plan(
     let is_voter = status.k3s.voters.contains_key(name);
     let silent = SilentNode { name, ready: &node.ready, is_voter, holds_volumes };
     removal::plan(status, machine, silent, &node.addresses, record).map_err(anyhow::Error::msg)
-}
-
-fn progress(status: &Status, name: &str, identity: &str, ignores_budgets: bool) -> Progress {
-    let one = status.peers.iter().find(|peer| peer.id == identity);
-    let (step, ending) = match one {
-        Some(one) if one.has_left() => (2, Some(Ending::new(DONE, ""))),
-        Some(one) if one.live => {
-            let has_begun =
-                one.why == Rule::Leaving || one.role == Role::Undecided || one.phase != Phase::Serving;
-            let with_flag = |mut ending: Ending| {
-                if ending.text.contains(REFUSES_TO_EVICT) {
-                    ending.text += &format!(". To end the pod anyway: muster remove {name} --ignore-budgets");
-                }
-                ending
-            };
-            let is_of_earlier_request = |ending: &Ending| {
-                one.why == Rule::Leaving || ignores_budgets && ending.text.contains(REFUSES_TO_EVICT)
-            };
-            let refusal = Ending::if_refused(status, &[Rule::LeaveRefused], Some(name))
-                .filter(|ending| !is_of_earlier_request(ending))
-                .map(|ending| with_flag(ending).after(ORDER_DELAY + REFUSAL_PATIENCE));
-            (usize::from(has_begun), refusal)
-        }
-        _ => {
-            let text = format!(
-                "{name} has stopped answering. It leaves when it is back. To finish, run this command again"
-            );
-            (0, Some(Ending::new(FAILED, text).after(REFUSAL_PATIENCE)))
-        }
-    };
-    let steps = [format!("Tell {name} to leave"), "Move its pods away and stop k3s".to_owned()];
-    let notes = vec!["If you stop watching, run this command again to delete the Node.".to_owned()];
-    Progress { steps: Step::sequence(&steps.each_ref().map(String::as_str), step, ""), notes, ending }
 }
 
 #[cfg(test)]
@@ -241,22 +232,6 @@ mod tests {
         assert!(consequence(&status, "node2").starts_with("2 running servers will be left. An agent then"));
         status.wanted.spares = 0;
         assert!(consequence(&status, "node2").ends_with("the API stops if one more server fails."));
-    }
-
-    #[test]
-    fn the_refusal_of_an_earlier_request_does_not_fail_this_one() {
-        let mut status = cluster();
-        status.peers[2].refusal = Some(Box::new(crate::gossip::RefusalClaim {
-            rule: Rule::LeaveRefused.name().to_owned(),
-            about: "node4".to_owned(),
-            detail: format!("asked to leave (muster uninstall), but {REFUSES_TO_EVICT} the pod a/b"),
-        }));
-        let ending =
-            |status: &Status, ignores_budgets| progress(status, "node4", "node4", ignores_budgets).ending;
-        assert!(ending(&status, false).unwrap().text.ends_with("--ignore-budgets"));
-        assert_eq!(ending(&status, true), None);
-        status.peers[2].why = Rule::Leaving.name().to_owned();
-        assert_eq!(ending(&status, false), None);
     }
 
     fn unheard(number: u8) -> NodeInfo {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::cli::{Invocation, adopt};
+use crate::cli::{Invocation, watched};
 use crate::decide::admission::wipe::{Wipe, WipeFacts};
 use crate::decide::admission::{Operation, Verdict};
 use crate::edge::fs;
@@ -92,7 +92,7 @@ impl WipeCheck {
         servers.retain(|address| netif::lacks(*address));
         let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
         let mut facts = WipeFacts {
-            is_watched: adopt::watched(paths),
+            is_watched: watched::watched(paths),
             ledger: record.map(|record| record.data),
             knows_cluster: ca.is_some() || disk.ca.is_unknown(),
             has_data: !disk.wal.is_absent() || !disk.sqlite.is_absent(),

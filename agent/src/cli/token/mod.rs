@@ -18,8 +18,9 @@ use crate::decide::admission::requirements::token_rotation;
 use crate::edge::clock;
 use crate::gossip::Role;
 use crate::identity::successor;
+use crate::order::rollout::Rotation;
 use crate::report::StatusPeer;
-use crate::types::{Rule, Secret};
+use crate::types::Secret;
 
 /// How long the command waits for all machines.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -111,7 +112,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     if let Some(cause) = output::lost() {
         eprintln!("The new token could not be printed: {cause}. When the change is over: muster token show");
     }
-    if !server.follow(Rule::TokenChanging, ROTATION_TIMEOUT, || unfinished(state_dir, old).is_none())? {
+    if !server.follow(Rotation::Token, ROTATION_TIMEOUT, || unfinished(state_dir, old).is_none())? {
         bail!(
             "the token is not changed everywhere yet. This continues by itself, so keep the new token that was printed. To see what it \
              waits for: muster why"

@@ -11,8 +11,8 @@ use crate::edge::http::Http;
 use crate::k3s::Paths;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
+use crate::order::rollout::Rotation;
 use crate::report::StatusPeer;
-use crate::types::Rule;
 
 /// Enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
@@ -51,7 +51,7 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
                 .ok()
         };
         let is_over = || entries().is_some_and(|all| all.keys().eq([&wanted]));
-        server.follow(Rule::K3sPasswordsChanging, CHANGE_TIMEOUT, is_over)?
+        server.follow(Rotation::Passwords, CHANGE_TIMEOUT, is_over)?
     };
     if !changed {
         eprintln!("This takes some minutes. Until it is over, muster why reports k3s-passwords-changing.");

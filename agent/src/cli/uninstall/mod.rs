@@ -15,13 +15,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 
+use super::order::Follow;
 use super::remove::wipe_check::WipeCheck;
 use super::remove::{leave, reset};
-use super::terminal::follow::{Progress, follow};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
-use crate::decide::admission::own::Exit;
 use crate::decide::admission::wipe::Wipe;
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs::mounts::Mounts;
@@ -33,6 +32,7 @@ use crate::host::{self, LocalMachine, StepReport, Tree};
 use crate::k3s::service::leftovers;
 use crate::k3s::{PACKAGED, Paths};
 use crate::ledger::{self, Data};
+use crate::order::check::own::Exit;
 use crate::types::Known;
 
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
@@ -137,17 +137,9 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
 /// False if the machine remains a member.
 fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
     let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
-    requests::submit(
-        state_dir,
-        &LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds()),
-    )?;
-    let code = follow(ctx, |status| {
-        let progress = leave::leaving(status);
-        let ending = progress
-            .ending
-            .map(|ending| if ending.code == DONE { ending.after(FAREWELL_PERIOD) } else { ending });
-        Progress { ending, ..progress }
-    })?;
+    let request = LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds());
+    let follow = Follow { settle: FAREWELL_PERIOD, prints_receipt: false, ..Follow::default() };
+    let code = leave::order_to_leave(ctx, &request, follow)?.code;
     if code != DONE && !was_asked {
         requests::withdraw::<LeaveRequest>(state_dir)?;
     }

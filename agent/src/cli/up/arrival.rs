@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::cli::terminal::follow::{Ending, Progress, Step, follow, reason};
+use crate::cli::order::{Answer, Follow, follow_order};
 use crate::cli::{DONE, Invocation};
 use crate::edge::clock;
 use crate::gossip::Role;
+use crate::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_parked_blocker};
 use crate::report::findings::{FindingContext, FixedBy, findings};
 use crate::report::{Status, awaited_founders};
 use crate::types::{Phase, Rule, columns};
@@ -24,10 +25,11 @@ const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
 /// Follows this machine until it serves, and says what to do next.
 pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     let (mut arrival, began) = (Arrival::default(), clock::wall_seconds());
-    let code = follow(ctx, |status| {
+    let follow = Follow { prints_receipt: false, ..Follow::default() };
+    let Answer { code, .. } = follow_order(ctx, follow, &mut |status| {
         // Muster has just been restarted, and the file may still be the one of its last run.
         if status.written_unix < began {
-            Progress::default()
+            Receipt::new(id(status), State::Running)
         } else {
             arrival.progress(status, clock::since_boot())
         }
@@ -38,6 +40,10 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(code)
 }
 
+fn id(status: &Status) -> OrderId {
+    OrderId::new(OrderKind::Join, &status.node.name)
+}
+
 /// The step that was reached, and when. It never goes back, although the phases do.
 #[derive(Default)]
 struct Arrival {
@@ -46,7 +52,7 @@ struct Arrival {
 }
 
 impl Arrival {
-    fn progress(&mut self, status: &Status, now: Duration) -> Progress {
+    fn progress(&mut self, status: &Status, now: Duration) -> Receipt {
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
             Phase::Seeking => 2,
@@ -63,14 +69,9 @@ impl Arrival {
             (self.step, self.since) = (step, now);
         }
         if status.phase == Phase::Serving {
-            return Progress {
-                steps: Step::sequence(&STEPS, step, ""),
-                notes: Vec::new(),
-                ending: Some(Ending::new(DONE, "")),
-            };
+            return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, ""), None);
         }
-        let ending = Ending::if_parked(status);
-        let first = status.why.first().filter(|_| ending.is_none());
+        let first = status.why.first();
         let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
         let note = awaited_founders(status).or(fetching);
         let is_late = USUAL_SECONDS
@@ -81,7 +82,9 @@ impl Arrival {
         let shown = first
             .filter(|why| note.is_none() && (is_late || needs_person || why.rule == Rule::K3sUnavailable));
         let steps = Step::sequence(&STEPS, self.step, &note.unwrap_or_default());
-        Progress { steps, notes: shown.map(reason).into_iter().collect(), ending }
+        let blocker =
+            find_parked_blocker(status).or(shown.map(|why| Blocker::from_reason(Cause::Machine, why)));
+        Receipt { id: id(status), state: blocker.map_or(State::Running, State::Waiting), steps }
     }
 }
 
@@ -108,7 +111,7 @@ fn next_steps(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::terminal::follow::Stage;
+    use crate::order::Stage;
     use crate::report::testing::cluster;
     use crate::types::Why;
 
@@ -119,9 +122,9 @@ mod tests {
     #[test]
     fn an_ordinary_reason_is_shown_only_when_its_step_is_late() {
         let (mut arrival, status) = (Arrival::default(), in_phase(Phase::Founding, Rule::FounderUnproven));
-        assert_eq!(arrival.progress(&status, Duration::from_secs(100)).notes, [""; 0]);
-        let late = arrival.progress(&status, Duration::from_secs(145)).notes;
-        assert_eq!(late, ["founder-unproven: a detail. Next: a step"]);
+        assert_eq!(arrival.progress(&status, Duration::from_secs(100)).state, State::Running);
+        let late = arrival.progress(&status, Duration::from_secs(145)).state;
+        assert_eq!(late.blocker().unwrap().to_string(), "founder-unproven: a detail. Next: a step");
     }
 
     #[test]
@@ -136,11 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_with_the_exit_codes_of_up() {
-        let code =
-            |status: &Status| Arrival::default().progress(status, Duration::ZERO).ending.map(|end| end.code);
-        assert_eq!(code(&cluster()), Some(0));
-        assert_eq!(code(&in_phase(Phase::Parked, Rule::DuplicateName)), Some(4));
-        assert_eq!(code(&in_phase(Phase::Joining, Rule::K3sStarting)), None);
+    fn it_ends_when_the_machine_serves_or_is_parked() {
+        let state = |status: &Status| Arrival::default().progress(status, Duration::ZERO).state;
+        assert_eq!(state(&cluster()), State::Done);
+        assert_eq!(
+            state(&in_phase(Phase::Parked, Rule::DuplicateName)).blocker().unwrap().cause,
+            Cause::Parked
+        );
+        assert_eq!(state(&in_phase(Phase::Joining, Rule::K3sStarting)), State::Running);
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 
 use super::status::{self, explain};
 use super::terminal::screen::Detail;
-use super::{FAILED, Invocation, require_root, runtime};
+use super::{DONE, FAILED, Invocation, require_root, runtime};
 use crate::config::{Env, load_making_token};
 use crate::edge::clock;
 use crate::edge::fs::{self, text};
@@ -30,6 +30,8 @@ const BINARY: &str = "/usr/local/bin/muster";
 const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
+const SAVE_TOKEN: &str = "Save the token outside the cluster. No backup can be restored without it.\n\
+                          To print it: muster token show";
 
 /// Returns the path of the new agent's status.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
@@ -53,14 +55,25 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
 
 pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     let status_file = install_and_start(ctx, detail)?;
-    if super::adopt::is_watched(ctx) {
-        return super::adopt::follow_until_watched(ctx);
+    if super::watched::is_watched(ctx) {
+        return super::watched::follow_until_watched(ctx);
     }
-    if !detail.is_verbose() {
-        return arrival::follow_until_ready(ctx);
+
+    let code = if detail.is_verbose() {
+        println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
+        runtime()?.block_on(print_reasons(&status_file))?
+    } else {
+        arrival::follow_until_ready(ctx)?
+    };
+    if code == DONE && ctx.status().is_ok_and(|status| has_created_cluster(&status)) {
+        eprintln!("\n{SAVE_TOKEN}");
     }
-    println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
-    runtime()?.block_on(print_reasons(&status_file))
+    Ok(code)
+}
+
+/// Every other machine got the token from somewhere else.
+fn has_created_cluster(status: &Status) -> bool {
+    status.certificate.as_ref().is_some_and(|certificate| certificate.founder.as_str() == status.node.id)
 }
 
 /// Saves the flags for later boots, and keeps those saved earlier.

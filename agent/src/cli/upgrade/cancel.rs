@@ -6,9 +6,9 @@ use anyhow::anyhow;
 use super::{awaited_machines, request};
 use crate::cli::rollout::ServingServer;
 use crate::cli::{DONE, Invocation};
-use crate::decide::admission::machines::{cancel_k3s, cancel_muster};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::progress;
+use crate::order::check::machines::{cancel_k3s, cancel_muster};
 use crate::report::Status;
 use crate::types::{MusterProgress, Upgrade};
 

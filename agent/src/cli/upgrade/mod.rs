@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde::Serialize;
 
+use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::rollout::{ServingServer, ask_agent};
-use super::terminal::follow::{Ending, Progress, Stage, Step, Wait, follow};
 use super::{DONE, FAILED, Invocation, print_json};
 use crate::config::{K3sSettings, k3s_version};
 use crate::decide::admission::Operation;
@@ -20,6 +20,8 @@ use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
 use crate::k3s::step::Release;
+use crate::order::Stage;
+use crate::order::rollout::{awaited_machines, describe_k3s_step, read_k3s_upgrade};
 use crate::report::{Status, StatusPeer};
 use crate::types::{MusterProgress, Rule, Upgrade, Why, brief, columns};
 
@@ -145,57 +147,10 @@ fn machines(status: &Status) -> Vec<UpgradeRow<'_>> {
     all
 }
 
-/// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
-const AGENT_PATIENCE: u64 = 120;
+const SEE_PROGRESS: &str = "To see the progress: muster upgrade";
 /// How long all machines must be ready with a release, because a report from just before a restart also shows
 /// them as ready.
 const SETTLE_PERIOD: Duration = Duration::from_secs(8);
-
-/// The machines whose upgrade a command waits for.
-pub(super) fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
-    let is_awaited = |one: &StatusPeer| {
-        one.live
-            || one.role == Role::Server
-            || one.silent_seconds.is_some_and(|silent| silent < AGENT_PATIENCE)
-    };
-    status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
-}
-
-/// A machine's progress towards a k3s release.
-fn k3s_step(machine: &StatusPeer, release: &str) -> Step {
-    let has = machine.k3s_version.as_deref() == Some(release);
-    let is_done = has && machine.serves() && !machine.unwell;
-    let note = match () {
-        () if !machine.live => "does not answer",
-        () if is_done => "done",
-        () if has && machine.serves() => "checks that k3s works",
-        () if has => "k3s is starting",
-        () if machine.k3s_next.as_deref() == Some(release) => "waits for its turn",
-        () if machine.role == Role::Agent => "waits for the servers",
-        () => "downloads k3s",
-    };
-    Step::new(is_done, &machine.name, note)
-}
-
-fn k3s_progress(status: &Status, release: &str) -> Progress {
-    const REFUSALS: [Rule; 4] =
-        [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
-    let steps: Vec<Step> = awaited_machines(status).iter().map(|one| k3s_step(one, release)).collect();
-    let ending = if steps.iter().all(|step| step.stage == Stage::Done) {
-        Some(
-            Ending::new(DONE, format!("Done: every machine that answers runs k3s {release}."))
-                .after(SETTLE_PERIOD),
-        )
-    } else {
-        Ending::if_refused(status, &REFUSALS, None)
-    };
-    let waits = status.why.iter().filter(|why| why.is_any(&[Rule::K3sUpgrade, Rule::MachineUnwell]));
-    Progress {
-        steps,
-        notes: waits.map(|why| format!("{}: {}", status.node.name, why.next)).collect(),
-        ending,
-    }
-}
 
 /// The newest request, also if Muster has not taken it up yet. Only root can read that one.
 fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
@@ -222,7 +177,7 @@ fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> 
 fn table(status: &Status, request: Option<&Upgrade>) -> String {
     let machines = awaited_machines(status);
     let target = target(&machines, request);
-    let step = |one: &StatusPeer| target.as_deref().map(|release| k3s_step(one, release));
+    let step = |one: &StatusPeer| target.as_deref().map(|release| describe_k3s_step(one, release));
     let unfinished = |one: &StatusPeer| step(one).filter(|step| step.stage != Stage::Done);
     let text = |text: Option<&str>| brief(text.unwrap_or("-"));
     let head = ["MACHINE", "ROLE", "K3S", "DOWNLOADED", "MUSTER", "UPGRADE"].map(str::to_owned);
@@ -274,6 +229,7 @@ fn k3s(
     sums: BTreeMap<String, String>,
     wait: Wait,
 ) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let here = ServingServer::here(ctx, "muster upgrade k3s")?;
     let ServingServer { settings, record, status, .. } = &here;
     ask_agent(status, Operation::UpgradeK3s)?;
@@ -302,35 +258,18 @@ fn k3s(
     let number = record.wanted().map_or(0, |wanted| wanted.number) + 1;
     let (cluster, outage) = (here.cluster.clone(), here.restart_stops_api());
     let upgrade = Upgrade { outage, sums, ..Upgrade::new(number, release, cluster) };
-    requests::submit(&settings.state_dir, &upgrade)?;
-    paragraph!("Every server gets {release} now. Then they restart one at a time, and the agents follow.");
-    println!("To withdraw the request: muster upgrade --cancel");
-    follow_upgrade(ctx, wait, |status| {
-        let progress = k3s_progress(status, release);
-        Progress { ending: overruled(status, &upgrade).or(progress.ending), ..progress }
-    })
-}
 
-/// The ending of a request that was cancelled, or replaced by one for another release.
-fn overruled(status: &Status, ours: &Upgrade) -> Option<Ending> {
-    let later =
-        status.wanted.k3s.as_ref().filter(|wanted| *wanted > ours && wanted.release != ours.release)?;
-    Some(Ending::new(
-        FAILED,
-        format!("another command has ended this upgrade, and asks for k3s {}", later.release),
-    ))
-}
-
-fn follow_upgrade(
-    ctx: &Invocation,
-    wait: Wait,
-    progress: impl Fn(&Status) -> Progress,
-) -> anyhow::Result<u8> {
-    if wait.is_wanted() {
-        return follow(ctx, progress);
-    }
-    println!("To see the progress: muster upgrade");
-    Ok(DONE)
+    let submit = || {
+        requests::submit(&settings.state_dir, &upgrade)?;
+        paragraph!(
+            "Every server gets {release} now. Then they restart one at a time, and the agents follow."
+        );
+        println!("To withdraw the request: muster upgrade --cancel");
+        Ok(())
+    };
+    let follow = Follow { wait, settle: SETTLE_PERIOD, ..Follow::default() };
+    let answer = submit_and_follow(ctx, follow, submit, |status| read_k3s_upgrade(status, &upgrade))?;
+    Ok(answer.conclude(&format!("Done: every machine that answers runs k3s {release}."), SEE_PROGRESS))
 }
 
 #[cfg(test)]
@@ -340,6 +279,11 @@ mod tests {
     use crate::types::{ClusterId, Phase};
 
     const NEW: &str = "v1.37.3+k3s1";
+
+    fn is_done(status: &Status) -> bool {
+        let order = Upgrade::new(1, NEW, ClusterId::from_digest(&[1; 32]));
+        read_k3s_upgrade(status, &order).state == crate::order::State::Done
+    }
 
     #[test]
     fn an_agent_sees_the_upgrade_on_the_servers() {
@@ -362,11 +306,9 @@ mod tests {
         status.k3s.version = NEW.to_owned();
         status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
         assert!(table(&status, None).contains("Done: "));
-        assert_eq!(k3s_progress(&status, NEW).ending.map(|ending| ending.code), Some(DONE));
+        assert!(is_done(&status));
         status.peers[1].phase = Phase::Degraded;
-        assert!(
-            table(&status, None).contains("k3s is starting") && k3s_progress(&status, NEW).ending.is_none()
-        );
+        assert!(table(&status, None).contains("k3s is starting") && !is_done(&status));
     }
 
     #[test]
@@ -375,7 +317,7 @@ mod tests {
         (status.k3s.version, status.k3s.unwell) = (NEW.to_owned(), true);
         status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
         assert!(table(&status, None).contains("checks that k3s works"));
-        assert_eq!(k3s_progress(&status, NEW).ending, None);
+        assert!(!is_done(&status));
     }
 
     #[test]

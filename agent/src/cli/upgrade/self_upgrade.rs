@@ -6,78 +6,50 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::{awaited_machines, follow_upgrade};
+use super::SEE_PROGRESS;
+use crate::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
-use crate::cli::terminal::follow::{Ending, Progress, Stage, Step, Wait};
-use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::cli::{Invocation, runtime};
 use crate::config::Settings;
 use crate::decide::admission::Operation;
 use crate::decide::admission::requirements::{TokenChanges, muster_upgrade};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
-use crate::gossip::Role;
 use crate::identity::successor;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::release::{Arch, check_elf};
-use crate::report::{Status, StatusPeer, listed};
+use crate::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
+use crate::report::{StatusPeer, listed};
 use crate::types::{MusterRelease, MusterStage};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
     ask_agent(&server.status, Operation::UpgradeMuster)?;
     refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
-    requests::submit(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
-    paragraph!(
-        "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
-        release.version
-    );
-    follow_upgrade(ctx, wait, |status| cluster_progress(status, &release))
-}
 
-fn cluster_progress(status: &Status, release: &MusterRelease) -> Progress {
-    let machines = awaited_machines(status);
-    let of = |one: &StatusPeer| one.muster.clone().filter(|own| own.release.number >= release.number);
-    let stage = |one: &StatusPeer| of(one).map(|own| own.stage);
-    let step = |one: &StatusPeer| {
-        let note = match of(one) {
-            _ if !one.live => "does not answer".to_owned(),
-            Some(own) => own.to_string(),
-            None if one.role == Role::Agent => "waits for the servers".to_owned(),
-            None => "has not heard of it yet".to_owned(),
-        };
-        Step::new(matches!(stage(one), Some(MusterStage::Done | MusterStage::Skipped)), &one.name, note)
-    };
-    let steps: Vec<Step> = machines.iter().map(step).collect();
-    let at = |wanted| {
-        machines.iter().filter(|one| stage(one) == Some(wanted)).map(|one| &*one.name).collect::<Vec<_>>()
-    };
-    let (failed, skipped, version) = (at(MusterStage::Failed), at(MusterStage::Skipped), &release.version);
-    let ending = if status
-        .wanted
-        .muster
-        .as_ref()
-        .is_some_and(|own| own.release > *release && own.release.is_cancellation())
-    {
-        Some(Ending::new(FAILED, "the upgrade was cancelled"))
-    } else if !failed.is_empty() {
-        let text = format!(
-            "Muster {version} failed on {}. The old program runs there again, and the upgrade has stopped. To find the cause, run there: \
-             journalctl -u muster",
-            listed(&failed)
+    let submit = || {
+        requests::submit(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
+        paragraph!(
+            "Every server gets Muster {} now. They try it one at a time, and the agents follow. k3s keeps running.",
+            release.version
         );
-        Some(Ending::new(FAILED, text))
-    } else if steps.iter().any(|step| step.stage != Stage::Done) {
-        None
-    } else if skipped.is_empty() {
-        Some(Ending::new(DONE, format!("Done: every machine that answers runs Muster {version}.")))
-    } else {
-        let text = format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(&skipped));
-        Some(Ending::new(DONE, text))
+        Ok(())
     };
-    Progress { steps, notes: Vec::new(), ending }
+    let mut machines = Vec::new();
+    let answer = submit_and_follow(ctx, Follow { wait, ..Follow::default() }, submit, |status| {
+        machines = awaited_machines(status);
+        read_muster_upgrade(status, &release)
+    })?;
+
+    let done = match &list_at_stage(&machines, &release, MusterStage::Skipped)[..] {
+        [] => format!("Done: every machine that answers runs Muster {}.", release.version),
+        skipped => format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(skipped)),
+    };
+    Ok(answer.conclude(&done, SEE_PROGRESS))
 }
 
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
@@ -152,36 +124,6 @@ fn understands_token(program: &str, version: &str, settings: &Settings) -> anyho
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::testing::cluster;
-    use crate::types::ClusterId;
-
-    /// The exit code when node1 to node4 are at these stages of request 2. `None` is a machine that has
-    /// finished request 1.
-    fn code(stages: [Option<MusterStage>; 4]) -> Option<u8> {
-        let cluster_id = ClusterId::from_digest(&[1; 32]);
-        let release =
-            MusterRelease { number: 2, version: "9.0.0".into(), cluster: cluster_id, sums: BTreeMap::new() };
-        let at = |stage: Option<MusterStage>| {
-            let number = if stage.is_some() { 2 } else { 1 };
-            MusterRelease { number, ..release.clone() }.at(stage.unwrap_or(MusterStage::Done), "")
-        };
-        let mut status = cluster();
-        status.wanted.muster = Some(at(stages[0]));
-        status
-            .peers
-            .iter_mut()
-            .zip(&stages[1..])
-            .for_each(|(peer, stage)| peer.muster = Some(Box::new(at(*stage))));
-        cluster_progress(&status, &release).ending.map(|ending| ending.code)
-    }
-
-    #[test]
-    fn it_ends_when_every_machine_has_finished_this_request_or_one_has_failed() {
-        let (done, ready) = (Some(MusterStage::Done), Some(MusterStage::Ready));
-        assert_eq!(code([done, done, done, None]), None);
-        assert_eq!(code([done, done, done, Some(MusterStage::Skipped)]), Some(DONE));
-        assert_eq!(code([ready, Some(MusterStage::Failed), ready, None]), Some(FAILED));
-    }
 
     #[test]
     fn each_released_program_is_refused_from_the_change_of_the_token_that_it_does_not_know() {

@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use crate::decide::heal::LeaveRequest;
-use crate::edge::clock;
 use crate::edge::fs::state::StateFile;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
@@ -36,12 +35,14 @@ pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow:
 }
 
 fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
-    let [identity, by, _] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
+    let [identity, by, time] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
     if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
         return Ok(());
     }
     let reason = format!("muster remove on {}", crate::types::brief(by));
-    let request = LeaveRequest::by_person(reason, order.ends_with(IGNORE_BUDGETS), clock::wall_seconds());
+    // The order's own time gives the request the id that the command follows.
+    let unix = time.trim_end_matches(IGNORE_BUDGETS).parse().unwrap_or_default();
+    let request = LeaveRequest::by_person(reason, time.ends_with(IGNORE_BUDGETS), unix);
     requests::submit(state_dir, &request)?;
     Ok(LAST_ORDER.write(state_dir, &order.to_owned())?)
 }
@@ -79,6 +80,7 @@ mod tests {
             accept_order(&order("a1", "node1", 10, ignores), "a1", state.path()).unwrap();
             let request: LeaveRequest = requests::read(state.path()).required("no request").unwrap();
             assert_eq!(request.stops_at_budgets(), !ignores);
+            assert_eq!(request.id(), LeaveRequest::by_person("", ignores, 10).id());
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reports each tick in the status file, in systemd's status line and in the log.
 
 use std::fmt::Write as _;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,12 +12,13 @@ use super::metrics::Metrics;
 use super::publisher::Publisher;
 use crate::access::offer::Offer;
 use crate::config::ConfigWatcher;
-use crate::decide::{Fault, Observed};
+use crate::decide::{Fault, Observed, issue_receipts};
 use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::{Outcome, Report};
-use crate::gossip::{RefusalClaim, Role};
+use crate::gossip::Role;
 use crate::ledger::{Data, Record};
+use crate::order::{Receipt, older};
 use crate::report::discarded::{self, DiscardedDir};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Discarded, Status, Timeline, status};
@@ -45,8 +46,8 @@ pub(crate) struct Reporter {
     pub(crate) warnings: Vec<Why>,
     /// Whether the cluster has other settings than this agent has started with.
     pub(crate) reloads: bool,
-    /// The request that the last tick refused.
-    pub(crate) refusal: Option<Box<RefusalClaim>>,
+    /// The receipts of the last tick.
+    pub(crate) receipts: Vec<Receipt>,
 }
 
 impl Reporter {
@@ -179,7 +180,7 @@ impl Real {
         let now = clock::since_boot();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
         self.decisions.after(now, &self.node.name, report);
-        self.reporter.refusal = crate::report::refusal(&self.node.name, report, &self.reporter.warnings);
+        self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
         let mut status = self.status(now, seen, report, &record);
         self.decisions.note_events(now, &mut status);
@@ -234,7 +235,8 @@ impl Real {
             vitals: self.vitals(now),
             backup: self.backups.status(seen, self.claim.as_ref()),
             revision: self.k3s.revisions.keeper.last_change(),
-            refusal: self.reporter.refusal.clone(),
+            receipts: self.reporter.receipts.clone(),
+            refusal: older::write_refusal(&self.node.name, &self.reporter.receipts),
             notes: notes.chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),
             discarded,
@@ -264,7 +266,9 @@ fn shape(status: &Status) -> u64 {
     for peer in &status.peers {
         let state = (&peer.id, peer.role, peer.phase, peer.voter, peer.ready, peer.live, &peer.why);
         let _ = write!(digest, "{state:?}");
+        peer.receipts.hash(&mut digest.0);
     }
+    status.receipts.hash(&mut digest.0);
     if let Some(pause) = &status.pause {
         let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));
     }

@@ -1,7 +1,7 @@
 //! `muster reset`, `uninstall` and `remove`: the facts that each reads, its admission, and its effect.
 
-use muster_core::decide::admission::removal::SilentNode;
 use muster_core::decide::admission::wipe::{Wipe, WipeFacts};
+use muster_core::order::check::removal::SilentNode;
 use muster_core::types::Known;
 
 use super::unknown::Fact;

@@ -3,6 +3,7 @@
 
 mod commands;
 pub mod decade;
+mod orders;
 mod outcome;
 mod pause;
 mod procedure;
@@ -31,6 +32,8 @@ pub const PAIRS: usize = Procedure::ALL.len() * Procedure::ALL.len();
 
 const MACHINES: u8 = 5;
 const TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How long after the end of the work its receipt may come. Commands wait two minutes for a silent agent.
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long after the second procedure an operator begins to clear away what is left of destroyed machines.
 const OPERATOR_DELAY: Duration = Duration::from_secs(300);
 
@@ -43,6 +46,7 @@ pub struct Overlap {
     /// When every machine must know of a pause.
     paused: Range<Duration>,
     outcome: outcome::Outcome,
+    orders: orders::Orders,
 }
 
 /// The procedures and the unknown fact of a seed. Each pair has the next fact in the next pass, or none.
@@ -61,7 +65,11 @@ pub fn describe(seed: u64) -> String {
 /// The first history in which a broken agent does harm and the real one does not. Only the pair that needs the
 /// missing care is played.
 pub fn catch(script: Script) -> Option<History> {
-    let second = if script.control == Control::NoAdmission { Procedure::Reset } else { Procedure::Keys };
+    let second = match script.control {
+        Control::NoAdmission => Procedure::Reset,
+        Control::NoReceipts => Procedure::Leave,
+        _ => Procedure::Keys,
+    };
     let is_pair = |seed: &u64| choose(*seed).0.map(|(one, _)| one) == [Procedure::Replace, second];
     let is_caught = |history: &History| {
         history.violation.is_some() && {
@@ -163,7 +171,15 @@ impl World {
             world.look_after(second_at + OPERATOR_DELAY);
             have_ended.set(world.now > hidden_until && runs.iter().all(Run::is_over));
         };
-        until(self, TIMEOUT, each, |world| have_ended.get() && world.is_settled())
+        let took = until(self, TIMEOUT, each, |world| have_ended.get() && world.is_settled())?;
+
+        if self.find_open_order().is_some() {
+            until(self, RECEIPT_TIMEOUT, World::come_back, |world| world.find_open_order().is_none());
+        }
+        if let Some(open) = self.find_open_order() {
+            self.broken(|| open);
+        }
+        Some(took)
     }
 
     /// The work of the programs around the agents, and of an operator who follows their advice.

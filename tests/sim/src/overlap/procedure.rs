@@ -136,6 +136,7 @@ impl World {
         let Some(began) = run.began else {
             if self.begin_run(run).is_some() {
                 run.began = Some(self.now);
+                self.follow_procedure(run.procedure, run.target);
                 self.say(run.target, || format!("BEGINS: {:?}", run.procedure));
             }
             return;

@@ -1,50 +1,25 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! The requirements of single commands are in `requirements.rs`, those on the machine that runs a command in
-//! `own.rs`, and those on other machines in `machines.rs`.
+//! `acts.rs` has the row of each act, and `requirements.rs` the further requirements of single commands. The
+//! checks that need the status are in `order/check/`.
 
+mod acts;
 pub mod adoption;
-pub mod machines;
-pub mod own;
-pub mod removal;
 pub mod requirements;
 mod running;
 pub mod wipe;
 
 use std::fmt;
 
-pub use running::{admit_by_status, admit_now, hazard, refused_requests};
+pub use acts::{admit_act, leave_operation};
+pub(crate) use running::watched_elsewhere;
+pub use running::{admit_now, hazard, refused_requests};
 pub(in crate::decide) use running::{waits, waits_to_ask};
 
-use crate::types::{Known, Rule, Why};
-
-/// Defines an enum, the list of its values, and a description of each for the manual.
-macro_rules! described {
-    ($(#[$about:meta])* $name:ident { $($value:ident $text:literal,)* }) => {
-        $(#[$about])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum $name {
-            $(#[doc = $text] $value,)*
-        }
-
-        impl $name {
-            pub const ALL: &[Self] = &[$(Self::$value),*];
-
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$value => stringify!($value),)*
-                }
-            }
-
-            pub fn describe(self) -> &'static str {
-                match self {
-                    $(Self::$value => $text,)*
-                }
-            }
-        }
-    };
-}
+pub use crate::types::Hazard;
+use crate::types::receipt::Blocker;
+use crate::types::{Known, Rule, Why, described};
 
 described! {
     /// A change of a machine or of the cluster.
@@ -72,35 +47,8 @@ described! {
         GiveUp "`--give-up-cluster`",
         DeleteDiscarded "`discarded --remove`",
         Recover "`recover`",
-        Repair "`fold`, `founding`, `drill`, `secrets repair`, `token rotate --leaked`",
-    }
-}
-
-described! {
-    /// A state of the cluster, or a running procedure, that makes some operations unsafe. Of several, the first
-    /// is reported.
-    Hazard {
-        Watched "Muster only watches k3s on this machine",
-        Recovery "this server recovers the cluster",
-        Split "the cluster may be split in two",
-        KeysDiffer "this server may have the only key to some Secrets",
-        ServerWatched "Muster only watches k3s on another server",
-        AgentWatched "Muster only watches k3s on an agent",
-        Unmanaged "a server has no Muster, or another tool may restart it",
-        Paused "the cluster is paused",
-        WouldNotStart "k3s would not start again with its files or its release",
-        ServerLeaving "another server leaves",
-        Needed "the cluster needs this machine, for its quorum or its data",
-        WouldFound "this machine would create a second cluster",
-        MayRun "the machine to remove does not answer, and may still run",
-        NotServing "this machine does not serve",
-        SettingsUntried "k3s has changed settings here that have not passed their trial",
-        K3sOnTrial "k3s has just restarted here, or is on trial",
-        MusterOnTrial "a new Muster is on trial here or on a server",
-        KeyChanging "the key for Secrets is being changed",
-        PasswordsChanging "k3s's passwords are being changed",
-        Unwell "another server or agent restarts or is not well",
-        Budget "a disruption budget holds a pod of this machine",
+        Drill "`drill`",
+        Repair "repairs, rollbacks, `fold`, `founding`, `secrets repair`, `token rotate --leaked`",
     }
 }
 
@@ -162,6 +110,7 @@ impl Operation {
             Self::GiveUp          => [R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A, A],
             Self::DeleteDiscarded => [A, R, A, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A],
             Self::Recover         => [R, A, A, A, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::Drill           => [R, R, R, A, A, A, A, A, R, R, A, A, A, A, A, A, R, R, A, A, A],
             Self::Repair          => [R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
         };
         row[hazard as usize]
@@ -192,6 +141,23 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
+impl From<Refusal> for Blocker {
+    fn from(refusal: Refusal) -> Self {
+        Self::from_hazard(refusal.hazard, &refusal.why)
+    }
+}
+
+/// The proof that the table has allowed a change at [`Moment::Act`]. The functions that make a change take one,
+/// and only this module can create it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Admitted<T = ()>(T);
+
+impl<T> Admitted<T> {
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
 impl Hazard {
     /// Why this hazard must be assumed. One that cannot be ruled out counts as present.
     pub fn assumed(self, found: Known<Why>) -> Option<Why> {
@@ -217,26 +183,34 @@ pub fn admit(
     Hazard::ALL.iter().filter(matters).find_map(refusal).map_or(Ok(()), Err)
 }
 
+/// Admits a change that is about to be made.
+pub(crate) fn admit_change(
+    operation: Operation,
+    find: impl Fn(Hazard) -> Known<Why>,
+) -> Result<Admitted, Refusal> {
+    admit(operation, Moment::Act, find).map(Admitted)
+}
+
 /// A hazard whose facts are known.
-fn found(why: Option<Why>) -> Known<Why> {
+pub(crate) fn found(why: Option<Why>) -> Known<Why> {
     why.map_or(Known::Absent, Known::Yes)
 }
 
 /// [`Hazard::Watched`], from whether k3s here belongs to another tool.
-fn watched(is_watched: Known<()>) -> Known<Why> {
+pub(crate) fn watched(is_watched: Known<()>) -> Known<Why> {
     let next = "to let Muster run it, on a server: muster adopt --take-over. To remove Muster here: muster adopt --undo";
     is_watched.map(|()| Why::new(Rule::AdoptionWatching, Hazard::Watched.describe(), next))
 }
 
-/// The check that every changing command passes first.
+/// The check that every changing command passes first. It reads no row, because all of their rows refuse this
+/// hazard.
 pub fn admit_command(is_watched: &Known<()>) -> Result<(), Refusal> {
-    let only =
-        |hazard| if hazard == Hazard::Watched { watched(is_watched.clone()) } else { Known::default() };
-    admit(Operation::Repair, Moment::Request, only)
+    let hazard = Hazard::Watched;
+    hazard.assumed(watched(is_watched.clone())).map_or(Ok(()), |why| Err(Refusal { hazard, why }))
 }
 
 /// [`Hazard::Recovery`].
-fn recovery(data: &crate::ledger::Data) -> Known<Why> {
+pub(crate) fn recovery(data: &crate::ledger::Data) -> Known<Why> {
     let why = || {
         Why::new(Rule::Recovering, "a recovery is under way on this machine", "wait for its end: muster why")
     };

@@ -5,10 +5,9 @@ use std::time::Duration;
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
+use crate::types::version::FIRST_VERSION;
 use crate::types::{ClusterId, MusterRelease, MusterStage, Rule, Why};
 
-/// The version of Muster that can neither change the token nor upgrade itself.
-pub const FIRST_VERSION: &str = "0.1.0";
 /// Shortest time for which a drill stops k3s.
 const MIN_OUTAGE_SECONDS: u64 = 5;
 

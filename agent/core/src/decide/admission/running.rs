@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
+use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, watched};
 use crate::decide::change::due::{is_barred, just_restarted};
 use crate::decide::change::secrets::{has_own_key, is_driven};
 use crate::decide::change::settings::may_have_changed;
@@ -13,7 +13,6 @@ use crate::decide::heal::quorum::{self, MemberChange};
 use crate::decide::observed::Observed;
 use crate::decide::pause;
 use crate::gossip::{Ask, Claim, Role};
-use crate::status::Status;
 use crate::types::{Known, MusterProgress, MusterStage, Rule, Why, brief};
 
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
@@ -55,8 +54,8 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     }
 }
 
-pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
-    admit(operation, Moment::Act, |one| hazard(seen, one))
+pub fn admit_now(seen: &Observed, operation: Operation) -> Result<Admitted, Refusal> {
+    admit_change(operation, |one| hazard(seen, one))
 }
 
 /// What an operation waits for.
@@ -87,32 +86,9 @@ fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Wh
     Some(watched_elsewhere(&machines.find(is_watched)?.name))
 }
 
-fn watched_elsewhere(name: &str) -> Why {
+pub(crate) fn watched_elsewhere(name: &str) -> Why {
     let next = format!("let Muster take it over: muster adopt --take-over. Or switch {name} off");
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
-}
-
-/// Admits a command's request by the refusals in the status. An older service lists none, but its status still
-/// has the other machines that are watched.
-pub fn admit_by_status(operation: Operation, status: &Status) -> Result<(), Why> {
-    if let Some(refusals) = status.against.as_ref().and_then(|against| against.refusals.as_ref()) {
-        return refusals.get(operation.name()).cloned().map_or(Ok(()), Err);
-    }
-    let watched =
-        || status.peers.iter().filter(|one| one.live && one.adoption.as_ref().is_some_and(|its| its.watched));
-    let first = |role| found(watched().find(|one| one.role == role).map(|one| watched_elsewhere(&one.name)));
-    admit(operation, Moment::Request, |hazard| match hazard {
-        // Every changing command has checked it.
-        Hazard::Watched => Known::Absent,
-        Hazard::ServerWatched => first(Role::Server),
-        Hazard::AgentWatched => first(Role::Agent),
-        _ => Known::Yes(Why::new(
-            Rule::RemedyFailed,
-            format!("the running Muster does not report whether {}", hazard.describe()),
-            "if it is older than this program: muster up. Otherwise see muster why",
-        )),
-    })
-    .map_err(|refusal| refusal.why)
 }
 
 /// Of two servers that want to leave, one that is already being removed goes first, or else the lower identity.
@@ -184,7 +160,7 @@ fn passwords_change(seen: &Observed) -> Known<Why> {
 /// A live server that is down for its restart, or has not passed the checks after it.
 fn server_is_unwell(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
-        let (name, is_up) = (&claim.name, claim.serves() && claim.ready == Some(true));
+        let (name, is_up) = (&claim.name, claim.is_ready());
         let next = match &claim.restart.unwell {
             _ if !is_up && quorum::lists(seen.own_members(), name) => {
                 format!("waits until {name} votes and is ready")

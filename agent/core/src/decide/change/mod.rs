@@ -15,11 +15,12 @@ pub(super) mod secrets;
 mod self_upgrade;
 pub(super) mod settings;
 mod trial;
+mod trial_limits;
 pub(super) mod upgrade;
 
 pub use reboot::{RebootHeld, RebootOrder, asks_for_reboot, daily_limit, too_few_servers};
 pub use restart::{RENEW_BEFORE, is_due, wants_turn};
-pub(super) use restart::{RENEW_NOW, in_turn, waits_for_turn};
+pub(super) use restart::{RENEW_NOW, in_turn, operations_of_restart, waits_for_turn};
 pub use secrets::{KeysRequest, KeysSeen, first_key_request, keys_are_rotated, keys_claim};
 pub(super) use secrets::{keys_are_behind, keys_differ, rewrites_secrets, with_other_keys};
 pub use self_upgrade::{Installed, after_fetching};

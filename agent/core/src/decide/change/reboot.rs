@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::due::{Due, Patience, server_is_missing};
 use super::trial;
-use crate::decide::admission::{Operation, waits_to_ask};
+use crate::decide::admission::{Hazard, Operation, waits_to_ask};
 use crate::decide::heal::healer::{Advice, Healer};
 use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::heal::{HealSeen, NodeSeen, Order, PastReboots, Remedy, Verdict};
@@ -24,6 +24,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
+use crate::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use crate::types::{Phase, Rule, Why, brief};
 
 /// How long a drained machine may take to go down. Then it gets its pods back.
@@ -36,6 +37,11 @@ const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::f
 
 /// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
 const MOST_IN_A_DAY: usize = 5;
+
+/// Limits the size of the healer's claim.
+const MOST_HELD_RECEIPTS: usize = 4;
+const MISSED_DEADLINE: &str =
+    "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v";
 
 /// An abandoned drain, for a reboot or for leaving.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,9 +147,7 @@ pub(super) fn system_wants_reboot(seen: &Observed, role: Role) -> Option<Due> {
         cure: "its pods were moved away, and it reboots now",
         hold: objection(seen, role).or(match seen.heal.since.reboot {
             RebootOrder::Since(_) => None,
-            RebootOrder::Expired(_) => Some(
-                "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v".into(),
-            ),
+            RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
             RebootOrder::MayBeOld | RebootOrder::Absent => Some(
                 "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers"
                     .into(),
@@ -191,15 +195,14 @@ pub(in crate::decide) fn begins(healer: &Healer<'_>) -> Advice {
     let mut why = Vec::new();
     let mut names =
         asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
-    let next = names.find(|name| is_held(healer, name).map(|held| why.push(held)).is_none());
+    let next = names.find(|name| is_held(healer.seen, name).map(|held| why.push(held)).is_none());
     let advice = next.map(|name| gives_turn(healer, name)).unwrap_or_default();
     why.extend(advice.why);
     Advice { why, ..advice }
 }
 
 /// Why a machine is skipped for now.
-fn is_held(healer: &Healer<'_>, name: &str) -> Option<Why> {
-    let seen = healer.seen;
+fn is_held(seen: &Observed, name: &str) -> Option<Why> {
     let held = seen.heal.held.get(name).filter(|_| !is_forced(seen, name))?;
     let next = format!(
         "Muster retries within {} minutes. To reboot it anyway, set host.reboots = \"forced\" on {name}, and restart Muster there",
@@ -231,4 +234,36 @@ fn gives_turn(healer: &Healer<'_>, name: &str) -> Advice {
             Remedy::Reboot { name: name.to_owned(), forced: is_forced(healer.seen, name) },
         ),
     }
+}
+
+/// The receipts for reboots that cannot begin: this machine's own, and those that it skips as the healer. A machine
+/// that only waits for its turn needs none, because its claim asks for the turn.
+pub(in crate::decide) fn answer_reboots(seen: &Observed) -> Vec<Receipt> {
+    let waiting =
+        |name: &str, blocker| Receipt::new(OrderId::new(OrderKind::Reboot, name), State::Waiting(blocker));
+    let mut receipts =
+        Vec::from_iter(find_own_blocker(seen).map(|blocker| waiting(&seen.node.name, blocker)));
+    if !seen.heal.is_mine(seen.now) {
+        return receipts;
+    }
+
+    let others = seen.live().filter(|claim| claim.restart.reboot).map(|claim| &claim.name);
+    let asking = others.chain(asks_for_reboot(seen).then_some(&seen.node.name));
+    let held = asking.filter_map(|name| {
+        Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &is_held(seen, name)?).needing_person()))
+    });
+    receipts.extend(held.take(MOST_HELD_RECEIPTS));
+    receipts
+}
+
+fn find_own_blocker(seen: &Observed) -> Option<Blocker> {
+    let Data::Member { role, .. } = seen.record.data else { return None };
+    // Every status shows a pause.
+    if !seen.heal.restart.reboot || seen.is_paused() {
+        return None;
+    }
+
+    let is_expired = matches!(seen.heal.since.reboot, RebootOrder::Expired(_));
+    let detail = objection(seen, role).or(is_expired.then_some(MISSED_DEADLINE.into()))?;
+    Some(Blocker::from_reason(Cause::Turn, &Why::new(Rule::RebootDue, detail, "")))
 }

@@ -59,6 +59,18 @@ fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
     due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
 }
 
+/// The operations that a restart of k3s would carry out now.
+pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> Vec<Operation> {
+    let is_rollback = has_given_up(seen) && is_back(seen) || settings_are_back(seen);
+    if is_rollback || !seen.is_ready(role) {
+        return vec![Operation::Repair];
+    }
+
+    let restarts = due(seen, role).filter(|due| due.act.is_none());
+    let operations = Vec::from_iter(restarts.map(|due| due.operation));
+    if operations.is_empty() { vec![Operation::Restart] } else { operations }
+}
+
 /// Whether a restart is due here that waits only for its turn.
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
@@ -98,7 +110,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     if patience.is_some() && waits.is_none() {
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
-        let next = ready().any(|due| due.rule == Rule::K3sUpgrade);
+        let next = ready().any(|due| due.operation == Operation::UpgradeK3s);
         // The first reason decides. Only that one can have less patience than the others.
         let instead = ready().next().and_then(|due| due.act.clone());
         plan.acts.push(instead.unwrap_or(Act::Restart { role, next }));
@@ -128,7 +140,7 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
     };
     let others = || members.iter().filter(|member| member.node != seen.node.name);
     let is_well = |name: &str| {
-        let serves = |claim: &Claim| claim.serves() && claim.ready == Some(true);
+        let serves = |claim: &Claim| claim.role == Role::Server && claim.is_ready();
         seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
     };
     let away = others().find(|member| member.learner || !is_well(&member.node));

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::settings::{PROVEN_AFTER, limit_and_cause, may_have_changed};
-use super::upgrade::can_pass;
+use super::settings::{PROVEN_AFTER, may_have_changed};
+use super::trial_limits::{can_pass, limit_and_cause};
 use crate::config::revisions::{Failure, Progress, RevisionClaim, Stage, Stamp};
 use crate::decide::admission::{Moment, Operation, admit, hazard};
 use crate::decide::observed::Observed;

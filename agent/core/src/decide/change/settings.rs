@@ -4,21 +4,18 @@
 use std::time::Duration;
 
 use super::due::{RESTART_TIMEOUT, is_barred, restarted_within};
-use super::upgrade::{READY_WITHIN, can_pass};
+use super::trial_limits::{READY_WITHIN, can_pass, limit_and_cause};
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::release::halted;
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::{Role, Unwell};
-use crate::k3s::Trouble;
 use crate::ledger::Data;
-use crate::types::{Rule, Unread, Why, brief};
+use crate::types::{Rule, Unread, Why};
 
 /// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
 pub(super) const PROVEN_AFTER: Duration = Duration::from_secs(60);
-/// The length of the trial if k3s logs that it refuses an argument.
-const REFUSED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The settings with which k3s was started, unless they are known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,12 +96,6 @@ impl SettingsTrial {
     }
 }
 
-/// How long a trial may last on a machine that is unwell, and the cause to report.
-pub(super) fn limit_and_cause(seen: &Observed, unwell: &str) -> (Duration, String) {
-    let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
-    refusal.map_or_else(|| (READY_WITHIN, brief(unwell)), |why| (REFUSED_WITHIN, brief(&why.detail)))
-}
-
 /// Reports a trial that has not gone well so far, or that has failed.
 pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
     let RestartSeen { settings, wellness, .. } = &case.seen.heal.restart;
@@ -167,6 +158,7 @@ mod tests {
     use crate::decide::change::unwell_claim;
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{decide, heal_of, hears, server, settings, view};
+    use crate::k3s::Trouble;
     use crate::types::Known;
 
     /// One of three servers, none of which has the turn.

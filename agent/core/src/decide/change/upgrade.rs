@@ -10,10 +10,11 @@ use std::time::Duration;
 use super::due::{
     Due, Patience, RESTART_TIMEOUT, just_restarted, leaves_it_to_a_person, outside_its_slot, restarted_within,
 };
+use super::trial_limits::{can_pass, limit_and_cause};
 use crate::config::revisions::Progress;
 use crate::decide::admission::Operation;
 use crate::decide::heal::RestartSeen;
-use crate::decide::heal::quorum::{majority, restart_stops_api, voters};
+use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::release::{halted, requested};
@@ -24,8 +25,6 @@ use crate::k3s::step::Release;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// How long a machine may take to be ready and well with another release or other settings.
-pub(super) const READY_WITHIN: Duration = Duration::from_secs(300);
 /// How long agents wait for the first one to begin. It may be unable to.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -131,14 +130,6 @@ pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> boo
         && can_pass(seen, role)
 }
 
-/// Whether enough servers are there for this machine to become well.
-pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
-    match role {
-        Role::Server => seen.other_servers().count() + 1 >= majority(seen.record.voters.len()),
-        _ => seen.other_servers().any(Claim::serves),
-    }
-}
-
 /// Whether the running release has failed its trial here.
 pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
     let runs = seen.heal.restart.release.runs.as_ref();
@@ -165,7 +156,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult>
     }
     let unwell =
         seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
-    let (limit, cause) = super::settings::limit_and_cause(seen, unwell);
+    let (limit, cause) = limit_and_cause(seen, unwell);
     let (is_early, limit) = (lasts < limit, limit.as_secs());
     if is_early {
         let detail =

@@ -47,6 +47,10 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
     Some(Why::new(Rule::ApiUnknown, detail, next))
 }
 
+pub(super) fn shows_other_cluster(seen: &Observed) -> bool {
+    seen.api.iter().any(|(_, answer)| answer.yes().is_some_and(|ca| !is_provisional(seen, ca)))
+}
+
 /// Whether this CA belongs to a provisional cluster of this group. A balancer forwards to it as soon as its
 /// k3s listens.
 fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {

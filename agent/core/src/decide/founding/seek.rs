@@ -41,7 +41,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     if plan.commit.is_none() && plan.phase != Phase::Parked {
         plan.acts.extend(keep_up);
     }
-    if plan.why.first().is_some_and(|why| why.rule == Rule::ApiAnswers) {
+    if plan.phase == Phase::Seeking && api::shows_other_cluster(seen) {
         plan.acts.extend(api::asks(seen));
     }
     // A lone machine waits for a peer first, but reports at once that one peer may not be enough.

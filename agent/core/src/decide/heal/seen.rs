@@ -14,6 +14,7 @@ use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
+use crate::types::receipt::{OrderId, OrderKind};
 use crate::types::{
     Instance, InstancesSeen, KeyState, Known, MusterProgress, NodeId, NodeReady, Pause, Unread, Upgrade, Why,
 };
@@ -137,6 +138,17 @@ pub struct LeaveRequest {
 }
 
 impl LeaveRequest {
+    /// A machine ends only once in a boot, so all unattended requests are one order.
+    pub(crate) const UNATTENDED_KEY: &str = "unattended";
+
+    pub fn id(&self) -> OrderId {
+        if self.unattended {
+            return OrderId::new(OrderKind::Leave, Self::UNATTENDED_KEY);
+        }
+        let suffix = if self.ignores_budgets { ",ignore-budgets" } else { "" };
+        OrderId::new(OrderKind::Leave, format!("{}{suffix}", self.asked_unix.unwrap_or(0)))
+    }
+
     pub fn new(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), ..Self::default() }
     }

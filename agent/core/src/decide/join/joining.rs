@@ -8,7 +8,7 @@ use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members,
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, RuleResult, Step, first};
 use crate::decide::{by_hand, damage, database, heal};
-use crate::gossip::Role;
+use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
@@ -185,7 +185,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     let first = roles::ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
-    let wake = if roles::is_starting(first) { FAST_TICK } else { WAITING_TICK };
+    let wake = if first.starts_well() { FAST_TICK } else { WAITING_TICK };
     RuleResult::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }
 
@@ -206,6 +206,8 @@ fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     };
     let mut plan = acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake);
     plan.why.extend(seen.k3s.reasons());
+    // With a list, it gets here only if a member has its name.
+    plan.asks = seen.members.yes().map(|_| Ask::Name).or(seen.k3s.ask_for_name());
     RuleResult::plan(plan)
 }
 
@@ -246,16 +248,21 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
     let why = database::nobody_serves(seen).unwrap_or_else(|| server::no_server(seen, certificate));
     let mut plan = waits(Phase::Joining, why, WAITING_TICK);
     plan.why.extend(seen.k3s.reasons());
+    plan.asks = seen.k3s.ask_for_name();
     plan
 }
 
 /// A plan that waits for k3s to start.
 fn starts(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
-    acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK)
+    Plan { starts_well: true, ..acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK) }
 }
 
 /// Puts the reasons of k3s and the gate first, because they are what blocks.
 fn after_trouble(case: &Case<'_>, mut plan: Plan) -> Plan {
     plan.why.splice(0..0, case.seen.k3s.reasons());
+    plan.asks = case.seen.k3s.ask_for_name();
+    if let Some(trouble) = case.seen.k3s.trouble.first() {
+        plan.starts_well = Claim::USUAL_WAITS.contains(&trouble.rule());
+    }
     plan
 }

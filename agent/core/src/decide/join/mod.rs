@@ -7,6 +7,7 @@ pub(super) mod removed;
 pub(super) mod roles;
 pub(super) mod server;
 
+use super::heal::quorum::lists;
 use super::observed::Observed;
 use super::plan::{
     FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, discards,
@@ -19,7 +20,7 @@ use roles::Choice;
 
 use crate::config::Settings;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Unread, Why};
 
@@ -140,7 +141,8 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         },
         Choice::Wait(why) => {
             let step = seen.target(certificate).map(|server| ask_members(server, certificate));
-            acts(Phase::Joining, why, step, WAITING_TICK)
+            let is_name_held = seen.members.yes().is_some_and(|members| lists(members, &seen.node.name));
+            Plan { asks: is_name_held.then_some(Ask::Name), ..acts(Phase::Joining, why, step, WAITING_TICK) }
         }
     }
 }

@@ -166,18 +166,12 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
     let members = seen.members.yes().map_or(&[][..], Vec::as_slice);
     // A new member has no name at first.
     let learns = |claim: &Claim| members.iter().any(|one| one.learner && one.address == Some(claim.address));
-    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && is_starting(claim));
+    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && claim.starts_well());
     seen.live()
         .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
         // Do not wait for a parked machine, which needs an operator.
         .filter(|claim| place(&claim.owner) < mine && !listed(claim) && claim.phase != Phase::Parked)
         .min_by_key(|claim| place(&claim.owner))
-}
-
-/// Whether a joining server's k3s runs, and has reported nothing but the usual waits.
-pub(super) fn is_starting(claim: &Claim) -> bool {
-    let usual = [Rule::K3sStarting, Rule::K3sNotYetVoter, Rule::K3sAnotherLearner, Rule::K3sEtcdUnhealthy];
-    claim.phase == Phase::Joining && usual.iter().any(|rule| claim.why == *rule)
 }
 
 /// Whether this server frees newcomers' names: it holds the Lease, or no holder is known and it has the

@@ -179,6 +179,8 @@ fn report(phase: Phase, rule: &'static str, done: &[(Act, Outcome)]) -> Report {
         why: vec![Why::named(rule, "detail", "next"), Why::named("second", "more", "")],
         commit: None,
         acts: Vec::new(),
+        asks: None,
+        starts_well: false,
         eligible: false,
         role: Role::Server,
         wake: Duration::ZERO,

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use super::machines::takes_orders;
 use crate::config::{FoundingMode, Settings};
 use crate::decide::founding::annul::Objectors;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::status::Status;
+use crate::types::version::takes_orders;
 use crate::types::{ClusterId, Phase, Rule};
 
 const NOT_RUNNING: &str =
@@ -169,12 +169,6 @@ impl<'a> RecoverySource<'a> {
 pub fn keeps_cluster(status: &Status) -> bool {
     let disputes = [Rule::RecoveryAgainstQuorum, Rule::RecoveryUnproven, Rule::RecoveryDisputed];
     status.k3s.voter == Some(true) && status.why.iter().any(|why| why.is_any(&disputes))
-}
-
-/// Whether this machine works without the data that it has moved aside.
-pub fn serves(status: &Status) -> bool {
-    let votes = status.node.role != Role::Server || status.k3s.voter == Some(true);
-    status.phase == Phase::Serving && status.k3s.ready == Some(true) && votes
 }
 
 /// How this machine gets out of its cluster.

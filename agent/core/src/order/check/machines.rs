@@ -2,17 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::requirements::FIRST_VERSION;
 use crate::decide::change::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
+use crate::types::version::{FIRST_VERSION, takes_orders};
 use crate::types::{MusterProgress, MusterStage, Upgrade, listed};
-
-/// Whether this version of Muster knows `muster pause` and `muster reboot`.
-pub fn takes_orders(version: Option<&str>) -> bool {
-    version.is_some_and(|version| !version.starts_with("0.1.") && !version.starts_with("0.2."))
-}
 
 /// Refuses a change that cannot be finished while one of these machines has the first version of Muster.
 pub fn refuse_old(machines: &[StatusPeer], cannot: &str) -> Result<(), String> {

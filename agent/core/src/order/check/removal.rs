@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery};
+use crate::decide::admission::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
 use crate::ledger::Record;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Known, NodeReady, Phase, Rule, Why, counted};
@@ -95,7 +95,7 @@ impl SilentNode<'_> {
     pub fn admit_deletion(&self, record: &Record) -> Result<(), Refusal> {
         use Hazard::*;
         admit(Operation::Remove, Moment::Act, |hazard| match hazard {
-            Watched => super::watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+            Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
             Recovery => recovery(&record.data),
             MayRun => found(self.may_run()),
             Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart

@@ -1,0 +1,96 @@
+//! Admits each act of a plan. The rules ask the table, too, so that they can say what they wait for. This check
+//! holds even if a rule forgets that.
+
+use super::{Admitted, Operation, Refusal, admit_now};
+use crate::decide::change::operations_of_restart;
+use crate::decide::heal::Remedy;
+use crate::decide::observed::Observed;
+use crate::decide::plan::{Act, TokenStep};
+
+/// The only way to get the value that [`crate::engine::World::perform`] takes.
+pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
+    // A restart may have several reasons, and one is enough.
+    let answers = operations_of(seen, act).into_iter().map(|operation| admit_now(seen, operation));
+    answers.reduce(Result::or).transpose()?;
+    Ok(Admitted(act.clone()))
+}
+
+fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
+    match act {
+        Act::Restart { role, .. } => operations_of_restart(seen, *role),
+        Act::Reboot { .. } => vec![Operation::Reboot],
+        Act::TryMuster => vec![Operation::UpgradeMuster],
+        Act::ChangeKeys { .. } => vec![Operation::RotateKey],
+        Act::ChangeToken { step: TokenStep::AddPassword } => vec![Operation::AddPasswords],
+        Act::StopForDrill { .. } => vec![Operation::Drill],
+        Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
+        Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
+        Act::RemoveNode { .. } | Act::Repair { .. } => vec![Operation::Repair],
+
+        // These continue a change that is already on disk. Stopping halfway would do more harm.
+        Act::ChangeToken { .. }
+        | Act::Adopt { .. }
+        | Act::StopInTurn { .. }
+        | Act::ResetEtcd { .. }
+        | Act::Retire { .. }
+        | Act::Discard { .. } => Vec::new(),
+
+        // These create or join a cluster, or protect its database.
+        Act::Restore { .. }
+        | Act::Seal { .. }
+        | Act::Stop { .. }
+        | Act::PromoteLearner { .. }
+        | Act::HoldDatabase { .. }
+        | Act::FreeDatabase
+        | Act::Halt
+        | Act::RaiseDatabase => Vec::new(),
+
+        // These interrupt nothing that runs.
+        Act::PrepareHost
+        | Act::HoldAddress { .. }
+        | Act::FetchK3s
+        | Act::FetchMuster { .. }
+        | Act::Check { .. }
+        | Act::AskMembers { .. }
+        | Act::Configure { .. }
+        | Act::Start { .. }
+        | Act::Enable { .. }
+        | Act::Mark
+        | Act::Backup { .. } => Vec::new(),
+    }
+}
+
+fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
+    let is_leaving = seen.heal.requests.leave.is_some();
+    match remedy {
+        Remedy::DrainSelf { .. } => leave_operation(seen),
+        Remedy::Demote { name, .. } if is_leaving && *name == seen.node.name => leave_operation(seen),
+        Remedy::Remove { .. }
+        | Remedy::RemoveMember { .. }
+        | Remedy::Demote { .. }
+        | Remedy::Promote { .. }
+        | Remedy::Reboot { .. } => Operation::Heal,
+        // These change no member, and stop no machine.
+        Remedy::Free { .. }
+        | Remedy::Withdraw { .. }
+        | Remedy::Label { .. }
+        | Remedy::Settle { .. }
+        | Remedy::Readmit { .. } => Operation::Repair,
+    }
+}
+
+/// The row for this machine's request to leave. Waiting for other servers gains nothing if this one is broken
+/// itself, and nothing stops a half-removed one.
+pub fn leave_operation(seen: &Observed) -> Operation {
+    let is_unattended = seen.heal.requests.leave.as_ref().is_some_and(|request| request.unattended);
+    let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let is_broken = seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts);
+
+    if is_unattended || is_half_removed {
+        Operation::LeaveUnattended
+    } else if is_broken || !seen.record.is_member_server() {
+        Operation::LeaveAtOnce
+    } else {
+        Operation::Leave
+    }
+}

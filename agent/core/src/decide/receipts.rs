@@ -1,0 +1,92 @@
+//! This machine's answers to the orders that it carries out. `order/` combines the answers of all machines.
+
+use super::admission::{admit_now, hazard, leave_operation};
+use super::change::reboot;
+use super::heal::LeaveRequest;
+use super::rules::{Case, RuleResult};
+use super::{Act, Observed, Outcome, Plan, Report, leaves};
+use crate::config::Settings;
+use crate::gossip::Ask;
+use crate::ledger::Data;
+use crate::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
+use crate::types::{Phase, Rule, Why};
+
+/// The rules under which a machine cannot move to another release of k3s.
+pub(crate) const UPGRADE_FAILURES: [Rule; 4] =
+    [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
+
+/// The receipts of one tick. `warnings` has the problems that the edge found.
+pub fn issue_receipts(
+    seen: &Observed,
+    settings: &Settings,
+    report: &Report,
+    warnings: &[Why],
+) -> Vec<Receipt> {
+    let mut receipts = Vec::from_iter(answer_remedy(report));
+
+    if let Some(request) = &seen.heal.requests.leave {
+        receipts.push(Receipt::new(request.id(), leave_state(seen, settings, report, request)));
+    }
+    receipts.extend(answer_upgrade(seen, &report.plan, warnings));
+    receipts.extend(reboot::answer_reboots(seen));
+    receipts
+}
+
+fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &LeaveRequest) -> State {
+    let plan = &report.plan;
+    match plan.commit.as_deref().unwrap_or(&seen.record).data {
+        Data::None => return State::Done,
+        // Moving the data aside needs k3s to stop, and in a shutdown k3s stops only after this answer.
+        Data::Discarding { .. } if request.unattended => return State::Done,
+        _ => {}
+    }
+
+    let has_failed =
+        report.done.iter().any(|(_, outcome)| matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)));
+    if plan.asks == Some(Ask::Leaving) && !has_failed {
+        return State::Running;
+    }
+    State::Waiting(find_leave_blocker(seen, settings).unwrap_or_else(|| describe_other_work(plan)))
+}
+
+/// The blocker of a member that the rules for leaving keep in the cluster.
+fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
+    let Data::Member { role, .. } = seen.record.data else { return None };
+    if seen.k3s.stopped_by_hand {
+        return None;
+    }
+    let case = Case { seen, settings, certificate: seen.record.certificate.as_ref()?, role };
+    let RuleResult::Note(why) = leaves::decide(&case)? else { return None };
+
+    let blocker = match admit_now(seen, leave_operation(seen)) {
+        Err(refusal) if !hazard(seen, refusal.hazard).is_unknown() => {
+            Blocker::from_hazard(refusal.hazard, &why)
+        }
+        _ => Blocker::from_reason(Cause::Machine, &why),
+    };
+    Some(Blocker { needs_person: why.rule == Rule::LeaveRefused, ..blocker })
+}
+
+fn describe_other_work(plan: &Plan) -> Blocker {
+    let cause = if plan.phase == Phase::Parked { Cause::Parked } else { Cause::Machine };
+    match plan.why.first() {
+        Some(why) => Blocker::from_reason(cause, why),
+        None => Blocker::new(cause, format!("this machine is {}", plan.phase)),
+    }
+}
+
+fn answer_remedy(report: &Report) -> Option<Receipt> {
+    report.done.iter().find_map(|done| {
+        let (Act::Heal { remedy, .. }, Outcome::Refused(cause)) = done else { return None };
+        let why = Why::new(Rule::RemedyFailed, cause.clone(), "Muster keeps trying");
+        let blocker = Blocker::from_reason(Cause::Failed, &why).needing_person();
+        Some(Receipt::new(OrderId::new(OrderKind::Heal, remedy.subject().0), State::Waiting(blocker)))
+    })
+}
+
+/// Agents follow the servers' release, and do not know the order's number. So the key is the machine's name.
+fn answer_upgrade(seen: &Observed, plan: &Plan, warnings: &[Why]) -> Option<Receipt> {
+    let why = plan.why.iter().chain(warnings).find(|why| why.is_any(&UPGRADE_FAILURES))?;
+    let blocker = Blocker::from_reason(Cause::Failed, why).needing_person();
+    Some(Receipt::new(OrderId::new(OrderKind::UpgradeK3s, &seen.node.name), State::Waiting(blocker)))
+}

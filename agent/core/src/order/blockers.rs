@@ -1,0 +1,82 @@
+//! The blockers that several kinds of orders share.
+
+use super::{Blocker, Cause, OrderId, Receipt, older};
+use crate::gossip::Role;
+use crate::status::{Status, StatusPeer};
+use crate::types::{Hazard, Phase, Rule};
+
+/// The blocker of any order on a machine that needs a person.
+pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
+    if status.phase != Phase::Parked {
+        return None;
+    }
+    Some(Blocker::from_reason(Cause::Parked, status.why.first()?).needing_person())
+}
+
+/// A pause or a silent server. Both stop every change that takes turns.
+pub fn find_cluster_blocker(status: &Status) -> Option<Blocker> {
+    if let Some(why) = status.paused().and_then(|pause| pause.reasons().next()) {
+        return Some(Blocker::from_hazard(Hazard::Paused, &why));
+    }
+    let silent = status.machines().into_iter().find(|one| one.role == Role::Server && !one.live)?;
+    Some(describe_silence(&silent.name))
+}
+
+pub(super) fn describe_silence(name: &str) -> Blocker {
+    Blocker::new(Cause::Silent, format!("{name} does not answer")).on(name)
+}
+
+/// Why a machine that has its share of the work ahead does not begin it.
+pub(super) fn describe_idle_machine(machine: &StatusPeer) -> Blocker {
+    let name = &machine.name;
+    if !machine.live {
+        return describe_silence(name);
+    }
+
+    let blocker = if machine.why.is_empty() {
+        Blocker::new(Cause::Turn, format!("{name} waits for its turn"))
+    } else {
+        Blocker { rule: machine.why.clone(), ..Blocker::new(Cause::Machine, "") }
+    };
+    blocker.on(name).with_advice(format!("if this lasts, run muster why on {name} and on the servers"))
+}
+
+/// The first reason of the status's own machine under one of these rules.
+pub(super) fn find_own_blocker(status: &Status, cause: Cause, rules: &[Rule]) -> Option<Blocker> {
+    let why = status.why.iter().chain(&status.host).find(|why| why.is_any(rules))?;
+    Some(Blocker::from_reason(cause, why).on(&status.node.name))
+}
+
+/// The blocker that a live machine reports for one of these orders. One that needs a person comes first.
+pub(super) fn find_reported_blocker(
+    status: &Status,
+    is_wanted: impl Fn(&OrderId) -> bool,
+) -> Option<Blocker> {
+    let own = status.own();
+    let machines = [&own].into_iter().chain(status.peers.iter().filter(|peer| peer.live));
+
+    let mut blockers = Vec::new();
+    for machine in machines {
+        for receipt in list_receipts(status, machine).iter().filter(|receipt| is_wanted(&receipt.id)) {
+            blockers.extend(receipt.state.blocker().map(|blocker| attribute(blocker.clone(), &machine.name)));
+        }
+    }
+    blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
+}
+
+fn list_receipts(status: &Status, machine: &StatusPeer) -> Vec<Receipt> {
+    if older::lacks_receipts(status, machine) {
+        return Vec::from_iter(older::read_refusal(machine));
+    }
+    machine.receipts.clone()
+}
+
+/// Names the machine that reports a blocker. Its claim has no advice.
+pub(super) fn attribute(blocker: Blocker, name: &str) -> Blocker {
+    let next = if blocker.needs_person {
+        format!("run muster why on {name}. The request stays in force")
+    } else {
+        format!("if this lasts, run muster why on {name}")
+    };
+    blocker.on(name).with_advice(next)
+}

@@ -1,0 +1,119 @@
+//! The receipts of `muster leave` and `muster remove`.
+
+use std::time::Duration;
+
+use super::blockers::{attribute, describe_silence, find_parked_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, older};
+use crate::decide::heal::LeaveRequest;
+use crate::status::{Status, StatusPeer};
+use crate::types::Hazard;
+
+/// Follows one order to leave.
+#[derive(Debug)]
+pub struct LeaveOrder {
+    id: OrderId,
+    was_received: bool,
+}
+
+impl LeaveOrder {
+    pub fn new(request: &LeaveRequest) -> Self {
+        Self { id: request.id(), was_received: false }
+    }
+
+    /// The receipt on the machine that leaves.
+    pub fn read_here(&mut self, status: &Status) -> Receipt {
+        let own = status.own();
+        let reported = if older::lacks_receipts(status, &own) {
+            older::infer_own_leave(status, is_unattended(&self.id))
+        } else {
+            self.find_state(&own)
+        };
+
+        let state = match (reported, find_parked_blocker(status)) {
+            (Some(state), _) if state.is_final() => state,
+            (_, Some(parked)) => State::Waiting(parked),
+            (Some(state), None) => state,
+            (None, None) => State::Waiting(self.describe_missing_answer(&own.name)),
+        };
+        let note = match status.why.first() {
+            Some(why) if state == State::Running => &*why.next,
+            _ => "",
+        };
+
+        let steps = vec![Step::new(state == State::Done, "Leave the cluster", note)];
+        Receipt { id: self.id.clone(), state, steps }
+    }
+
+    /// The receipt in any server's status. `target` is the machine as it was when the order was given.
+    pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer, waited: Duration) -> Receipt {
+        let own = status.own();
+        let name = &target.name;
+        let state = match status.peers.iter().chain([&own]).find(|one| one.id == target.id) {
+            Some(machine) if machine.has_left() || self.find_state(machine) == Some(State::Done) => {
+                State::Done
+            }
+            Some(machine) if machine.live => self.read_live_machine(status, machine, waited),
+            _ => {
+                let next = "it leaves when it is back. To finish, run this command again";
+                State::Waiting(describe_silence(name).with_advice(next).needing_person())
+            }
+        };
+
+        let current = match state {
+            State::Done => 2,
+            State::Running => 1,
+            State::Waiting(_) | State::Refused(_) => usize::from(self.was_received),
+        };
+        let steps = Step::sequence(
+            &[&format!("Tell {name} to leave"), "Move its pods away and stop k3s"],
+            current,
+            "",
+        );
+        Receipt { id: self.id.clone(), state, steps }
+    }
+
+    fn read_live_machine(&mut self, status: &Status, machine: &StatusPeer, waited: Duration) -> State {
+        let reported = if older::lacks_receipts(status, machine) {
+            older::infer_removal(machine, waited)
+        } else {
+            self.find_state(machine)
+        };
+
+        match reported {
+            Some(State::Waiting(blocker)) => State::Waiting(advise_remotely(blocker, &machine.name)),
+            Some(State::Refused(blocker)) => State::Refused(blocker.on(&machine.name)),
+            Some(state) => state,
+            None => State::Waiting(self.describe_missing_answer(&machine.name)),
+        }
+    }
+
+    /// A machine follows one order to leave at a time. The answer to an earlier order does not count. The answer to
+    /// an order that has replaced this one does, because both lead to the same end.
+    fn find_state(&mut self, machine: &StatusPeer) -> Option<State> {
+        let receipt = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
+        self.was_received |= receipt.id == self.id || is_unattended(&receipt.id);
+        (self.was_received || receipt.state == State::Done).then(|| receipt.state.clone())
+    }
+
+    /// A Muster that has just restarted gives no answer for a moment, so this is never final.
+    fn describe_missing_answer(&self, name: &str) -> Blocker {
+        if self.was_received {
+            let detail = format!("the order to leave was taken back on {name}");
+            return Blocker::new(Cause::Cancelled, detail).on(name).needing_person();
+        }
+        Blocker::new(Cause::Undelivered, format!("{name} has not received the order yet")).on(name)
+    }
+}
+
+fn is_unattended(id: &OrderId) -> bool {
+    id.key == LeaveRequest::UNATTENDED_KEY
+}
+
+fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {
+    let mut blocker = attribute(blocker, name);
+    let may_be_budget = blocker.hazard == Some(Hazard::Budget) || blocker.cause == Cause::Unknown;
+    if blocker.needs_person && may_be_budget {
+        blocker.next += &format!(". To end protected pods anyway: muster remove {name} --ignore-budgets");
+    }
+    blocker
+}

@@ -1,0 +1,70 @@
+//! The receipt of `muster reboot`. A machine forgets the order when it boots, so its Node shows the progress.
+
+use super::blockers::{describe_idle_machine, find_cluster_blocker, find_reported_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
+use crate::status::{Status, StatusPeer};
+use crate::types::listed;
+
+/// The Node of a machine that was ordered to reboot.
+#[derive(Debug, Clone, Default)]
+pub struct RebootNode {
+    pub name: String,
+    /// Whether it still has the operator's order.
+    pub is_ordered: bool,
+    pub is_cordoned: bool,
+    /// Whether the healer has given it the turn, and has not taken that back yet.
+    pub has_turn: bool,
+    pub has_booted: bool,
+}
+
+impl RebootNode {
+    fn is_cancelled(&self) -> bool {
+        !self.is_ordered && !self.has_turn && !self.has_booted
+    }
+
+    fn describe_step(&self, machine: Option<&StatusPeer>) -> Step {
+        let is_back = self.has_booted && !self.has_turn && machine.is_some_and(StatusPeer::serves);
+        let (stage, note) = match () {
+            () if is_back => (Stage::Done, "done"),
+            () if self.has_booted => (Stage::Running, "k3s is starting"),
+            () if self.has_turn => (Stage::Running, "reboots"),
+            () if self.is_cancelled() => (Stage::Pending, "cancelled"),
+            () if self.is_cordoned => (Stage::Running, "its pods move away"),
+            () if machine.is_none_or(|machine| !machine.live) => (Stage::Pending, "does not answer"),
+            () => (Stage::Pending, "waits for its turn"),
+        };
+        Step { stage, name: self.name.clone(), note: note.to_owned() }
+    }
+}
+
+pub fn read_receipt(status: &Status, nodes: &[RebootNode]) -> Receipt {
+    let machines = status.machines();
+    let find_machine = |name: &str| machines.iter().filter(|one| one.name == name).max_by_key(|one| one.live);
+    let steps = Vec::from_iter(nodes.iter().map(|node| node.describe_step(find_machine(&node.name))));
+    let id = OrderId::new(OrderKind::Reboot, Vec::from_iter(nodes.iter().map(|node| &*node.name)).join(","));
+
+    let cancelled = Vec::from_iter(nodes.iter().filter(|node| node.is_cancelled()).map(|node| &*node.name));
+    let is_open = |step: &&Step| step.stage != Stage::Done && !cancelled.contains(&&*step.name);
+    let open = Vec::from_iter(steps.iter().filter(is_open));
+    if open.is_empty() && !cancelled.is_empty() {
+        let blocker =
+            Blocker::new(Cause::Cancelled, format!("the reboot of {} was cancelled", listed(&cancelled)));
+        return Receipt { id, state: State::Refused(blocker), steps };
+    }
+
+    let is_open_order =
+        |id: &OrderId| id.kind == OrderKind::Reboot && open.iter().any(|step| step.name == id.key);
+    let running = open.iter().find(|step| step.stage == Stage::Running);
+    let blocker = match (find_reported_blocker(status, is_open_order), running) {
+        (Some(held), _) if held.needs_person => Some(held),
+        (_, Some(step)) => match find_machine(&step.name) {
+            Some(machine) if !machine.serves() => Some(describe_idle_machine(machine)),
+            _ => find_cluster_blocker(status),
+        },
+        (reported, None) => {
+            let next = open.iter().find_map(|step| find_machine(&step.name));
+            find_cluster_blocker(status).or(reported).or(next.map(describe_idle_machine))
+        }
+    };
+    Receipt::from_steps(id, steps, blocker)
+}

@@ -1,0 +1,104 @@
+//! The receipts of `muster recover`, `muster fold` and `muster founding annul`.
+
+use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
+use crate::ledger::Record;
+use crate::status::{Status, StatusPeer};
+use crate::types::recovery::number;
+use crate::types::{Phase, Rule, listed};
+
+/// This machine's refusal under one of these rules, or the reason why it is parked.
+fn find_refusal(status: &Status, rules: &[Rule]) -> Option<Blocker> {
+    let refusal = find_own_blocker(status, Cause::Failed, rules).map(Blocker::needing_person);
+    refusal.or_else(|| find_parked_blocker(status))
+}
+
+fn describe_undelivered() -> Blocker {
+    Blocker::new(Cause::Undelivered, "Muster has not taken the order yet")
+}
+
+fn describe_work(status: &Status) -> &str {
+    match status.why.first() {
+        Some(why) if status.phase != Phase::Serving => &why.detail,
+        _ => "",
+    }
+}
+
+/// The recovery that follows the one with the number `after`. `record` is the survivor's ledger, if it can be read.
+/// The request expires after some minutes.
+pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
+    const STEPS: [&str; 3] =
+        ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
+    let id = OrderId::new(OrderKind::Recover, after.saturating_add(1));
+    let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
+
+    let Some(record) = record.filter(|record| number(record.recovery.as_ref()) > after) else {
+        return Receipt::from_steps(
+            id,
+            Step::sequence(&STEPS, 0, ""),
+            refusal.or(Some(describe_undelivered())),
+        );
+    };
+
+    if !record.is_member_server() || status.phase != Phase::Serving {
+        let unfenced = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
+        let steps = Step::sequence(&STEPS, usize::from(unfenced.is_none()), describe_work(status));
+        let other = find_own_blocker(
+            status,
+            Cause::Machine,
+            &[Rule::RecoveryNotAlone, Rule::QuorumLost, Rule::NoProgress],
+        );
+        return Receipt::from_steps(id, steps, refusal.or(unfenced).or(other));
+    }
+
+    let is_late = |one: &StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;
+    let late = Vec::from_iter(status.machines().into_iter().filter(is_late));
+    let note = format!("waiting for {}", listed(&Vec::from_iter(late.iter().map(|one| &*one.name))));
+    let steps = Step::sequence(&STEPS, if late.is_empty() { STEPS.len() } else { 2 }, &note);
+    Receipt::from_steps(id, steps, refusal.or(late.first().map(describe_idle_machine)))
+}
+
+/// `muster recover --destroyed` in a cluster with a quorum. `is_free` tells whether a Node has lost its volumes.
+pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) -> bool) -> Receipt {
+    let step = |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
+    let refusal = find_reported_blocker(status, |id| id.kind == OrderKind::Heal && names.contains(&id.key));
+    let pause = status.paused().and_then(|_| find_cluster_blocker(status));
+    let id = OrderId::new(OrderKind::Heal, names.join(","));
+    let receipt = Receipt::from_steps(id, names.iter().map(step).collect(), refusal.or(pause));
+
+    match status.peers.iter().find(|peer| peer.live && names.contains(&peer.name)) {
+        Some(back) if receipt.state != State::Done => {
+            let detail = format!("{} answers again, so nothing is taken from it", back.name);
+            Receipt {
+                state: State::Refused(Blocker::new(Cause::Cancelled, detail).on(&back.name)),
+                ..receipt
+            }
+        }
+        _ => receipt,
+    }
+}
+
+/// `has_moved` is whether this machine has given up its side since the order.
+pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
+    let current = match status.phase {
+        _ if !has_moved => 0,
+        Phase::Serving => 2,
+        _ => 1,
+    };
+    let steps = Step::sequence(
+        &["Move this machine's data aside", &format!("Join through {into}")],
+        current,
+        describe_work(status),
+    );
+    Receipt::from_steps(
+        OrderId::new(OrderKind::Fold, into),
+        steps,
+        find_refusal(status, &[Rule::FoldRefused]),
+    )
+}
+
+pub fn read_annulment(status: &Status, era: u64) -> Receipt {
+    let step = Step::new(status.node.era > era, &format!("End era {era}"), "");
+    let blocker = find_refusal(status, &[Rule::AnnulmentRefused]).unwrap_or_else(describe_undelivered);
+    Receipt::from_steps(OrderId::new(OrderKind::Annul, era), vec![step], Some(blocker))
+}

@@ -1,0 +1,223 @@
+//! The receipts of orders that every machine carries out: upgrades, the take-over, rotations and the pause.
+
+use super::blockers::{describe_idle_machine, find_cluster_blocker, find_own_blocker, find_reported_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
+use crate::gossip::Role;
+use crate::status::pause::names;
+use crate::status::{Status, StatusPeer};
+use crate::types::{MusterProgress, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, brief, listed};
+
+/// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
+const AGENT_PATIENCE: u64 = 120;
+
+/// The machines that a command waits for.
+pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
+    let is_awaited = |one: &StatusPeer| {
+        one.live
+            || one.role == Role::Server
+            || one.silent_seconds.is_some_and(|silent| silent < AGENT_PATIENCE)
+    };
+    status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
+}
+
+/// Why no machine is at work. `steps` has one step for each of `machines`. This server reports its own wait under
+/// one of `rules`.
+fn explain_standstill(
+    status: &Status,
+    machines: &[StatusPeer],
+    steps: &[Step],
+    rules: &[Rule],
+) -> Option<Blocker> {
+    let (next, _) = machines.iter().zip(steps).find(|(_, step)| step.stage != Stage::Done)?;
+    let known = find_cluster_blocker(status).or_else(|| find_own_blocker(status, Cause::Turn, rules));
+    Some(known.unwrap_or_else(|| describe_idle_machine(next)))
+}
+
+/// A machine's progress towards a k3s release.
+pub fn describe_k3s_step(machine: &StatusPeer, release: &str) -> Step {
+    let has_release = machine.k3s_version.as_deref() == Some(release);
+    let is_done = has_release && machine.serves() && !machine.unwell;
+    let note = match () {
+        () if !machine.live => "does not answer",
+        () if is_done => "done",
+        () if has_release && machine.serves() => "checks that k3s works",
+        () if has_release => "k3s is starting",
+        () if machine.k3s_next.as_deref() == Some(release) => "waits for its turn",
+        () if machine.role == Role::Agent => "waits for the servers",
+        () => "downloads k3s",
+    };
+    Step::new(is_done, &machine.name, note)
+}
+
+pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
+    let id = OrderId::new(OrderKind::UpgradeK3s, order.number);
+    let machines = awaited_machines(status);
+    let steps = Vec::from_iter(machines.iter().map(|one| describe_k3s_step(one, &order.release)));
+
+    if let Some(later) = &status.wanted.k3s
+        && later > order
+        && later.release != order.release
+    {
+        let detail = format!("another command has ended this upgrade, and asks for k3s {}", later.release);
+        return Receipt { id, state: State::Refused(Blocker::new(Cause::Cancelled, detail)), steps };
+    }
+
+    let is_at_work = |one: &StatusPeer| {
+        let has_release = one.k3s_version.as_ref() == Some(&order.release);
+        let downloads = one.role == Role::Server && one.k3s_next.as_ref() != Some(&order.release);
+        one.serves() && if has_release { one.unwell } else { downloads }
+    };
+    let wait = if machines.iter().any(is_at_work) {
+        find_own_blocker(status, Cause::Machine, &[Rule::MachineUnwell])
+    } else {
+        explain_standstill(status, &machines, &steps, &[Rule::K3sUpgrade, Rule::MachineUnwell])
+    };
+    let failure = find_reported_blocker(status, |id| id.kind == OrderKind::UpgradeK3s);
+    Receipt::from_steps(id, steps, failure.or(wait))
+}
+
+fn find_muster_progress<'a>(machine: &'a StatusPeer, order: &MusterRelease) -> Option<&'a MusterProgress> {
+    machine.muster.as_deref().filter(|progress| progress.release.number >= order.number)
+}
+
+/// The names of the machines that are at this stage of an upgrade of Muster.
+pub fn list_at_stage<'a>(
+    machines: &'a [StatusPeer],
+    order: &MusterRelease,
+    stage: MusterStage,
+) -> Vec<&'a str> {
+    let is_at_stage =
+        |one: &&StatusPeer| find_muster_progress(one, order).is_some_and(|own| own.stage == stage);
+    machines.iter().filter(is_at_stage).map(|one| &*one.name).collect()
+}
+
+fn describe_muster_step(machine: &StatusPeer, order: &MusterRelease) -> Step {
+    let progress = find_muster_progress(machine, order);
+    let note = match progress {
+        _ if !machine.live => "does not answer".to_owned(),
+        Some(progress) => progress.to_string(),
+        None if machine.role == Role::Agent => "waits for the servers".to_owned(),
+        None => "has not heard of it yet".to_owned(),
+    };
+    let is_done = progress.is_some_and(|own| matches!(own.stage, MusterStage::Done | MusterStage::Skipped));
+    Step::new(is_done, &machine.name, note)
+}
+
+pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
+    let id = OrderId::new(OrderKind::UpgradeMuster, order.number);
+    let machines = awaited_machines(status);
+    let steps = Vec::from_iter(machines.iter().map(|one| describe_muster_step(one, order)));
+
+    if status.wanted.muster.as_ref().is_some_and(|own| own.release > *order && own.release.is_cancellation())
+    {
+        let blocker = Blocker::new(Cause::Cancelled, "the upgrade was cancelled");
+        return Receipt { id, state: State::Refused(blocker), steps };
+    }
+
+    let failed = list_at_stage(&machines, order, MusterStage::Failed);
+    if let Some(first) = failed.first() {
+        let detail = format!(
+            "Muster {} failed on {}. The old program runs there again, and the upgrade has stopped",
+            order.version,
+            listed(&failed)
+        );
+        let blocker = Blocker::new(Cause::Failed, detail)
+            .on(first)
+            .with_advice("to find the cause, run there: journalctl -u muster");
+        return Receipt { id, state: State::Refused(blocker), steps };
+    }
+
+    let is_on_trial = |one: &StatusPeer| {
+        one.live && find_muster_progress(one, order).is_some_and(|own| own.stage == MusterStage::Trial)
+    };
+    if machines.iter().any(is_on_trial) {
+        return Receipt::from_steps(id, steps, None);
+    }
+    let blocker = explain_standstill(status, &machines, &steps, &[Rule::MusterUpgrade]);
+    Receipt::from_steps(id, steps, blocker)
+}
+
+fn describe_take_over_step(machine: &StatusPeer) -> Step {
+    match machine.adoption.as_deref() {
+        _ if !machine.live => Step::new(false, &machine.name, "does not answer"),
+        Some(claim) if claim.switching => Step::new(false, &machine.name, "k3s restarts"),
+        Some(claim) if claim.watched => Step::new(false, &machine.name, "waits for its turn"),
+        _ => Step::new(true, &machine.name, "done"),
+    }
+}
+
+fn find_take_over_failure(machine: &StatusPeer, order: u64) -> Option<Blocker> {
+    let claim = machine.adoption.as_deref().filter(|claim| claim.order >= order && !claim.switching)?;
+    let name = &machine.name;
+    let detail = format!("{name} keeps its old files: {}", brief(claim.obstacle.as_ref()?));
+    Some(Blocker::new(Cause::Failed, detail).on(name).with_advice(format!("run muster why on {name}")))
+}
+
+pub fn read_take_over(status: &Status, order: u64) -> Receipt {
+    let machines = awaited_machines(status);
+    let steps = Vec::from_iter(machines.iter().map(describe_take_over_step));
+
+    let is_switching =
+        |one: &StatusPeer| one.live && one.adoption.as_ref().is_some_and(|claim| claim.switching);
+    let blocker = if machines.iter().any(is_switching) {
+        None
+    } else {
+        explain_standstill(status, &machines, &steps, &[Rule::Adopting])
+    };
+    let receipt = Receipt::from_steps(OrderId::new(OrderKind::TakeOver, order), steps, blocker);
+
+    match machines.iter().find_map(|one| find_take_over_failure(one, order)) {
+        Some(failure) if receipt.state != State::Done => {
+            Receipt { state: State::Refused(failure), ..receipt }
+        }
+        _ => receipt,
+    }
+}
+
+/// A secret that the cluster replaces.
+#[derive(Debug, Clone, Copy)]
+pub enum Rotation {
+    Key,
+    Token,
+    Passwords,
+}
+
+/// A server drives one rotation of each kind at a time. Only its secret files show whether that `is_over`.
+pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Receipt {
+    let (kind, rule, step) = match rotation {
+        Rotation::Key => (OrderKind::RotateKey, Rule::SecretsKeyChanging, "Change the key"),
+        Rotation::Token => (OrderKind::RotateToken, Rule::TokenChanging, "Change the token"),
+        Rotation::Passwords => {
+            (OrderKind::RotatePasswords, Rule::K3sPasswordsChanging, "Change k3s's passwords")
+        }
+    };
+
+    let other_work = (status.phase != Phase::Serving).then(|| describe_idle_machine(&status.own()));
+    let blocker = find_own_blocker(status, Cause::Turn, &[rule]).or(other_work);
+    Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
+}
+
+/// A pause, or its end, is done when the live servers have it.
+pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
+    let state = match status.pause.as_ref().filter(|shown| shown.number >= order.number) {
+        None => {
+            let blocker = Blocker::new(Cause::Undelivered, "Muster has not taken the order yet");
+            State::Waiting(blocker.with_advice("it does when it runs: systemctl status muster"))
+        }
+        Some(shown) if shown.number > order.number || shown.by != order.by => {
+            let detail =
+                format!("another order was given on {} at the same time, and that one counts", shown.by);
+            State::Refused(
+                Blocker::new(Cause::Cancelled, detail).on(&shown.by).with_advice("see muster status"),
+            )
+        }
+        Some(shown) => match shown.unaware.first() {
+            Some(first) => {
+                let detail = format!("{} has not received it yet", names(&shown.unaware));
+                State::Waiting(Blocker::new(Cause::Undelivered, detail).on(first))
+            }
+            None => State::Done,
+        },
+    };
+    Receipt::new(OrderId::new(OrderKind::Pause, order.number), state)
+}

@@ -1,0 +1,61 @@
+//! The columns of the admission table. Receipts name them.
+
+use serde::{Deserialize, Serialize};
+
+/// Defines an enum, the list of its values, and a description of each for the manual.
+macro_rules! described {
+    ($(#[$about:meta])* $name:ident { $($value:ident $text:literal,)* }) => {
+        $(#[$about])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum $name {
+            $(#[doc = $text] $value,)*
+        }
+
+        impl $name {
+            pub const ALL: &[Self] = &[$(Self::$value),*];
+
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$value => stringify!($value),)*
+                }
+            }
+
+            pub fn describe(self) -> &'static str {
+                match self {
+                    $(Self::$value => $text,)*
+                }
+            }
+        }
+    };
+}
+pub(crate) use described;
+
+described! {
+    /// A state of the cluster, or a running procedure, that makes some operations unsafe. Of several, the first
+    /// is reported.
+    #[derive(PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    Hazard {
+        Watched "Muster only watches k3s on this machine",
+        Recovery "this server recovers the cluster",
+        Split "the cluster may be split in two",
+        KeysDiffer "this server may have the only key to some Secrets",
+        ServerWatched "Muster only watches k3s on another server",
+        AgentWatched "Muster only watches k3s on an agent",
+        Unmanaged "a server has no Muster, or another tool may restart it",
+        Paused "the cluster is paused",
+        WouldNotStart "k3s would not start again with its files or its release",
+        ServerLeaving "another server leaves",
+        Needed "the cluster needs this machine, for its quorum or its data",
+        WouldFound "this machine would create a second cluster",
+        MayRun "the machine to remove does not answer, and may still run",
+        NotServing "this machine does not serve",
+        SettingsUntried "k3s has changed settings here that have not passed their trial",
+        K3sOnTrial "k3s has just restarted here, or is on trial",
+        MusterOnTrial "a new Muster is on trial here or on a server",
+        KeyChanging "the key for Secrets is being changed",
+        PasswordsChanging "k3s's passwords are being changed",
+        Unwell "another server or agent restarts or is not well",
+        Budget "a disruption budget holds a pod of this machine",
+    }
+}

@@ -1,0 +1,236 @@
+//! The answer to an operator's order. Receipts are derived on every tick, and never stored.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Hazard, Why, brief, or_default};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OrderKind {
+    Join,
+    Leave,
+    Reboot,
+    /// A remedy for one machine, as after `muster recover --destroyed`.
+    Heal,
+    UpgradeK3s,
+    UpgradeMuster,
+    Revision,
+    Pause,
+    RotateKey,
+    RotateToken,
+    RotatePasswords,
+    TakeOver,
+    Recover,
+    Fold,
+    Annul,
+    /// A value from a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Identifies an order. The key comes from the order's content, because older versions read the same files and
+/// annotations.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct OrderId {
+    pub kind: OrderKind,
+    pub key: String,
+}
+
+impl OrderId {
+    pub fn new(kind: OrderKind, key: impl fmt::Display) -> Self {
+        Self { kind, key: key.to_string() }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Receipt {
+    pub id: OrderId,
+    #[serde(flatten)]
+    pub state: State,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "state", content = "blocker")]
+pub enum State {
+    /// The order stays in force, and continues when the blocker is gone.
+    Waiting(Blocker),
+    Running,
+    Done,
+    /// The order will not be carried out.
+    Refused(Blocker),
+}
+
+impl State {
+    pub fn blocker(&self) -> Option<&Blocker> {
+        match self {
+            Self::Waiting(blocker) | Self::Refused(blocker) => Some(blocker),
+            Self::Running | Self::Done => None,
+        }
+    }
+
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Done | Self::Refused(_))
+    }
+}
+
+impl Receipt {
+    pub fn new(id: OrderId, state: State) -> Self {
+        Self { id, state, steps: Vec::new() }
+    }
+
+    /// The receipt of an order that is done when all of its steps are.
+    pub fn from_steps(id: OrderId, steps: Vec<Step>, blocker: Option<Blocker>) -> Self {
+        let is_done = steps.iter().all(|step| step.stage == Stage::Done);
+        let state = if is_done { State::Done } else { blocker.map_or(State::Running, State::Waiting) };
+        Self { id, state, steps }
+    }
+
+    /// The part that other machines get. Texts that may count seconds are left out, because every change of a
+    /// claim is sent to all machines.
+    pub fn for_claim(&self) -> Self {
+        let mut state = self.state.clone();
+        if let State::Waiting(blocker) | State::Refused(blocker) = &mut state {
+            let is_steady = blocker.needs_person || blocker.cause == Cause::Turn;
+            blocker.detail = if is_steady { brief(&blocker.detail) } else { String::new() };
+            blocker.next.clear();
+        }
+        Self::new(self.id.clone(), state)
+    }
+}
+
+/// The kind of obstacle that an order has met.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// The admission table does not allow it.
+    Hazard,
+    /// A machine has not received the order.
+    Undelivered,
+    /// A machine does not answer.
+    Silent,
+    /// A machine waits for its turn, or cannot ask for it yet.
+    Turn,
+    /// A machine must do something else first. The rule names it.
+    Machine,
+    Parked,
+    /// The order was withdrawn, or replaced by another one.
+    Cancelled,
+    Failed,
+    /// A value from a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Why an order waits or was refused. Only people read `detail` and `next`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Blocker {
+    pub cause: Cause,
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub hazard: Option<Hazard>,
+    /// The machine on which to look for the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// Whether it is unlikely to pass by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_person: bool,
+    /// The rule under which `muster why` reports it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub rule: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub next: String,
+}
+
+impl Blocker {
+    pub fn new(cause: Cause, detail: impl Into<String>) -> Self {
+        Self {
+            cause,
+            hazard: None,
+            machine: None,
+            needs_person: false,
+            rule: String::new(),
+            detail: detail.into(),
+            next: String::new(),
+        }
+    }
+
+    pub fn from_reason(cause: Cause, why: &Why) -> Self {
+        Self { rule: why.rule.to_string(), next: why.next.to_string(), ..Self::new(cause, &*why.detail) }
+    }
+
+    pub fn from_hazard(hazard: Hazard, why: &Why) -> Self {
+        Self { hazard: Some(hazard), ..Self::from_reason(Cause::Hazard, why) }
+    }
+
+    pub fn on(self, machine: &str) -> Self {
+        Self { machine: Some(machine.to_owned()), ..self }
+    }
+
+    pub fn needing_person(self) -> Self {
+        Self { needs_person: true, ..self }
+    }
+
+    pub fn with_advice(self, next: impl Into<String>) -> Self {
+        Self { next: next.into(), ..self }
+    }
+}
+
+impl fmt::Display for Blocker {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let detail = match self.hazard {
+            Some(hazard) if self.detail.is_empty() => hazard.describe(),
+            _ => &self.detail,
+        };
+
+        if !self.rule.is_empty() {
+            if let Some(machine) = &self.machine {
+                write!(out, "{machine} reports ")?;
+            }
+            write!(out, "{}{}", self.rule, if detail.is_empty() { "" } else { ": " })?;
+        }
+        out.write_str(detail)?;
+        if !self.next.is_empty() {
+            write!(out, ". Next: {}", self.next)?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    Pending,
+    Running,
+    Done,
+}
+
+/// A part of the work, or one machine's share of it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Step {
+    pub stage: Stage,
+    pub name: String,
+    pub note: String,
+}
+
+impl Step {
+    pub fn new(done: bool, name: &str, note: impl Into<String>) -> Self {
+        let stage = if done { Stage::Done } else { Stage::Running };
+        Self { stage, name: name.to_owned(), note: note.into() }
+    }
+
+    /// Builds consecutive steps. The one at `current` is running, and has the note.
+    pub fn sequence(names: &[&str], current: usize, note: &str) -> Vec<Self> {
+        let step = |(at, name): (usize, &&str)| match at.cmp(&current) {
+            Ordering::Less => Self::new(true, name, ""),
+            Ordering::Equal => Self::new(false, name, note),
+            Ordering::Greater => Self { stage: Stage::Pending, ..Self::new(false, name, "") },
+        };
+        names.iter().enumerate().map(step).collect()
+    }
+}

@@ -1,0 +1,98 @@
+//! Commands on a machine whose k3s belongs to another tool, so that Muster only watches it.
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+
+use super::Invocation;
+use super::order::{Follow, follow_order};
+use crate::adopt::{service, sqlite};
+use crate::decide::admission;
+use crate::decide::adoption::AdoptRequest;
+use crate::edge::fs;
+use crate::engine::requests;
+use crate::k3s::{K3sRole, Paths};
+use crate::ledger;
+use crate::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
+use crate::types::{Known, Phase};
+
+/// A k3s that has just moved to etcd may be ready for a moment before it stays so.
+const SETTLING: Duration = Duration::from_secs(5);
+
+/// Whether this machine has a k3s that Muster watches, or is about to. The gate's drop-in shows it even if the
+/// ledger is damaged.
+pub(super) fn watched(paths: &Paths) -> Known<()> {
+    let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
+    let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.adopting().is_some());
+    let has_gate = |role| fs::known_there(&service::gate_drop_in(paths, role, false).path);
+    if is_asked || in_ledger {
+        Known::Yes(())
+    } else {
+        fs::any_there([K3sRole::Server, K3sRole::Agent].map(has_gate))
+    }
+}
+
+pub(super) fn is_watched(ctx: &Invocation) -> bool {
+    watched(&ctx.local_k3s().0).assume_absent("it only chooses a screen").is_some()
+}
+
+/// For the commands that need a k3s that Muster runs.
+pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
+    let admitted = admission::admit_command(&watched(&ctx.local_k3s().0));
+    admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))
+}
+
+/// Follows this machine until Muster watches a k3s that serves.
+pub(super) fn follow_until_watched(ctx: &Invocation) -> anyhow::Result<u8> {
+    let paths = ctx.local_k3s().0;
+    let has_file = |name| fs::known_there(&sqlite::directory(&paths).join(name));
+    let sqlite =
+        fs::any_there(["state.db", sqlite::COPY].map(has_file)).assume_absent("it only delays the end");
+    let settle = if sqlite.is_some() { SETTLING } else { Duration::ZERO };
+
+    let follow = Follow { settle, prints_receipt: false, ..Follow::default() };
+    let answer = follow_order(ctx, follow, &mut |status| {
+        let serves = status.phase == Phase::Serving;
+        let copied =
+            sqlite::percent_copied(&paths).map(|percent| format!(": {percent} %")).unwrap_or_default();
+        let note = match status.why.first() {
+            Some(why) if !serves => format!("{}{copied}", why.detail),
+            _ => String::new(),
+        };
+        let steps = vec![Step::new(serves, "Join the running cluster", note)];
+        Receipt::from_steps(
+            OrderId::new(OrderKind::Join, &status.node.name),
+            steps,
+            find_parked_blocker(status),
+        )
+    })?;
+
+    if answer.is_done() {
+        paragraph!(
+            "Muster watches k3s on {}, and backs the cluster up. Next, on a server:\n  \
+             muster invite | ssh root@ADDRESS sh    for each other machine\n  \
+             muster adopt --take-over               for healing and upgrades",
+            ctx.status()?.node.name
+        );
+    }
+    Ok(answer.code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_ledger_does_not_hide_that_k3s_is_watched() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let put = |path: &std::path::Path| {
+            fs::create_directory(fs::directory_of(path), 0o755).unwrap();
+            fs::write_atomic(path, b"{", 0o600).unwrap();
+        };
+        put(&paths.state_dir.join("ledger.json"));
+        assert!(watched(&paths).is_absent(), "a reset must repair any other machine");
+        put(&service::gate_drop_in(&paths, K3sRole::Agent, false).path);
+        assert_eq!(watched(&paths), Known::Yes(()));
+    }
+}

@@ -1,0 +1,261 @@
+//! Follows each procedure's order as its command would, and checks the receipts: an order that makes no progress
+//! names its blocker, and every order has a final receipt once the cluster has settled.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_core::decide::heal::Order as Turn;
+use muster_core::decide::{Observed, Report, issue_receipts};
+use muster_core::order::leave::LeaveOrder;
+use muster_core::order::reboot::{self, RebootNode};
+use muster_core::order::rollout::{self, Rotation};
+use muster_core::order::{Cause, Receipt, State, recover};
+use muster_core::status::{Status, Timeline, status};
+use muster_core::types::{MusterRelease, Pause, Phase, Upgrade};
+
+use super::procedure::Procedure;
+use crate::control::Control;
+use crate::world::World;
+
+/// How long an order may run without a new step. A trial of k3s takes up to five minutes.
+const STEP_LIMIT: Duration = Duration::from_secs(420);
+/// How long a running Muster may leave an order unanswered.
+const DELIVERY_LIMIT: Duration = Duration::from_secs(60);
+const READ_INTERVAL: Duration = Duration::from_secs(4);
+
+#[derive(Debug, Default)]
+pub struct Orders {
+    open: Vec<Followed>,
+    /// Each machine's receipts of its last tick.
+    issued: BTreeMap<u8, Vec<Receipt>>,
+}
+
+#[derive(Debug)]
+enum Order {
+    Leave(LeaveOrder),
+    /// The same order, as another server sees it.
+    Remove(LeaveOrder),
+    Reboot,
+    UpgradeK3s(Upgrade),
+    UpgradeMuster(MusterRelease),
+    TakeOver,
+    Pause(Pause),
+    Rotate(Rotation),
+    Recover {
+        after: u64,
+    },
+}
+
+#[derive(Debug)]
+struct Followed {
+    order: Order,
+    /// The machine that got the order.
+    target: u8,
+    last: Option<Receipt>,
+    /// For how long the command has read `last`.
+    unchanged: Duration,
+    next_read: Duration,
+}
+
+impl Orders {
+    fn follow(&mut self, order: Order, target: u8) {
+        let is_same = |open: &Followed| {
+            open.target == target && std::mem::discriminant(&open.order) == std::mem::discriminant(&order)
+        };
+        if !self.open.iter().any(is_same) {
+            self.open.push(Followed {
+                order,
+                target,
+                last: None,
+                unchanged: Duration::ZERO,
+                next_read: Duration::ZERO,
+            });
+        }
+    }
+
+    /// Follows the orders that a machine finds in its request files.
+    fn follow_requests(&mut self, number: u8, seen: &Observed) {
+        let requests = &seen.heal.requests;
+        let leave = if seen.record.is_member() { requests.leave.as_ref() } else { None };
+        let orders = [
+            leave.map(LeaveOrder::new).map(Order::Leave),
+            leave.map(LeaveOrder::new).map(Order::Remove),
+            requests
+                .upgrade
+                .clone()
+                .filter(|order| Some(order) > seen.record.wanted())
+                .map(Order::UpgradeK3s),
+            requests.pause.clone().map(Order::Pause),
+            requests.keys.as_ref().map(|_| Order::Rotate(Rotation::Key)),
+            requests.recover.as_ref().map(|request| Order::Recover { after: request.after }),
+        ];
+        orders.into_iter().flatten().for_each(|order| self.follow(order, number));
+    }
+}
+
+impl World {
+    /// Follows the order of a procedure that leaves no request file.
+    pub(super) fn follow_procedure(&mut self, procedure: Procedure, target: u8) -> Option<()> {
+        let order = match procedure {
+            Procedure::Reboots => Order::Reboot,
+            Procedure::Adopt => Order::TakeOver,
+            Procedure::Token => Order::Rotate(Rotation::Token),
+            Procedure::Passwords => Order::Rotate(Rotation::Passwords),
+            Procedure::UpgradeMuster => {
+                Order::UpgradeMuster(self.machine(target).maintenance.program.progress.clone()?.release)
+            }
+            _ => return None,
+        };
+        self.overlap.as_mut()?.orders.follow(order, target);
+        Some(())
+    }
+
+    pub fn issued_receipts(&self, number: u8) -> Vec<Receipt> {
+        self.overlap
+            .as_ref()
+            .and_then(|overlap| overlap.orders.issued.get(&number))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Issues the receipts of a tick, and lets the commands that watch this machine read them.
+    pub fn check_receipts(&mut self, number: u8, seen: &Observed, report: &Report) {
+        let Some(overlap) = &mut self.overlap else { return };
+        let mut receipts = issue_receipts(seen, &self.settings[usize::from(number) - 1], report, &[]);
+        if self.control == Control::NoReceipts {
+            receipts.clear();
+        }
+        overlap.orders.issued.insert(number, receipts);
+        overlap.orders.follow_requests(number, seen);
+
+        let mut open = std::mem::take(&mut overlap.orders.open);
+        open.retain_mut(|followed| {
+            if self.is_withdrawn(followed) {
+                return false;
+            }
+            if self.now < followed.next_read || !followed.is_watched_from(number, seen, report) {
+                return true;
+            }
+            followed.next_read = self.now + READ_INTERVAL;
+            let status = self.build_status(number, seen, report);
+            self.read_receipt(followed, &status, seen)
+                .is_none_or(|receipt| self.judge_receipt(followed, receipt))
+        });
+        if let Some(overlap) = &mut self.overlap {
+            overlap.orders.open = open;
+        }
+    }
+
+    pub(super) fn find_open_order(&self) -> Option<String> {
+        let open = self.overlap.as_ref()?.orders.open.first()?;
+        Some(format!("an order has no final receipt in a settled cluster: {:?}: {:?}", open.order, open.last))
+    }
+
+    /// Whether the order has ended with its machine, or the operator has taken it back.
+    fn is_withdrawn(&self, followed: &Followed) -> bool {
+        let target = || &self.machines[usize::from(followed.target) - 1];
+        match followed.order {
+            Order::Leave(_) | Order::Remove(_) => target().gone || target().healer.leave.is_none(),
+            Order::Pause(_) | Order::Rotate(_) | Order::Recover { .. } => {
+                target().gone || target().record.certificate.is_none()
+            }
+            Order::Reboot | Order::UpgradeK3s(_) | Order::UpgradeMuster(_) | Order::TakeOver => false,
+        }
+    }
+
+    fn build_status(&mut self, number: u8, seen: &Observed, report: &Report) -> Status {
+        let k3s = self.releases.as_mut().map(|releases| releases.said(number)).unwrap_or_default();
+        let record = report.plan.commit.as_deref().unwrap_or(&seen.record);
+        let settings = &self.settings[usize::from(number) - 1];
+        Status {
+            receipts: self.issued_receipts(number),
+            ..status(seen, &report.plan, record, &Timeline::default(), settings, k3s)
+        }
+    }
+
+    fn read_receipt(&mut self, followed: &mut Followed, status: &Status, seen: &Observed) -> Option<Receipt> {
+        Some(match &mut followed.order {
+            Order::Leave(order) => order.read_here(status),
+            Order::Remove(order) => {
+                let name = &self.machine(followed.target).name;
+                let target = status.peers.iter().find(|peer| peer.live && peer.name == *name)?;
+                order.read_remotely(status, target, Duration::ZERO)
+            }
+            Order::Reboot => reboot::read_receipt(status, &self.list_reboot_nodes()),
+            Order::UpgradeK3s(order) => rollout::read_k3s_upgrade(status, order),
+            Order::UpgradeMuster(order) => rollout::read_muster_upgrade(status, order),
+            Order::TakeOver => rollout::read_take_over(status, 1),
+            Order::Pause(order) => rollout::read_pause(status, order),
+            Order::Rotate(rotation) => {
+                rollout::read_rotation(status, *rotation, self.is_rotated(*rotation, seen))
+            }
+            Order::Recover { after } => recover::read_recovery(
+                status,
+                Some(&seen.record),
+                *after,
+                seen.heal.requests.recover.is_some(),
+            ),
+        })
+    }
+
+    fn is_rotated(&self, rotation: Rotation, seen: &Observed) -> bool {
+        let next_token = seen.heal.token.as_ref().and_then(|token| token.next.as_ref());
+        match rotation {
+            Rotation::Key => seen.heal.requests.keys.is_none(),
+            Rotation::Token => next_token.is_none_or(|next| next.stage == muster_core::config::Stage::Done),
+            Rotation::Passwords => self.has_new_passwords(),
+        }
+    }
+
+    fn list_reboot_nodes(&self) -> Vec<RebootNode> {
+        let nodes = self.etcds[self.current()].kube.nodes.values();
+        let with_machines = nodes.map(|node| (node, &self.machines[usize::from(node.number) - 1]));
+        with_machines
+            .filter(|(_, machine)| !machine.gone)
+            .map(|(node, machine)| RebootNode {
+                name: machine.name.clone(),
+                is_ordered: machine.maintenance.needs_reboot,
+                is_cordoned: node.cordoned,
+                has_turn: node.order == Some(Turn::Reboot),
+                has_booted: !machine.maintenance.needs_reboot,
+            })
+            .collect()
+    }
+
+    /// Returns whether the order is still open.
+    fn judge_receipt(&mut self, followed: &mut Followed, receipt: Receipt) -> bool {
+        if receipt.state.is_final() {
+            self.coverage.fault(if receipt.state == State::Done { "order-done" } else { "order-refused" });
+            return false;
+        }
+
+        let limit = match receipt.state.blocker() {
+            None => STEP_LIMIT,
+            Some(blocker) if blocker.cause == Cause::Undelivered => DELIVERY_LIMIT,
+            Some(blocker) if blocker.rule == muster_core::types::Rule::Serving => DELIVERY_LIMIT,
+            Some(_) => Duration::MAX,
+        };
+        let is_unchanged = followed.last.as_ref() == Some(&receipt);
+        followed.unchanged = if is_unchanged { followed.unchanged + READ_INTERVAL } else { Duration::ZERO };
+        if followed.unchanged > limit {
+            self.broken(|| format!("an order stands still, and names no blocker: {receipt:?}"));
+        }
+        followed.last = Some(receipt);
+        true
+    }
+}
+
+impl Followed {
+    fn is_watched_from(&self, number: u8, seen: &Observed, report: &Report) -> bool {
+        let is_serving_server = seen.record.is_member_server() && report.plan.phase == Phase::Serving;
+        match self.order {
+            Order::Leave(_) | Order::Pause(_) | Order::Rotate(_) | Order::Recover { .. } => {
+                number == self.target
+            }
+            Order::Remove(_) => number != self.target && is_serving_server,
+            Order::Reboot | Order::UpgradeK3s(_) | Order::UpgradeMuster(_) | Order::TakeOver => {
+                is_serving_server
+            }
+        }
+    }
+}
