@@ -71,18 +71,15 @@ fn the_page_holds_what_may_happen_together() {
         }
         names.join(", ")
     };
-    let mut text = String::from("| while | these wait, or are **refused** |\n|---|---|\n");
+    let mut text = String::from("| while | these wait | these are refused |\n|---|---|---|\n");
     for &hazard in Hazard::ALL {
         let cell = |verdict| {
             let (these, others): (Vec<Operation>, _) =
                 Operation::ALL.iter().partition(|one| one.under(hazard) == verdict);
             if others.len() < 5 { format!("all except {}", list(others)) } else { list(these) }
         };
-        let refused =
-            Some(cell(Verdict::Refuse)).filter(|list| !list.is_empty()).map(|list| format!("**{list}**"));
-        let waiting = Some(cell(Verdict::Wait)).filter(|list| !list.is_empty());
-        let both = Vec::from_iter(waiting.into_iter().chain(refused)).join(", ");
-        let _ = writeln!(text, "| {} | {both} |", hazard.describe());
+        let _ =
+            writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
     }
     stands("maintenance.md", "What may happen together", &text);
 }

@@ -38,7 +38,10 @@ pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let mut machine = LocalMachine::at(root, &state_dir);
     let prepared = runtime()?.block_on(host::prepare(&mut machine, &wanted));
     let prepared = match prepared {
-        Err(error) if wanted.unprivileged => bail!("{}. Run it as root: sudo muster apply", chain(&error)),
+        Err(error) if wanted.unprivileged => {
+            super::terminal::screen::error(&format!("{}. Run it as root: sudo muster apply", chain(&error)));
+            return Ok(FAILED);
+        }
         prepared => prepared?,
     };
     ctx.print(&prepared, || host::render_reports(&prepared.reports) + &host::render_table(&prepared.plan))?;

@@ -255,7 +255,7 @@ fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
 /// this point.
 fn with_advice(error: String, is_root: bool) -> String {
     let denied = std::io::Error::from_raw_os_error(libc::EACCES).to_string();
-    if is_root || !error.contains(&denied) || error.contains("as root") {
+    if is_root || !error.contains(&denied) {
         return error;
     }
     format!("{}. Run this command as root", error.replace(&denied, "permission denied").trim_end_matches('.'))

@@ -33,6 +33,12 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     let refusal = find_refusal(status, &[Rule::RecoveryRefused, Rule::RecoveryResetFailed]);
 
     let Some(record) = record.filter(|record| number(record.recovery.as_ref()) > after) else {
+        if record.is_some() && !is_requested {
+            let blocker =
+                Blocker::new(Cause::Cancelled, "the request has expired, and no recovery has begun");
+            return Receipt::new(id, State::Refused(blocker.with_advice("see muster why")));
+        }
+
         return Receipt::from_steps(
             id,
             Step::sequence(&STEPS, 0, ""),

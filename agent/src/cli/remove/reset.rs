@@ -17,6 +17,7 @@ use super::wipe_check::WipeCheck;
 use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
 use crate::config::sources::revision;
 use crate::config::{FoundingMode, Settings};
+use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::Wipe;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
@@ -122,25 +123,32 @@ async fn gives_up(
     init: &dyn Init,
     paths: &Paths,
     mounts: &Mounts,
-    allowed: impl AsyncFn() -> anyhow::Result<()>,
+    allowed: impl AsyncFn() -> anyhow::Result<Admitted>,
 ) -> anyhow::Result<anyhow::Result<Vec<Rename>>> {
     let ran = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
     // The other servers must be able to do without this machine now, not only a moment ago.
-    if let Err(reason) = allowed().await {
-        for service in ran {
-            init.start(service).await?;
+    let admitted = match allowed().await {
+        Ok(admitted) => admitted,
+        Err(reason) => {
+            for service in ran {
+                init.start(service).await?;
+            }
+            return Ok(Err(reason));
         }
-        return Ok(Err(reason));
-    }
+    };
     for service in ran {
         init.disable(service).await?;
     }
+    move_aside(paths, mounts, admitted).map(Ok)
+}
+
+fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted) -> anyhow::Result<Vec<Rename>> {
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
     // A copy of a machine must not be able to take the original's Node.
     fs::remove(&crate::k3s::data::damage::password_copy(paths))?;
     discard::perform(&moves)?;
-    Ok(Ok(moves))
+    Ok(moves)
 }
 
 /// Stops those of these services that are installed, and returns them.

@@ -10,7 +10,7 @@ use anyhow::bail;
 
 use crate::cli::{Invocation, watched};
 use crate::decide::admission::wipe::{Wipe, WipeFacts};
-use crate::decide::admission::{Operation, Verdict};
+use crate::decide::admission::{Admitted, Operation, Verdict};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif;
@@ -64,7 +64,7 @@ impl WipeCheck {
         }
     }
 
-    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<()> {
+    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted> {
         let paths = &self.paths;
         let (disk, config) = (probe::disk(paths), probe::config(paths));
         // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.
@@ -111,7 +111,7 @@ impl WipeCheck {
         self.heard.borrow_mut().extend(&facts.servers);
         let command = if wipe == Wipe::Reset { "reset" } else { "uninstall" };
         match facts.admit(wipe, self.gives_up_cluster) {
-            Ok(()) => Ok(()),
+            Ok(admitted) => Ok(admitted),
             Err(refusal) if Operation::GiveUp.under(refusal.hazard) != Verdict::Allow => bail!(refusal),
             Err(refusal) => bail!(
                 "{refusal}.\nOnly if nobody needs that cluster any more: muster {command} --give-up-cluster"

@@ -21,6 +21,7 @@ use super::remove::{leave, reset};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
+use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::Wipe;
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs::mounts::Mounts;
@@ -101,8 +102,8 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         }
     }
     let name = ctx.status().map_or_else(|_| "NAME".to_owned(), |status| status.node.name);
-    runtime.block_on(plan.stop(&*init))?;
-    if let Err(error) = runtime.block_on(plan.remove(&*init)) {
+    let admitted = runtime.block_on(plan.stop(&*init))?;
+    if let Err(error) = runtime.block_on(plan.remove(&*init, admitted)) {
         bail!("{error:#}. To continue, run this command again");
     }
     println!("Muster is uninstalled.");
@@ -147,8 +148,9 @@ fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::R
 }
 
 impl Uninstall {
-    async fn guard(&self, wipe: Wipe) -> anyhow::Result<()> {
-        if self.owns_k3s { self.check.run(wipe).await } else { Ok(()) }
+    /// `None` if k3s is not Muster's, and stays.
+    async fn guard(&self, wipe: Wipe) -> anyhow::Result<Option<Admitted>> {
+        if self.owns_k3s { self.check.run(wipe).await.map(Some) } else { Ok(None) }
     }
 
     fn describe(&self) {
@@ -196,12 +198,13 @@ impl Uninstall {
     }
 
     /// Stops the services. They run again if the cluster cannot do without this machine now.
-    async fn stop(&self, init: &dyn Init) -> anyhow::Result<()> {
+    async fn stop(&self, init: &dyn Init) -> anyhow::Result<Option<Admitted>> {
         let mut services = reset::stop_installed(init, &["muster"]).await?;
         if self.owns_k3s {
             services.extend(reset::stop_installed(init, &K3S_SERVICES).await?);
         }
-        if let Err(reason) = self.guard(Wipe::Uninstall).await {
+        let admitted = self.guard(Wipe::Uninstall).await;
+        if let Err(reason) = &admitted {
             // Muster starts the right k3s service itself.
             if services.contains(&"muster") {
                 init.start("muster").await?;
@@ -212,12 +215,12 @@ impl Uninstall {
         for service in services {
             init.disable(service).await?;
         }
-        Ok(())
+        admitted
     }
 
-    async fn remove(&self, init: &dyn Init) -> anyhow::Result<()> {
+    async fn remove(&self, init: &dyn Init, wipes_k3s: Option<Admitted>) -> anyhow::Result<()> {
         let paths = &self.paths;
-        if self.owns_k3s {
+        if wipes_k3s.is_some() {
             for left in leftovers::end(&paths.data_dir).await {
                 eprintln!("This is left until the next reboot: {left}");
             }

@@ -45,6 +45,7 @@ pub mod life;
 mod maintenance;
 mod manual;
 mod mixed;
+mod orders;
 mod outside;
 mod packages;
 mod page;
@@ -234,6 +235,7 @@ const FILES: &[&[Scenario]] = &[
     encryption::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,
+    orders::SCENARIOS,
     routine::SCENARIOS,
     unreadable::SCENARIOS,
     hand_over::SCENARIOS,

@@ -32,7 +32,7 @@ described! {
         UpgradeMuster "`upgrade muster`",
         ChangeSettings "revisions",
         RotateKey "`secrets rotate`",
-        LoadKey "loading keys",
+        LoadKey "restarts for a new key",
         RotateToken "`token rotate`",
         AddPasswords "new passwords",
         Heal "healing",
@@ -65,6 +65,10 @@ impl Operation {
     #[rustfmt::skip]
     pub fn under(self, hazard: Hazard) -> Verdict {
         use Verdict::{Allow as A, Refuse as R, Wait as W};
+        #[cfg(test)]
+        if let Some(verdict) = tests::cells::changed_verdict(self, hazard) {
+            return verdict;
+        }
         let row: [Verdict; Hazard::ALL.len()] = match self {
             //                        Watched
             //                        |  Recovery
@@ -184,10 +188,7 @@ pub fn admit(
 }
 
 /// Admits a change that is about to be made.
-pub(crate) fn admit_change(
-    operation: Operation,
-    find: impl Fn(Hazard) -> Known<Why>,
-) -> Result<Admitted, Refusal> {
+fn admit_change(operation: Operation, find: impl Fn(Hazard) -> Known<Why>) -> Result<Admitted, Refusal> {
     admit(operation, Moment::Act, find).map(Admitted)
 }
 

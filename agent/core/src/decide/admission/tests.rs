@@ -1,5 +1,7 @@
 //! The table itself, and the pairs of procedures that would harm each other.
 
+pub(super) mod cells;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -203,7 +205,7 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
     let new = WipeFacts { knows_cluster: false, has_data: false, ..alone() };
     let agent = WipeFacts { has_data: false, voters: Default::default(), ..server_to_wipe() };
     for facts in [server_to_wipe(), new, agent] {
-        assert_eq!(facts.admit(Wipe::Reset, false), Ok(()), "{facts:?}");
+        assert_eq!(facts.admit(Wipe::Reset, false), Ok(Admitted(())), "{facts:?}");
     }
     for (facts, cause) in [
         (alone(), "only copy"),
@@ -217,7 +219,7 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
         ),
     ] {
         assert!(refusal(&facts, Wipe::Reset).contains(cause), "{cause}: {facts:?}");
-        assert_eq!(facts.admit(Wipe::Reset, true), Ok(()), "a person knows that nobody needs it");
+        assert_eq!(facts.admit(Wipe::Reset, true), Ok(Admitted(())), "a person knows that nobody needs it");
     }
 }
 

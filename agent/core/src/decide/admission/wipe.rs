@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
+use super::{Admitted, Hazard, Operation, Refusal, admit_change, found, recovery, watched};
 use crate::decide::heal::quorum::majority;
 use crate::ledger::Data;
 use crate::types::{KeyState, Known, Rule, Why};
@@ -50,10 +50,10 @@ pub struct WipeFacts {
 }
 
 impl WipeFacts {
-    pub fn admit(&self, wipe: Wipe, gives_up_cluster: bool) -> Result<(), Refusal> {
+    pub fn admit(&self, wipe: Wipe, gives_up_cluster: bool) -> Result<Admitted, Refusal> {
         use Hazard::*;
         let operation = if gives_up_cluster { Operation::GiveUp } else { Operation::Wipe };
-        admit(operation, Moment::Act, |hazard| match hazard {
+        admit_change(operation, |hazard| match hazard {
             Watched => watched(self.is_watched.clone()),
             Recovery => self.ledger.as_ref().map_or(Known::Absent, recovery),
             // There is nobody to differ from. The next hazard protects a last server's data.
@@ -134,7 +134,7 @@ impl WipeFacts {
 
 /// The check of `muster discarded --remove`: moved data may be the last copy of a cluster that does not serve.
 /// `serves` is whether the agent reports this machine as Ready, and a server as a voter.
-pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<(), Refusal> {
+pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted, Refusal> {
     use Hazard::*;
     let not_serving = |serves: bool| {
         let why = || {
@@ -146,7 +146,7 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<(), Refusal> 
         };
         found((!serves || !matches!(data, Data::Member { .. })).then(why))
     };
-    admit(Operation::DeleteDiscarded, Moment::Act, |hazard| match hazard {
+    admit_change(Operation::DeleteDiscarded, |hazard| match hazard {
         Recovery => recovery(data),
         NotServing => serves.clone().and_then(not_serving),
         Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart

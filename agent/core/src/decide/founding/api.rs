@@ -18,8 +18,7 @@ use crate::types::{CaHash, Known, Rule, Why};
 /// for at all (docs/development/founding.md, "The bound"). So founding does not wait for the address in that
 /// case. If `founders` is only a number, the full set of voters is unknown, so the address must answer.
 pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option<Why> {
-    let other = |answer: &Known<CaHash>| answer.yes().is_some_and(|ca| !is_provisional(seen, ca));
-    if let Some((address, _)) = seen.api.iter().find(|(_, answer)| other(answer)) {
+    if let Some((address, _)) = seen.api.iter().find(|(_, answer)| is_other_cluster(seen, answer)) {
         let detail = format!("a cluster already answers at {address}");
         let next = "this machine joins when a machine of that cluster answers. It creates no cluster while \
                     that address answers";
@@ -48,7 +47,11 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
 }
 
 pub(super) fn shows_other_cluster(seen: &Observed) -> bool {
-    seen.api.iter().any(|(_, answer)| answer.yes().is_some_and(|ca| !is_provisional(seen, ca)))
+    seen.api.iter().any(|(_, answer)| is_other_cluster(seen, answer))
+}
+
+fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
+    answer.yes().is_some_and(|ca| !is_provisional(seen, ca))
 }
 
 /// Whether this CA belongs to a provisional cluster of this group. A balancer forwards to it as soon as its

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::Settings;
+use crate::decide::change::trial_limits::READY_WITHIN;
 use crate::decide::heal::tests::healer;
 use crate::decide::heal::{Holder, ReleaseSeen};
 use crate::decide::tests::{decide, heal_of, hears, record, rule, server, settings, view};

@@ -1,0 +1,263 @@
+//! Flips each cell of the table between "allow" and "refuse", and checks that a machine or a command then behaves
+//! differently. A cell that nothing reads would promise a protection that does not exist.
+
+use std::cell::Cell;
+
+use super::*;
+use crate::decide::TokenStep;
+use crate::decide::change::passwords::PasswordsSeen;
+use crate::decide::change::revision;
+use crate::decide::heal::{Holder, SPLIT_DELAY};
+use crate::decide::recover::RecoverRequest;
+use crate::decide::tests::{etcd_voter, pause, record};
+use crate::gossip::KeysClaim;
+use crate::k3s::damage::DamagedFile;
+use crate::order::check::removal::SilentNode;
+use crate::types::{KeyStep, MusterRelease, MusterStage, NodeReady};
+
+thread_local! {
+    /// The cells that differ from the table in this test.
+    static CHANGED: Cell<Option<Row>> = const { Cell::new(None) };
+}
+
+/// A row that allows everything but one hazard. Real hazards come together, and would hide each other.
+#[derive(Clone, Copy)]
+struct Row {
+    operation: Operation,
+    refuses: Option<Hazard>,
+}
+
+pub(in crate::decide::admission) fn changed_verdict(operation: Operation, hazard: Hazard) -> Option<Verdict> {
+    let row = CHANGED.get().filter(|row| row.operation == operation)?;
+    Some(if row.refuses == Some(hazard) { Verdict::Refuse } else { Verdict::Allow })
+}
+
+fn watching() -> Option<Adoption> {
+    Some(Adoption { step: AdoptionStep::Watching, sqlite: false, order: 1, failed: None })
+}
+
+/// One of five healthy servers, in its turn, with the work of this operation ahead.
+fn prepare(operation: Operation) -> Observed {
+    const DAY: i64 = 86_400;
+    let mut seen = one_of(5);
+    seen.now += SPLIT_DELAY;
+    let until = Some(seen.now + Duration::from_secs(5));
+    let heal = heal_of(&mut seen);
+    heal.turn = Known::Yes(Holder { id: id(1).as_str().into(), until });
+
+    match operation {
+        Operation::Restart => heal.restart.changed = vec!["tls-san".to_owned()],
+        Operation::RenewSoon => heal.restart.leaf_ends = Known::Yes(3 * DAY),
+        Operation::RenewNow => heal.restart.leaf_ends = Known::Yes(DAY),
+        Operation::UpgradeK3s => {
+            heal.restart.release.runs = Some("v1.36.3+k3s1".to_owned());
+            heal.restart.release.next = Some("v1.37.1+k3s1".to_owned());
+        }
+        Operation::LoadKey => {
+            heal.restart.keys.on_disk = Some(keys("start-a"));
+            heal.since.keys_behind = Some(Duration::ZERO);
+        }
+        Operation::Leave => heal.requests.leave = Some(LeaveRequest::new("workshop")),
+        Operation::LeaveUnattended => heal.requests.leave = Some(LeaveRequest::unattended("spot")),
+        Operation::LeaveAtOnce => {
+            heal.requests.leave = Some(LeaveRequest::new("workshop"));
+            heal.restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        }
+        Operation::Recover => {
+            heal.requests.recover = Some(RecoverRequest {
+                after: 0,
+                survivor: "node1".to_owned(),
+                reason: "a mistake".to_owned(),
+                destroyed: Default::default(),
+                may_return: true,
+                restores: Some("backup".to_owned()),
+                asked_unix: 0,
+            });
+        }
+        Operation::TakeOver => {
+            heal.adoption.obstacle = Known::Absent;
+            record(&mut seen).adoption = watching();
+        }
+        Operation::Rejoin => {
+            seen.k3s.voter = Known::Yes(false);
+            seen.members = Known::Yes((1..=5).map(etcd_voter).collect());
+            seen.k3s.damage.files.push(DamagedFile { path: "/db".into(), fault: "is empty", is_etcd: true });
+        }
+        _ => {}
+    }
+    seen
+}
+
+/// Adds the facts of a hazard. Only commands have those of the last four.
+fn add_hazard(seen: &mut Observed, hazard: Hazard) {
+    let now = seen.now;
+    let born = seen.record.certificate.clone().unwrap();
+    let cluster = born.cluster_id.clone();
+    let watched = AdoptionClaim { order: 1, watched: true, switching: false, obstacle: None, failed: false };
+
+    match hazard {
+        Hazard::Watched => record(seen).adoption = watching(),
+        Hazard::Recovery => {
+            record(seen).data =
+                Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
+        }
+        Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Duration::ZERO)].into(),
+        Hazard::KeysDiffer => {
+            let heal = heal_of(seen);
+            heal.restart.keys =
+                KeysSeen { on_disk: Some(keys("start-a")), count: Some(1), ..KeysSeen::default() };
+            heal.since.keys_differ = Some(Duration::ZERO);
+        }
+        Hazard::ServerWatched => claim_of(seen, 5).adoption = Some(Box::new(watched)),
+        Hazard::AgentWatched => {
+            let ours = settings(&[]);
+            hears(
+                seen,
+                Claim { role: Role::Agent, adoption: Some(Box::new(watched)), ..server(6, &born, &ours) },
+                &ours,
+            );
+        }
+        Hazard::Paused => heal_of(seen).pause = pause(),
+        Hazard::WouldNotStart => {
+            heal_of(seen).restart.settings.unreadable =
+                Known::<()>::unknown("a file", "I/O error").into_result().err();
+        }
+        Hazard::ServerLeaving => {
+            heal_of(seen).nodes =
+                Known::Yes((1..=5).map(|at| NodeSeen { deleting: at == 5, ..node(at) }).collect());
+        }
+        Hazard::Needed => {
+            seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
+            seen.members = seen.k3s.members.clone();
+        }
+        Hazard::SettingsUntried | Hazard::K3sOnTrial => heal_of(seen).restart.settings.tried = Some(now),
+        Hazard::MusterOnTrial => {
+            let release =
+                MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums: Default::default() };
+            claim_of(seen, 5).restart.muster = Some(Box::new(release.at(MusterStage::Trial, "")));
+        }
+        Hazard::KeyChanging => claim_of(seen, 5).restart.keys = Some(KeysClaim { loaded: None }),
+        Hazard::PasswordsChanging => {
+            let stored = Some(["old".to_owned(), "new".to_owned()].into());
+            heal_of(seen).passwords = Some(PasswordsSeen { stored, ..PasswordsSeen::default() });
+        }
+        Hazard::Unwell => {
+            claim_of(seen, 5).restart.unwell = Some(Unwell { cause: "no DNS".into(), lasts: false })
+        }
+        Hazard::Budget => {
+            let heal = heal_of(seen);
+            heal.requests.leave.get_or_insert(LeaveRequest::new("workshop"));
+            heal.held.insert("node1".into(), RebootHeld { cause: "db-0 stays".into(), at: now, earlier: 0 });
+        }
+        Hazard::Unmanaged | Hazard::WouldFound | Hazard::MayRun | Hazard::NotServing => {}
+    }
+}
+
+/// Whether the change begins, by the code that has the last word on it.
+fn begins(operation: Operation, hazard: Hazard) -> bool {
+    use Operation::*;
+    let mut seen = prepare(operation);
+    add_hazard(&mut seen, hazard);
+
+    let role = Role::Server;
+    let performs = |act| admit_act(&seen, &act).is_ok();
+    let heals = |remedy| performs(Act::Heal { remedy, why: Why::new(Rule::Removing, "", "") });
+    let next_ledger =
+        || decide(&seen, &settings(&[])).commit.map_or_else(|| (*seen.record).clone(), |next| *next);
+
+    match operation {
+        Restart | RenewSoon | RenewNow | UpgradeK3s | LoadKey => {
+            performs(Act::Restart { role, next: operation == UpgradeK3s })
+        }
+        Reboot => performs(Act::Reboot { role }),
+        UpgradeMuster => performs(Act::TryMuster),
+        RotateKey => performs(Act::ChangeKeys { step: KeyStep::Prepare }),
+        AddPasswords => performs(Act::ChangeToken { step: TokenStep::AddPassword }),
+        Drill => performs(Act::StopForDrill { costs_quorum: false }),
+        Heal => heals(Remedy::Promote { name: "node6".into() }),
+        Repair => heals(Remedy::Settle { name: "node6".into() }),
+        Leave | LeaveAtOnce | LeaveUnattended => {
+            heals(Remedy::Demote { name: "node1".into(), uid: String::new(), stuck: false })
+        }
+        ChangeSettings => revision::refusal(&seen).is_none(),
+        RotateToken => !refused_requests(&seen).contains_key(operation.name()),
+        Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),
+        Recover => next_ledger().recovery.is_some(),
+        TakeOver if hazard == Hazard::Unmanaged => {
+            TakeOverFacts { has_upgrade_plans: true, ..Default::default() }.admit().is_ok()
+        }
+        TakeOver => next_ledger().adopting() == Some(AdoptionStep::Switching(Switch::Service)),
+        Undo => {
+            let mut ledger = (*seen.record).clone();
+            let step = if hazard == Hazard::K3sOnTrial {
+                AdoptionStep::Trying(Switch::Service)
+            } else {
+                AdoptionStep::Done
+            };
+            ledger.adoption = watching().map(|adoption| Adoption { step, ..adoption });
+            admit_undo(&ledger, &Known::Yes(OldFiles::OfOtherRole)).is_ok()
+        }
+        Remove => {
+            let node = SilentNode {
+                name: "node6",
+                ready: &Known::Yes(NodeReady::Ready),
+                is_voter: false,
+                holds_volumes: false,
+            };
+            node.admit_deletion(&seen.record).is_ok()
+        }
+        Operation::Wipe | GiveUp => {
+            endangered_server(&seen).admit(wipe::Wipe::Reset, operation == GiveUp).is_ok()
+        }
+        DeleteDiscarded => admit_deletion(&seen.record.data, &Known::Yes(false)).is_ok(),
+    }
+}
+
+/// The facts of every hazard that `muster reset` looks for.
+fn endangered_server(seen: &Observed) -> WipeFacts {
+    WipeFacts {
+        is_watched: Known::Yes(()),
+        ledger: Some(seen.record.data.clone()),
+        keys: Known::Yes(keys("start-a")),
+        their_keys: Known::Yes(vec![keys("start-b")]),
+        voting: addresses(1),
+        founds_alone: Some(String::new()),
+        ..server_to_wipe()
+    }
+}
+
+/// Whether the operation never meets the hazard, so that its cell must say "allow".
+fn is_impossible(operation: Operation, hazard: Hazard) -> bool {
+    use Hazard::*;
+    matches!(hazard, Unmanaged | WouldFound | MayRun | NotServing)
+        || (operation, hazard) == (Operation::LeaveUnattended, Budget)
+}
+
+#[test]
+fn flipping_any_cell_changes_what_happens() {
+    let mut dead = Vec::new();
+    for &operation in Operation::ALL {
+        for &hazard in Hazard::ALL {
+            let [if_allowed, if_refused] = [None, Some(hazard)].map(|refuses| {
+                CHANGED.set(Some(Row { operation, refuses }));
+                begins(operation, hazard)
+            });
+            CHANGED.set(None);
+
+            let allows = operation.under(hazard) == Verdict::Allow;
+            let is_sound = match (if_allowed, if_refused) {
+                (true, false) => allows || !begins(operation, hazard),
+                (true, true) => allows && is_impossible(operation, hazard),
+                // A machine that is watched or recovers follows other rules, and never gets to this change.
+                (false, false) => matches!(hazard, Hazard::Watched | Hazard::Recovery),
+                (false, true) => false,
+            };
+            if !is_sound {
+                dead.push(format!(
+                    "{operation:?} under {hazard:?}: begins {if_allowed} if allowed, {if_refused} if refused"
+                ));
+            }
+        }
+    }
+    assert!(dead.is_empty(), "{}", dead.join("\n"));
+}

@@ -1,0 +1,108 @@
+//! Orders and their receipts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
+
+use super::Scenario;
+use super::context::Context;
+use super::heal::{role, voters};
+use crate::host::Host;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "orders-power-off",
+        "a server powers off while the quorum needs it: it keeps trying, and leaves when another server is back",
+        power_off,
+    ),
+    Scenario::new(
+        "orders-receipts",
+        "leave, reboot and remove print a receipt that names the blocker or the result",
+        receipts,
+    )
+    .long(),
+];
+
+/// Longer than a command with a person at the keyboard puts up with a refusal.
+const REFUSED_FOR: Duration = Duration::from_secs(18);
+
+fn power_off(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let servers = Vec::from_iter(lab.hosts.iter().filter(|host| role(host) == "server").cloned());
+    let [staying, absent, leaving] = &servers[..] else { bail!("the cluster has {} servers", servers.len()) };
+
+    leaving.shell("systemctl enable --now muster-leave.service")?;
+    staying.shell("muster pause --for 1h")?;
+    absent.power_cut()?;
+    ctx.until("the absent server is missed", 60, || {
+        Ok((read_peer(leaving, absent)?["live"] == false).then_some(()))
+    })?;
+
+    leaving.shell("systemctl poweroff")?;
+    let began = Instant::now();
+    ctx.until("the server keeps trying", 60, || {
+        ensure!(leaving.running().is_some(), "{} went down as a voter", leaving.name);
+        let waits = read_peer(staying, leaving)?["receipts"][0]["state"] == "waiting";
+        Ok((waits && began.elapsed() >= REFUSED_FOR).then_some(()))
+    })?;
+    ctx.fact("receipt", read_peer(staying, leaving)?["receipts"][0].to_string());
+
+    absent.start()?;
+    ctx.until("the absent server is back", 90, || {
+        Ok((read_peer(staying, absent)?["live"] == true).then_some(()))
+    })?;
+    staying.shell("muster resume")?;
+    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
+    voters(ctx, std::slice::from_ref(staying), &is_replaced, "a spare votes in its place", 180)?;
+    ctx.until("it is off", 120, || Ok(leaving.running().is_none().then_some(())))?;
+    staying.shell("kubectl create configmap after-the-shutdown").map(drop)
+}
+
+/// The entry of `peer` in the status of `host`.
+fn read_peer(host: &Host, peer: &Host) -> Result<Value> {
+    let status: Value = serde_json::from_str(&host.shell("cat /run/muster/status.json")?)?;
+    let mut peers = status["peers"].as_array().into_iter().flatten();
+    peers.find(|entry| entry["name"] == *peer.name).cloned().context("the status lacks the peer")
+}
+
+/// Runs a command that must print one receipt and nothing else, and succeed only if that is done.
+fn give_order(ctx: &mut Context, host: &Host, command: &str) -> Result<Value> {
+    let output =
+        host.inside(&["sh", "-c", &format!("muster --output json {command} --yes")], ctx.limit(180))?;
+    let said = format!("{}{}", output.stderr, output.stdout);
+    let receipt: Value =
+        serde_json::from_str(&output.stdout).with_context(|| format!("{command}: {said}"))?;
+
+    ensure!(output.success() == (receipt["state"] == "done"), "{command}: {said}");
+    ctx.fact(command, said);
+    Ok(receipt)
+}
+
+fn receipts(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).agents(1).up()?;
+    let find = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context("a role is missing");
+    let server = find("server")?;
+    let agent = find("agent")?;
+
+    let removal = give_order(ctx, server, &format!("remove {}", agent.name))?;
+    ensure!(removal["state"] == "done", "{removal}");
+    ensure!(!server.shell("kubectl get nodes -o name")?.contains(&agent.name), "the Node is still there");
+
+    let last = give_order(ctx, server, "leave --wait")?;
+    ensure!(last["state"] == "waiting" && last["blocker"]["hazard"] == "needed", "{last}");
+    server.shell("muster leave --cancel")?;
+    agent.shell("muster leave --cancel")?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+
+    server.shell("muster pause --for 1h")?;
+    let paused =
+        server.shell(&format!("timeout 8 muster reboot {} --yes --wait 2>&1 || true", agent.name))?;
+    ensure!(paused.contains("paused: muster pause ran on"), "{paused}");
+    ctx.fact("reboot in a pause", paused);
+    server.shell("muster reboot --cancel && muster resume")?;
+
+    let left = give_order(ctx, agent, "leave --wait --reason workshop")?;
+    ensure!(left["state"] == "done" && agent.shell("systemctl is-active k3s-agent").is_err(), "{left}");
+    Ok(())
+}
