@@ -25,7 +25,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::StopForDrill { .. } => vec![Operation::Drill],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
-        Act::RemoveNode { .. } | Act::Repair { .. } => vec![Operation::Repair],
+        Act::RemoveNode { .. } | Act::Repair { .. } | Act::FreeSpace { .. } => vec![Operation::Repair],
 
         // These continue a change that is already on disk. Stopping halfway would do more harm.
         Act::ChangeToken { .. }
@@ -56,6 +56,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::Start { .. }
         | Act::Enable { .. }
         | Act::Mark
+        | Act::RecordInstance { .. }
         | Act::Backup { .. } => Vec::new(),
     }
 }
@@ -63,15 +64,19 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
 fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
     let is_leaving = seen.heal.requests.leave.is_some();
     match remedy {
-        Remedy::DrainSelf { .. } => leave_operation(seen),
+        // A server whose machine ends moves its pods while it waits. Its member stays.
+        Remedy::DrainSelf { .. } if seen.record.is_member_server() => Operation::Repair,
+        Remedy::DrainSelf { .. } | Remedy::Resign { .. } => leave_operation(seen),
         Remedy::Demote { name, .. } if is_leaving && *name == seen.node.name => leave_operation(seen),
         Remedy::Remove { .. }
         | Remedy::RemoveMember { .. }
         | Remedy::Demote { .. }
         | Remedy::Promote { .. }
+        | Remedy::Appoint { .. }
         | Remedy::Reboot { .. } => Operation::Heal,
         // These change no member, and stop no machine.
         Remedy::Free { .. }
+        | Remedy::Forget { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Settle { .. }
