@@ -15,7 +15,8 @@ pub use roster::build_roster;
 
 use super::observed::Observed;
 use crate::backup::Roster;
-use crate::config::{CloudSettings, Settings};
+use crate::config::Settings;
+use crate::config::discovery::CloudSettings;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::types::{Datastore, Fate, Instance};
 
