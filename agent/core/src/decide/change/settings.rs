@@ -12,7 +12,7 @@ use crate::decide::release::halted;
 use crate::decide::rules::{Case, RuleResult};
 use crate::gossip::{Role, Unwell};
 use crate::ledger::Data;
-use crate::types::{Rule, Unread, Why};
+use crate::types::{Rule, Unread, Why, brief};
 
 /// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
 pub(super) const PROVEN_AFTER: Duration = Duration::from_secs(60);
