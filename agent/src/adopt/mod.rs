@@ -23,6 +23,7 @@ use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::snapshots::Snapshot;
 use crate::k3s::step::{Release, upgrade_path};
 use crate::k3s::{K3sRole, Paths};
+use crate::revisions::local_files::list_implicit;
 use crate::types::{Known, url_host};
 use flags::K3sFlags;
 
@@ -132,7 +133,7 @@ fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
 }
 
 /// What the servers rely on, and a machine that becomes a server later would lack.
-pub fn only_on_servers(found: &Found) -> Vec<String> {
+pub fn only_on_servers(found: &Found, paths: &Paths) -> Vec<String> {
     let flags = found.machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
     // k3s makes the files in the directories of its data, and writes its logs. Guides put policies next to those.
@@ -143,9 +144,7 @@ pub fn only_on_servers(found: &Found) -> Vec<String> {
     files.retain(|path| {
         fs::known_metadata(path).assume_absent("it only gives a warning").is_some_and(|about| about.is_file())
     });
-    let manifests = found.data_dir.join("server/manifests");
-    let names = fs::known_names(&manifests).assume_absent("it only gives a warning").unwrap_or_default();
-    files.extend(names.iter().filter(|name| name.ends_with(".skip")).map(|name| manifests.join(name)));
+    files.extend(list_implicit(paths).into_iter().map(|file| file.path));
     files.iter().map(|path| path.display().to_string()).collect()
 }
 
@@ -199,7 +198,8 @@ mod tests {
             "server --kube-apiserver-arg audit-policy-file={} --etcd-snapshot-dir /",
             policy.display()
         );
-        let named = only_on_servers(&found(&words, "", root.path().join("k3s")));
+        let paths = Paths { data_dir: root.path().join("k3s"), ..Paths::under(root.path()) };
+        let named = only_on_servers(&found(&words, "", paths.data_dir.clone()), &paths);
         assert_eq!(named, [policy, skip].map(|path| path.display().to_string()));
     }
 }

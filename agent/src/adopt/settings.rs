@@ -11,6 +11,7 @@ use super::flags::K3sFlags;
 use super::{Found, Machine};
 use crate::config::{K3sSettings, is_for_agents};
 use crate::edge::fs::state::StateFile;
+use crate::edge::net::link::{LinkKind, kind_of};
 use crate::k3s::K3sRole;
 
 /// The drop-in with the translated settings.
@@ -61,7 +62,9 @@ pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
 fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
     let all: Vec<&K3sFlags> = machines.filter_map(|one| one.flags.as_ref()).collect();
     let is_personal = |name: &str, value: &str| {
-        name.starts_with("node-") || name == "flannel-iface" || value.contains("provider-id")
+        // Pods on a new machine reach the others only through the same VPN.
+        let is_own_card = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
+        name.starts_with("node-") || is_own_card || value.contains("provider-id")
     };
     Some((*all.first()?).clone().only(|name, value| match all.len() {
         1 => !is_personal(name, value),

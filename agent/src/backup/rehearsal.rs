@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use crate::config::revisions::Revision;
 use crate::config::{Settings, plain_key, texts};
 use crate::k3s::Paths;
-use crate::k3s::config::cluster_files::DROP_INS;
 use crate::k3s::config::config_file::read_mapping;
+use crate::k3s::config::file_kinds::DROP_INS;
 use crate::k3s::config::own;
 
 const API: &str = "kube-apiserver-arg";

@@ -277,7 +277,7 @@ pub(super) fn describe(about: &About, manifest: &Manifest) {
     let made = format!("Backup {id} of cluster {cluster}: made {} ago by {by}", age(about.taken_unix));
     if manifest.has_cluster() {
         let objects: u64 = manifest.objects.values().sum();
-        paragraph!("{made}, k3s {k3s}, revision {revision}, {objects} objects.");
+        paragraph!("{made}, k3s {k3s}, etcd revision {revision}, {objects} objects.");
     } else {
         let files = manifest.files.len();
         paragraph!("{made}. It holds {files} files of configuration; the cluster is in a database.");

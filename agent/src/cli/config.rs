@@ -16,11 +16,16 @@ use crate::k3s::config::{held, unreadable};
 use crate::k3s::secrets::encryption;
 use crate::k3s::{K3sRole, Paths, release};
 use crate::ledger::Data;
+use crate::revisions::check::check_floating_address;
 use crate::types::{Known, Why, url_host};
 
 pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
+    let mut overridden = Vec::new();
     let (shown, problems) = match load(std::path::Path::new("/"), &Env::of_command(), &ctx.flags) {
-        Ok(loaded) => (loaded.shown, None),
+        Ok(loaded) => {
+            overridden = loaded.overridden;
+            (loaded.shown, None)
+        }
         // Show what could be merged anyway, because it helps to fix the rest.
         Err(errors) => (errors.shown.clone(), Some(errors.to_string())),
     };
@@ -37,6 +42,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
             table(&set),
             defaults.len()
         );
+        overridden.iter().for_each(|line| paragraph!("{}.", line.text));
     }
     let Some(problems) = problems else { return Ok(DONE) };
     eprintln!("muster: {problems}");
@@ -64,6 +70,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             );
             remarks.extend(loaded.notes);
             remarks.extend(loaded.dropped);
+            remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
             let open = loaded.unprotected.iter();
             remarks.extend(open.map(|(what, command)| format!("{what}. Run: {command}")));
             remarks.extend(undated(&settings));
@@ -82,6 +89,8 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let unreadable: Vec<Why> = here.iter().flat_map(|here| unreadable::reasons(&Paths::of(here))).collect();
     // Another user may not read the files, and that is no fault of theirs.
     let unreadable = if super::context::is_root() { unreadable } else { Vec::new() };
+    let conflicts = here.iter().filter_map(|here| check_floating_address(here, &Paths::of(here), None).err());
+    let conflicts: Vec<String> = conflicts.map(|cause| cause.to_string()).collect();
     let unsettled = here.as_ref().and_then(unsettled);
     if unsettled.is_none() {
         remarks.extend(here.iter().flat_map(without_effect));
@@ -93,6 +102,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     host.extend(unreadable);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
+    let problems = [problems, conflicts].concat();
     let well = problems.is_empty() && host.is_empty();
     if ctx.json {
         let all: Vec<&String> = problems.iter().chain(&host).collect();

@@ -80,7 +80,8 @@ fn write(stream: &mut impl Write, text: Arguments<'_>, end: &str) -> io::Result<
 pub(super) fn without_escapes(text: &str) -> String {
     let is_escape =
         |at: usize, c: char| c.is_control() && c != '\n' && c != '\t' && !text[at..].starts_with("\r\n");
-    text.char_indices().map(|(at, c)| if is_escape(at, c) { ' ' } else { c }).collect()
+    let reorders_text = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.char_indices().map(|(at, c)| if is_escape(at, c) || reorders_text(c) { ' ' } else { c }).collect()
 }
 
 fn note(written: io::Result<()>) {
@@ -98,5 +99,6 @@ mod tests {
         let mut printed = Vec::new();
         write(&mut printed, format_args!("a\u{1b}[2J\u{9b}b\rä\tc\r\n"), "\n").unwrap();
         assert_eq!(printed, "a [2J b ä\tc\r\n\n".as_bytes());
+        assert_eq!(without_escapes("a\u{202e}b"), "a b");
     }
 }

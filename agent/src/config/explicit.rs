@@ -34,6 +34,10 @@ pub(crate) fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<Ex
 }
 
 impl ExplicitSetting {
+    pub(crate) fn is_of_cluster(&self) -> bool {
+        Key::named(self.key).is_some_and(|key| key.scope() == Scope::Cluster)
+    }
+
     pub(crate) fn is_of_one_machine(&self) -> bool {
         Key::named(self.key).is_some_and(|key| key.scope() == Scope::Machine)
     }

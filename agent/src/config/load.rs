@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use super::check::{self, Secrets};
 use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
-use super::problem::{ConfigError, ConfigErrors, shortened};
+use super::overridden::find_overridden;
+use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
 use super::sources::fingerprint::SourceStamps;
@@ -61,6 +62,10 @@ pub struct Loaded {
     pub fingerprint: SourceStamps,
     /// Probable mistakes, one line each. The agent accepts them.
     pub notes: Vec<String>,
+    /// The probable mistakes that concern the value of a key.
+    pub doubted: Vec<Remark>,
+    /// Lines that a later source overrides. That may be meant, so it is no finding.
+    pub overridden: Vec<Remark>,
     /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
     /// values.
     pub kept: Option<Fault>,
@@ -176,13 +181,15 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
         }
     }
     rows.extend(shown(&with_name));
-    notes.extend(check::remarks::all(&merged));
+    let mut remarks: Vec<Remark> = check::remarks::all(&merged).collect();
+    notes.extend(remarks.iter().map(|remark| remark.text.clone()));
     let (checked, doubted) = check::settings(&merged, secrets);
     doubts.extend(doubted);
     let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));
     token_problems.extend(refused);
     let unprotected: Vec<_> = taken.iter().filter_map(ConfigError::unprotected).collect();
     notes.extend(taken.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
+    remarks.extend(taken.iter().filter_map(Remark::of_doubt));
     match (checked, source) {
         (Ok(mut settings), Some(token_source)) if token_problems.is_empty() => {
             let permanent = (past == Past::Ran).then(|| permanent(&places, &settings)).flatten();
@@ -199,6 +206,8 @@ pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigError
                 token_source,
                 fingerprint,
                 notes,
+                doubted: remarks,
+                overridden: find_overridden(&merged),
                 kept,
                 unprotected,
                 inherited,

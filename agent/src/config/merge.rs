@@ -54,12 +54,16 @@ pub(super) struct Set {
 }
 
 #[derive(Clone, PartialEq)]
-pub(crate) struct Merged(BTreeMap<Key, Set>);
+pub(crate) struct Merged {
+    values: BTreeMap<Key, Set>,
+    /// The values that later sources have replaced, the first source first.
+    replaced: BTreeMap<Key, Vec<Set>>,
+}
 
 impl Default for Merged {
     fn default() -> Self {
         let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
-        Self(Key::ALL.iter().filter_map(set).collect())
+        Self { values: Key::ALL.iter().filter_map(set).collect(), replaced: BTreeMap::new() }
     }
 }
 
@@ -115,22 +119,28 @@ impl Merged {
             }
             value => value,
         };
-        self.0.insert(key, Set { value, origin });
+        let earlier = self.values.insert(key, Set { value, origin });
+        self.replaced.entry(key).or_default().extend(earlier);
+    }
+
+    /// Every value that a key was given. The last one counts.
+    pub(super) fn list_layers(&self, key: Key) -> Vec<&Set> {
+        self.replaced.get(&key).into_iter().flatten().chain(self.get(key)).collect()
     }
 
     pub(super) fn get(&self, key: Key) -> Option<&Set> {
-        self.0.get(&key)
+        self.values.get(&key)
     }
 
     pub(super) fn text(&self, key: Key) -> Option<&str> {
-        match self.0.get(&key) {
+        match self.values.get(&key) {
             Some(Set { value: Value::Text(text), .. }) => Some(text),
             _ => None,
         }
     }
 
     pub(super) fn whole(&self, key: Key) -> Option<u64> {
-        match self.0.get(&key) {
+        match self.values.get(&key) {
             Some(Set { value: Value::Whole(number), .. }) => Some(*number),
             _ => None,
         }
@@ -138,7 +148,7 @@ impl Merged {
 
     /// A list, empty if unset.
     pub(super) fn list(&self, key: Key) -> &[String] {
-        match self.0.get(&key) {
+        match self.values.get(&key) {
             Some(Set { value: Value::List(items), .. }) => items,
             _ => &[],
         }
@@ -146,14 +156,14 @@ impl Merged {
 
     /// A table, empty if unset.
     pub(super) fn table(&self, key: Key) -> BTreeMap<String, serde_json::Value> {
-        match self.0.get(&key) {
+        match self.values.get(&key) {
             Some(Set { value: Value::Table(table), .. }) => table.clone(),
             _ => BTreeMap::new(),
         }
     }
 
     pub(super) fn origin(&self, key: Key) -> SetBy {
-        self.0.get(&key).map_or(SetBy::Default, |set| set.origin.clone())
+        self.values.get(&key).map_or(SetBy::Default, |set| set.origin.clone())
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) mod fuzz;
 mod keys;
 mod load;
 mod merge;
+mod overridden;
 mod problem;
 mod show;
 pub(crate) mod sources;
@@ -65,7 +66,7 @@ pub(crate) use keys::group_keys::{Unsettled, is_for_group, is_permanent, network
 pub use load::{Loaded, TokenSource, load, load_making_token, load_without_token};
 pub use merge::SetBy;
 pub use next_token::{NextToken, Stage};
-pub use problem::{ConfigError, ConfigErrors};
+pub use problem::{ConfigError, ConfigErrors, Remark};
 pub use settings::*;
 pub(crate) use show::key_of;
 pub use show::{ShownSetting, table};

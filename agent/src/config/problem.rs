@@ -12,6 +12,22 @@ use crate::decide::Standstill;
 use crate::identity::token::TokenError;
 use crate::types::{Why, chain};
 
+/// A message about one setting.
+#[derive(Debug, Clone)]
+pub struct Remark {
+    /// The full name of a key, or of one flag in a table.
+    pub key: String,
+    pub text: String,
+}
+
+impl Remark {
+    /// `None` for a doubt about a file.
+    pub(super) fn of_doubt(doubt: &ConfigError) -> Option<Self> {
+        let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = doubt else { return None };
+        Some(Self { key: key.clone(), text: doubt.to_string() })
+    }
+}
+
 /// One error in the configuration. Nothing was changed; a person must correct the source that is named.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {

@@ -113,7 +113,8 @@ impl Real {
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
-        seen.address_shared_with = same_address(&self.duplicates.hashes, self.node.address, peers);
+        seen.address_shared_with =
+            same_address(&self.duplicates.hashes, &self.node.name, self.node.address, peers);
         self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {

@@ -27,7 +27,7 @@ use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
 use crate::adopt::settings::ADDRESSES;
-use crate::config::{Seed, Settings, ShownSetting, SweepNetwork};
+use crate::config::{FoundingMode, Seed, Settings, ShownSetting, SweepNetwork};
 use crate::decide::standstill::unfit_name;
 use crate::decide::{Memory, Standstill, gossips_at_start};
 use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
@@ -181,6 +181,8 @@ fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, Addre
         interface: settings.interface.as_deref(),
         kept: &kept,
         founders: &founders,
+        is_invited: settings.founding == FoundingMode::Never
+            && settings.seeds.iter().any(|seed| matches!(seed, Seed::Address(_))),
         for_k3s: &for_k3s,
         v6_first: settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':')),
         both: settings.k3s.cluster_cidr.contains(','),

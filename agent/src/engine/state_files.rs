@@ -15,6 +15,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &permanent::FILE,
     &super::k3s::revisions::APPLIED,
     &crate::k3s::config::cluster_files::REPLACED,
+    &crate::k3s::config::cluster_files::PLACED,
     &last_good::GOOD,
     &last_good::FAILED,
     &started::FILE,

@@ -10,7 +10,7 @@ use super::status::StatusRevision;
 use super::{Status, StatusEvent, StatusPeer, counted, listed, wrap};
 use crate::edge::clock;
 use crate::gossip::Role;
-use crate::types::{Phase, Rule, brief};
+use crate::types::{Phase, Recovery, Rule, brief, recovery};
 
 /// How many events the status has.
 pub const SHOWN: usize = 6;
@@ -59,7 +59,10 @@ type Change = (&'static str, String);
 impl Machine {
     fn changes(&mut self, now: &StatusPeer, status: &Status) -> Vec<Change> {
         let mut found = Vec::new();
-        if now.has_left() {
+        // A machine that shuts down may be off before it can report that it has left.
+        let went_while_leaving =
+            !now.live && now.why == Rule::Leaving && !status.k3s.voters.contains_key(&now.name);
+        if now.has_left() || went_while_leaving {
             found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
         } else if !now.live {
             let lasts =
@@ -91,6 +94,7 @@ impl Machine {
                     Some(("role-changed", format!("became {role}")))
                 }
                 _ if self.silent => Some(("back", format!("came back as {role}"))),
+                Some(_) if self.joins => Some(("rejoined", format!("rejoined as {role}"))),
                 _ => None,
             });
             for (program, before, runs) in
@@ -118,6 +122,8 @@ pub struct History {
     pause: Option<Option<u64>>,
     /// The last change of the settings. `None` before the first status.
     revision: Option<Option<StatusRevision>>,
+    /// The number of the last recovery. `None` until this machine is a member.
+    recoveries: Option<u64>,
     lacks_quorum: bool,
     debt_ends: Duration,
 }
@@ -195,18 +201,24 @@ impl History {
             }
         }
         if self.revision.replace(status.revision.clone()).is_some_and(|before| before != status.revision)
-            && let Some(StatusRevision { number, by, changes, undone }) = &status.revision
+            && let Some(revision) = &status.revision
         {
-            let changes = listed(&Vec::from_iter(changes.iter().map(String::as_str)));
-            match undone {
-                false => note(
-                    "cluster",
-                    "revision-began",
-                    format!("revision {number} from {by} changed {changes}"),
-                ),
-                true => note("cluster", "revision-undone", format!("revision {number} was undone")),
-            }
+            let goes_back = revision.undone || revision.restores.is_some();
+            note(
+                "cluster",
+                if goes_back { "revision-undone" } else { "revision-began" },
+                describe_revision(revision),
+            );
         }
+        // A machine that joins later learns of an old recovery.
+        let recoveries = status.own().runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
+        if let Some(recovery) = &status.recovery
+            && self.recoveries.is_some_and(|known| known < recovery.number)
+        {
+            note("cluster", "recovered", describe_recovery(recovery));
+            self.recoveries = Some(recovery.number);
+        }
+        self.recoveries = recoveries.or(self.recoveries);
         if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
             self.lacks_quorum = true;
             note("cluster", "quorum-lost", format!("{} found no quorum", status.node.name));
@@ -256,6 +268,30 @@ impl History {
     }
 }
 
+fn describe_revision(revision: &StatusRevision) -> String {
+    let StatusRevision { number, by, changes, undone, restores } = revision;
+    let names: Vec<&str> = changes.iter().map(String::as_str).collect();
+    // Workers do not get the names, and Muster 0.3.0 lists none.
+    let changes = if names.is_empty() { "the settings".to_owned() } else { listed(&names) };
+
+    if *undone {
+        format!("revision {number} was undone")
+    } else if restores.is_some() {
+        format!("revision {number} from {by} undid the last change of {changes}")
+    } else {
+        format!("revision {number} from {by} changed {changes}")
+    }
+}
+
+fn describe_recovery(recovery: &Recovery) -> String {
+    let name = &recovery.name;
+    match &recovery.restores {
+        Some(backup) => format!("{name} began to restore the cluster from backup {backup}"),
+        None if recovery.keeps => format!("muster recover on {name} kept the running cluster"),
+        None => format!("{name} began to recover the cluster from its own data"),
+    }
+}
+
 /// The identity that was heard last under each name.
 fn by_name(status: &Status) -> BTreeMap<&str, &StatusPeer> {
     let mut newest: BTreeMap<&str, &StatusPeer> = BTreeMap::new();
@@ -298,8 +334,9 @@ mod tests {
 
     #[test]
     fn a_change_of_the_settings_is_an_event_without_its_values() {
-        let (lines, by) = (vec!["healing.grace-s: 300 -> 600".to_owned()], "node2".to_owned());
-        let change = crate::config::revisions::Change { number: 3, by, at_unix: 0, lines, undone: None };
+        let names = vec!["healing.grace-s".to_owned()];
+        let change =
+            crate::config::revisions::Change { number: 3, by: "node2".into(), names, ..Default::default() };
         let mut watcher = Watcher::of(cluster());
         let began = watcher.after(|status| status.revision = Some(StatusRevision::of(&change)));
         assert_eq!(began, ["revision 3 from node2 changed healing.grace-s"]);
@@ -308,6 +345,41 @@ mod tests {
             restarted.after(|status| status.revision.as_mut().unwrap().undone = true),
             ["revision 3 was undone"]
         );
+
+        let undo = StatusRevision { number: 4, restores: Some(1), ..StatusRevision::of(&change) };
+        assert_eq!(
+            restarted.after(|status| status.revision = Some(undo)),
+            ["revision 4 from node2 undid the last change of healing.grace-s"]
+        );
+    }
+
+    #[test]
+    fn a_restore_and_the_return_of_a_server_are_events() {
+        let known = crate::founding::testing::certificate(1);
+        let recovery = serde_json::json!({
+            "number": 1, "cluster": known.cluster_id, "survivor": known.founder, "name": "node1", "reason": "", "restores": "b7",
+        });
+        let mut watcher = Watcher::of(cluster());
+
+        let restored = watcher.after(|status| status.recovery = serde_json::from_value(recovery).unwrap());
+        assert_eq!(restored, ["node1 began to restore the cluster from backup b7"]);
+
+        watcher.after(|status| status.peers[0].phase = Phase::Joining);
+        assert_eq!(
+            watcher.after(|status| status.peers[0].phase = Phase::Serving),
+            ["node2 rejoined as a server"]
+        );
+        Watcher::of(watcher.1);
+    }
+
+    #[test]
+    fn a_server_that_powers_off_while_leaving_has_left_once_its_vote_is_gone() {
+        let mut watcher = Watcher::of(cluster());
+        watcher.after(|status| status.peers[0].why = Rule::Leaving.to_string());
+        assert!(watcher.after(silence(0, 5)).is_empty());
+
+        let events = watcher.after(|status| _ = status.k3s.voters.remove("node2"));
+        assert_eq!(events, ["node2 was removed from the servers", "node2 left the cluster"]);
     }
 
     #[test]

@@ -8,8 +8,8 @@
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::path::PathBuf;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -18,35 +18,34 @@ use hyper::{Request, Response};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::signature::Ed25519KeyPair;
-use tokio::task::JoinSet;
 
+use crate::config::Settings;
 use crate::config::revisions::Revisions;
 use crate::config::sources::revision::{FILE, is_for_workers};
-use crate::config::{Env, Flags, Settings, load};
 use crate::edge::http::serve::Body;
 use crate::edge::http::{Http, HttpRequest};
 use crate::edge::{clock, fs};
 use crate::gossip::{Signer, signed};
 use crate::identity::keys::SealingKey;
-use crate::k3s::config::cluster_files::agents_need;
-use crate::ledger;
+use crate::k3s::config::file_kinds::agents_need;
 use crate::types::{NodeId, lock};
 
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How many machines are asked for the replacement of a damaged copy.
-const MOST_ASKED: usize = 7;
-/// The most that one revision may hold, as JSON. A copy has three of them and the history, in hexadecimal.
+/// The most that one revision may hold, as JSON. A copy has at most four times that, and is sent in hexadecimal.
 pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 fn for_workers(revisions: &Revisions) -> Revisions {
-    let mut copy = Revisions { earlier: None, is_partial: true, ..revisions.clone() };
+    let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
         let all: Vec<String> = revision.values.keys().cloned().collect();
         revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
         revision.files.retain(|name, _| agents_need(name));
     }
-    copy.history.iter_mut().for_each(|change| change.lines.clear());
+    for change in &mut copy.history {
+        change.lines.clear();
+        change.names.clear();
+    }
     copy
 }
 
@@ -130,27 +129,6 @@ impl Exchange {
     }
 }
 
-/// Replaces a damaged copy with the newest one that the machines in the ledger have. The agent does not start
-/// without it: this machine's own settings would restart k3s, and might want fewer servers.
-pub(crate) async fn replace_damaged(env: &Env, flags: &Flags) -> anyhow::Result<()> {
-    let settings = load(Path::new("/"), &env.clone().without_cluster(), flags)?.settings;
-    if !FILE.read(&settings.state_dir).is_unknown() {
-        return Ok(());
-    }
-    let record = ledger::peek(&settings.state_dir)?.unwrap_or_default();
-    let mut peers: Vec<_> = record.peers.values().collect();
-    peers.sort_by_key(|peer| !peer.voter);
-    let (client, mut asked) = (Arc::new((Exchange::new(&settings), Http::new())), JoinSet::new());
-    for from in peers.into_iter().take(MOST_ASKED).map(|peer| peer.address) {
-        let client = Arc::clone(&client);
-        asked.spawn(async move { client.0.fetch(&client.1, from).await });
-    }
-    let is_ours = |copy: &Revisions| record.certificate.as_ref().is_some_and(|ours| ours.ca_hash == copy.ca);
-    let copies = asked.join_all().await.into_iter().flatten().filter(is_ours);
-    let newest = copies.max_by_key(|copy| copy.stamp.clone()).context("no other machine has a copy")?;
-    Ok(FILE.replace(&settings.state_dir, &newest)?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,7 +147,12 @@ mod tests {
         let values = "k3s.server-config.etcd-s3-secret-key k3s.server-config.embedded-registry k3s.agent-config.v \
             backup.bucket k3s.datastore.user discovery.hetzner.find discovery.hetzner.token-file discovery.aws.find";
         let values = values.split(' ').map(|key| (key.to_owned(), 1.into())).collect();
-        let files = [("registries.yaml", "hunter2"), ("manifests/a.yaml", ""), ("audit.yaml", "")];
+        let files = [
+            ("registries.yaml", "hunter2"),
+            ("manifests/a.yaml", ""),
+            ("audit.yaml", ""),
+            ("server-files/etc/muster/key", ""),
+        ];
         let files = files.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
         let after = Revision { number: 0, values, files };
         let all = Revisions::propose(None, &certificate(1).ca_hash, "a", after, 0).unwrap();

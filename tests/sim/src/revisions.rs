@@ -103,10 +103,13 @@ impl One<'_> {
             self.world.machines.iter().find(|other| other.agent && sources.contains(&other.address()));
         let fetched = source.and_then(|source| files(source).disk.stored.clone());
         let Files { disk, request, keeper } = self.world.revisions(self.number);
-        let taken =
-            request.clone().into_iter().chain(fetched).try_for_each(|copy| keeper.take(seen, disk, copy));
+        let taken = request.clone().map_or(Ok(()), |copy| keeper.take_request(seen, disk, copy));
         let stepped = taken.and_then(|()| {
-            *request = None;
+            // After a refusal, the person runs the command again.
+            if keeper.refused.is_none() {
+                *request = None;
+            }
+            fetched.map_or(Ok(()), |copy| keeper.take(seen, disk, copy))?;
             keeper.advance(seen, disk)
         });
         if let Some(crash) = stepped.err().or(keeper.is_outdated(seen.now).then_some(Crash::Agent)) {
@@ -136,12 +139,12 @@ impl World {
     }
 
     /// Waits until every machine has applied a copy at this stage, or fails the test.
-    fn wait_for_stage(&mut self, stage: Stage, what: &str) {
+    fn wait_for_stage(&mut self, number: u64, stage: Stage, what: &str) {
         let has_it = |machine: &Machine| {
             let claim = &files(machine).keeper.claim;
             machine.agent
                 && claim.progress == Progress::Applied
-                && claim.stamp.as_ref().is_some_and(|stamp| stamp.stage == stage)
+                && claim.stamp.as_ref().is_some_and(|stamp| stamp.number == number && stamp.stage == stage)
         };
         let is_there = |world: &World| world.machines.iter().all(has_it) && world.is_whole();
         let took = until(self, Duration::from_secs(1_500), World::come_back, is_there);
@@ -180,10 +183,10 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
     let after = Revision { values: [(key.to_owned(), true.into())].into(), ..Revision::default() };
     let proposal = Revisions::propose(None, &ca, "a server", after, 0).unwrap();
     world.revisions(server).request = Some(proposal.clone());
-    world.wait_for_stage(Stage::Proposed, &what);
+    world.wait_for_stage(1, Stage::Proposed, &what);
     world.revisions(server).request = Some(proposal.begin(Vec::new(), 0));
     let is_good = key == "good";
-    world.wait_for_stage(if is_good { Stage::Done } else { Stage::Undone }, &what);
+    world.wait_for_stage(1, if is_good { Stage::Done } else { Stage::Undone }, &what);
     for machine in &world.machines {
         let has = (machine.maintenance.settings.started, files(machine).disk.placed);
         assert_eq!(
@@ -192,6 +195,18 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
             "{what}: {}",
             machine.name
         );
+    }
+    if is_good {
+        let done = world.revisions(server).disk.stored.clone().unwrap();
+        world.revisions(server).request = done.undo("a server", 0, Vec::new(), 0);
+        world.wait_for_stage(2, Stage::Done, &what);
+        for machine in &world.machines {
+            assert_eq!(
+                machine.maintenance.settings.started.good, 0,
+                "{what}: {} lacks the undo",
+                machine.name
+            );
+        }
     }
     world.machines.iter().map(|machine| files(machine).disk.points).collect()
 }
@@ -207,7 +222,7 @@ fn crashes_at_every_step(key: &str) {
 }
 
 #[test]
-fn a_good_change_reaches_every_machine_whatever_crashes() {
+fn a_good_change_and_its_undo_reach_every_machine_whatever_crashes() {
     crashes_at_every_step("good");
 }
 

@@ -1,9 +1,11 @@
 //! The cluster's own settings. All machines hold one [`Revisions`], and the copy with the highest [`Stamp`] wins.
 //!
 //! ```text
-//! proposed --every live machine accepts it--> rolling --every live machine is well with it--> done
+//! proposed --every live machine accepts it--> rolling --each of them is well with it--> done
 //!                                                 +--one machine is not, or a person says so--> undone
 //! ```
+//!
+//! The undo of a change that is done is a new revision with the earlier settings. It begins without a proposal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +16,10 @@ use crate::types::CaHash;
 
 /// How many changes the history keeps.
 const MOST_CHANGES: usize = 100;
+/// How many sets of settings are kept for further undos, and their size in all. Every version fetches 16 MiB, of
+/// which the three newest sets may take 12.
+const MOST_OLDER: usize = 9;
+const MOST_OLDER_BYTES: usize = 3 << 20;
 
 /// This list never grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -71,7 +77,7 @@ impl Revision {
 }
 
 /// A line of the history, without secrets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     pub number: u64,
     pub by: String,
@@ -79,6 +85,12 @@ pub struct Change {
     pub lines: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone: Option<Failure>,
+    /// The keys and files that it changes. Muster 0.3.0 lists none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// For an undo, the revision whose settings it brings back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,10 +114,19 @@ pub struct Revisions {
     /// Whether it has only what a machine with a worker token gets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
+    /// The settings before `earlier`, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older: Vec<Revision>,
+    /// Set if this change is an undo: `after` has the settings of `earlier`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undo: bool,
+    /// The machines that accepted the last change that began. A server forgets its peers when it restarts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub checked_by: BTreeSet<String>,
 }
 
 impl Revisions {
-    /// `None` while another change is rolling. A proposal that never began gives up its number. `highest` is the
+    /// `None` while a change is on trial. A proposal that never began gives up its number. `highest` is the
     /// highest number that any machine has begun, which may be ahead of `known` after a restore.
     pub fn propose(
         known: Option<&Self>,
@@ -114,22 +135,59 @@ impl Revisions {
         after: Revision,
         highest: u64,
     ) -> Option<Self> {
+        if known.is_some_and(Self::is_on_trial) {
+            return None;
+        }
+
         let (next, attempt) = match known.map(|known| &known.stamp) {
-            Some(Stamp { stage: Stage::Rolling, .. }) => return None,
             Some(Stamp { stage: Stage::Proposed, number, attempt, .. }) => (*number, attempt + 1),
             other => (other.map_or(0, |stamp| stamp.number) + 1, 0),
         };
         let number = next.max(highest.saturating_add(1).min(next + MOST_CHANGES as u64));
+
+        let mut ways_back = known.map(Self::list_ways_back).unwrap_or_default();
+        let earlier = ways_back.pop().cloned();
+
         Some(Self {
             ca: ca.clone(),
             stamp: Stamp { number, stage: Stage::Proposed, attempt, by: by.to_owned() },
             since: known.and_then(|known| known.since.clone()),
-            earlier: known.and_then(Self::previous).cloned(),
+            earlier,
             before: known.map(Self::in_force).cloned().unwrap_or_default(),
             after: Revision { number, ..after },
             history: known.map(|known| known.history.clone()).unwrap_or_default(),
             is_partial: false,
+            older: keep_newest(&ways_back),
+            is_undo: false,
+            checked_by: known.map(|known| known.checked_by.clone()).unwrap_or_default(),
         })
+    }
+
+    /// The copy that takes the last change back. `None` if no earlier settings are kept.
+    pub fn undo(&self, by: &str, highest: u64, lines: Vec<String>, at_unix: i64) -> Option<Self> {
+        if self.is_on_trial() {
+            let failure = Failure { machine: by.to_owned(), cause: "muster config undo".to_owned() };
+            return Some(self.clone().end(Err(failure)));
+        }
+
+        let proposal = Self::propose(Some(self), &self.ca, by, self.previous()?.clone(), highest)?;
+        Some(Self { is_undo: true, ..proposal }.begin(lines, at_unix))
+    }
+
+    /// Whether new settings are being rolled out. An undo has no new ones, so another change may overtake it.
+    pub fn is_on_trial(&self) -> bool {
+        self.stamp.stage == Stage::Rolling && !self.is_undo
+    }
+
+    /// The settings that undos would bring back, those of the next undo last.
+    fn list_ways_back(&self) -> Vec<&Revision> {
+        let mut all: Vec<&Revision> = self.older.iter().chain(&self.earlier).collect();
+        if self.has_begun() && self.is_undo {
+            all.pop();
+        } else if self.has_begun() {
+            all.push(&self.before);
+        }
+        all
     }
 
     fn has_begun(&self) -> bool {
@@ -140,16 +198,24 @@ impl Revisions {
         if self.has_begun() { &self.after } else { &self.before }
     }
 
-    /// The settings that were in force before the present ones.
+    /// The settings that an undo brings back.
     pub fn previous(&self) -> Option<&Revision> {
-        if self.has_begun() { Some(&self.before) } else { self.earlier.as_ref() }
+        self.list_ways_back().pop()
     }
 
     pub fn begin(mut self, lines: Vec<String>, at_unix: i64) -> Self {
         self.stamp.stage = Stage::Rolling;
         self.since = Some(self.stamp.clone());
-        let (number, by) = (self.stamp.number, self.stamp.by.clone());
-        self.history.push(Change { number, by, at_unix, lines, undone: None });
+
+        self.history.push(Change {
+            number: self.stamp.number,
+            by: self.stamp.by.clone(),
+            at_unix,
+            lines,
+            undone: None,
+            names: self.before.differences(&self.after).into_iter().map(str::to_owned).collect(),
+            restores: if self.is_undo { self.earlier.as_ref().map(|earlier| earlier.number) } else { None },
+        });
         self.history.drain(..self.history.len().saturating_sub(MOST_CHANGES));
         self
     }
@@ -170,6 +236,20 @@ impl Revisions {
     pub fn failure(&self) -> Option<&Failure> {
         self.history.last()?.undone.as_ref()
     }
+}
+
+fn keep_newest(all: &[&Revision]) -> Vec<Revision> {
+    let mut kept = Vec::new();
+    let mut bytes = 0;
+
+    for revision in all.iter().rev().take(MOST_OLDER) {
+        bytes += serde_json::to_vec(revision).map_or(0, |json| json.len());
+        if bytes > MOST_OLDER_BYTES {
+            break;
+        }
+        kept.insert(0, Revision::clone(revision));
+    }
+    kept
 }
 
 /// How far a machine has come with the settings in force.
@@ -215,6 +295,10 @@ pub struct RevisionClaim {
     /// Three hexadecimal digits for each part of its settings that `muster config diff` compares.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub digests: String,
+    /// Four hexadecimal digits for the name of each file that k3s reads there, and that no revision has placed.
+    /// `None` from Muster 0.3.0, which knows fewer kinds of files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<String>,
 }
 
 #[cfg(test)]
@@ -252,5 +336,39 @@ mod tests {
         for revisions in [two, refused, failed] {
             assert_eq!((revisions.in_force().number, revisions.previous().unwrap().number), (2, 1));
         }
+    }
+
+    fn set_servers(known: Option<&Revisions>, servers: u8) -> Revisions {
+        propose(known, "a", servers).unwrap().begin(vec![], 0).end(Ok(()))
+    }
+
+    /// The value after each undo, until none is possible.
+    fn undo_all(known: &Revisions) -> Vec<Option<u64>> {
+        let copies = std::iter::successors(Some(known.clone()), |last| {
+            last.undo("a", 0, vec![], 0).inspect(|next| assert!(next.stamp > last.stamp))
+        });
+        copies.skip(1).take(99).map(|copy| copy.in_force().values.get("servers")?.as_u64()).collect()
+    }
+
+    #[test]
+    fn each_undo_goes_further_back_and_none_returns_to_a_mistake() {
+        let five = set_servers(Some(&set_servers(None, 3)), 5);
+        let mistake = set_servers(Some(&five), 1);
+        assert_eq!(undo_all(&mistake), [Some(5), Some(3), None]);
+
+        let undone = mistake.undo("a", 0, vec![], 0).unwrap();
+        assert_eq!(undone.history.last().unwrap().restores, Some(2));
+
+        let rolling = propose(Some(&undone), "a", 7).unwrap().begin(vec![], 0);
+        assert_eq!(undo_all(&rolling), [Some(5), Some(3), None]);
+    }
+
+    #[test]
+    fn the_ways_back_are_limited_in_number_and_size() {
+        let many = (2..40).fold(set_servers(None, 1), |last, servers| set_servers(Some(&last), servers));
+        assert_eq!(undo_all(&many), Vec::from_iter((28..39).rev().map(Some)));
+
+        let large = Revision { files: [("a".into(), "x".repeat(2 << 20))].into(), ..Revision::default() };
+        assert_eq!(keep_newest(&[&large, &large]).len(), 1);
     }
 }

@@ -26,6 +26,8 @@ pub enum Fault {
     /// How the settings differ from what the cluster keeps for life, and the lines that put them back.
     SettingsOverruled { found: Vec<String>, back: Vec<String> },
     RevisionNotApplied(String),
+    FileMissing { setting: String, path: PathBuf },
+    FilesDiffer { machine: String, paths: Vec<String> },
     TaskFailed { place: String },
     MetricsNotServed(String),
     DecisionsLost { count: u64, path: PathBuf, cause: String },
@@ -131,6 +133,16 @@ impl Fault {
                 Rule::SettingsRefused,
                 format!("the cluster's settings cannot be applied here: {cause}"),
                 "correct that. Muster tries again by itself",
+            ),
+            Self::FileMissing { setting, path } => Why::new(
+                Rule::FileMissing,
+                format!("{setting} names {}, which this machine does not have", path.display()),
+                format!("copy it here, or run on a server that has it: muster config put {}", path.display()),
+            ),
+            Self::FilesDiffer { machine, paths } => Why::new(
+                Rule::FilesDiffer,
+                format!("{machine} lacks files that this server uses: {}", paths.join(", ")),
+                "to give a file to all machines, new ones included: muster config put FILE",
             ),
             Self::TaskFailed { place } => Why::new(
                 Rule::TaskFailed,

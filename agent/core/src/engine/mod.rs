@@ -13,7 +13,7 @@ use std::time::Duration;
 pub use crate::decide::{Outcome, Report};
 pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
-pub use revisions::{Applied, RevisionKeeper, RevisionStore};
+pub use revisions::{Applied, RefusedChange, RevisionKeeper, RevisionStore};
 
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, admit_act};

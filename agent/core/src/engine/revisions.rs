@@ -1,4 +1,4 @@
-//! The steps by which a machine takes up the cluster's settings. Each write may be the last before a crash.
+//! The steps by which a machine applies the cluster's settings. Each write may be the last before a crash.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,9 +9,12 @@ use serde_json::Value;
 
 use crate::config::revisions::{Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use crate::decide::Observed;
+use crate::decide::change::revision::cure::{self, Cure};
+use crate::decide::change::revision::rollout::{self, Rollout};
 use crate::decide::change::revision::{self, RevisionSeen, RevisionTrial};
 use crate::ledger::Data;
 use crate::status::StatusRevision;
+use crate::types::receipt::Blocker;
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -27,6 +30,12 @@ pub struct Applied {
     done: bool,
     /// The proposal during whose check this machine worked. It may be booting when that change begins.
     worked_at: Option<Stamp>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RefusedChange {
+    pub stamp: Stamp,
+    pub blocker: Blocker,
 }
 
 pub trait RevisionStore {
@@ -46,8 +55,12 @@ pub struct RevisionKeeper {
     /// The values with which this agent has started.
     pub running: BTreeMap<String, Value>,
     pub claim: RevisionClaim,
-    /// Whether k3s is unwell with settings that were taken back for that reason.
+    /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
     pub runs_failed: bool,
+    /// The last request of a command, if this server has refused it.
+    pub refused: Option<RefusedChange>,
+    rollout: Rollout,
+    cure: Cure,
     stored: Option<Revisions>,
     applied: Applied,
     trial: RevisionTrial,
@@ -75,6 +88,10 @@ impl RevisionKeeper {
         self.claim.stamp = copy.as_ref().map(|copy| copy.stamp.clone());
         (self.claim.refuses, self.claim.progress) = (None, Progress::Receiving);
         (self.stored, self.refused_at, self.placed_at) = (copy, None, None);
+    }
+
+    pub fn stored(&self) -> Option<&Revisions> {
+        self.stored.as_ref()
     }
 
     pub fn last_change(&self) -> Option<StatusRevision> {
@@ -105,6 +122,33 @@ impl RevisionKeeper {
         if is_refused { &self.claim.refuses } else { &self.claim.stamp }.as_ref()
     }
 
+    /// Takes the copy of a command or a restored backup. A change begins here, and only if it is admitted. The
+    /// way back is always open.
+    pub fn take_request<S: RevisionStore>(
+        &mut self,
+        seen: &Observed,
+        store: &mut S,
+        mut copy: Revisions,
+    ) -> Result<(), S::Error> {
+        self.refused = None;
+
+        if copy.is_on_trial() && Some(&copy.stamp) > self.claim.stamp.as_ref() {
+            let votes = rollout::admit_change(seen)
+                .and_then(|admitted| rollout::collect_votes(admitted, seen, &self.claim, &copy.stamp));
+            match votes {
+                Ok(names) => copy.checked_by = names,
+                Err(blocker) => {
+                    self.refused = Some(RefusedChange { stamp: copy.stamp, blocker });
+                    return Ok(());
+                }
+            }
+        } else if copy.is_undo {
+            copy.checked_by.extend(revision::members(seen).map(|claim| claim.name.clone()));
+        }
+
+        self.take(seen, store, copy)
+    }
+
     /// Saves a copy if it is newer, and if this machine can use the settings that it puts in force.
     pub fn take<S: RevisionStore>(
         &mut self,
@@ -117,7 +161,10 @@ impl RevisionKeeper {
             return Ok(());
         }
         // The way back is always open.
-        let is_known = |stored: &Revisions| [stored.in_force(), &stored.before].contains(&copy.in_force());
+        let is_known = |stored: &Revisions| {
+            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
+            known.any(|known| known.differences(copy.in_force()).is_empty())
+        };
         if !self.stored.as_ref().is_some_and(is_known)
             && let Some(cause) = store.objection(copy.in_force(), false)
         {
@@ -142,14 +189,16 @@ impl RevisionKeeper {
             let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
             let was_checked =
                 rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
-            let worked_before = was_checked || revision::works(seen);
+            let worked_before = was_checked || Self::is_well(seen);
             let failed_before = seen.heal.restart.settings.failed.is_some();
             let applied = Applied { since, worked_before, failed_before, done: false, worked_at: None };
             store.save_applied(&applied)?;
-            (self.applied, self.trial) = (applied, RevisionTrial::default());
+            self.applied = applied;
+            self.trial = RevisionTrial::default();
+            self.rollout = Rollout::default();
         }
         let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
-        if proposed.is_some() && proposed != self.applied.worked_at && revision::works(seen) {
+        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_well(seen) {
             let applied = Applied { worked_at: proposed, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;
@@ -177,9 +226,26 @@ impl RevisionKeeper {
             self.claim.cause = objection.unwrap_or_default();
         }
         self.judge(seen, store)?;
-        let ended = revision::result_here(seen, &self.claim)
-            .and_then(|result| Some(self.stored.clone()?.end(result)));
-        ended.map_or(Ok(()), |copy| self.take(seen, store, copy))
+
+        let Some(stored) = &self.stored else { return Ok(()) };
+        let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
+        let ended = stored.clone().end(result);
+        self.take(seen, store, ended)
+    }
+
+    /// Whether a fault from now on may be blamed on a change.
+    fn is_well(seen: &Observed) -> bool {
+        revision::works(seen) && !cure::is_sick(seen)
+    }
+
+    /// Whether the settings in force are earlier ones, or were ordered while this machine was sick.
+    fn may_cure(&self, seen: &Observed) -> bool {
+        let Some(stored) = &self.stored else { return false };
+        let goes_back =
+            stored.history.last().is_some_and(|last| last.restores.is_some() || last.undone.is_some());
+        goes_back
+            || seen.heal.restart.space.has_alarm()
+            || !self.applied.worked_before && stored.checked_by.contains(&seen.node.name)
     }
 
     fn judge<S: RevisionStore>(&mut self, seen: &Observed, store: &mut S) -> Result<(), S::Error> {
@@ -200,7 +266,8 @@ impl RevisionKeeper {
         }
         // Any machine may have started with the settings that failed, and one that is down gets no turn.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
-        self.runs_failed = is_undone && progress == Progress::Waiting && !revision::works(seen);
+        let is_cure = self.cure.is_due(seen) && self.may_cure(seen);
+        self.runs_failed = progress == Progress::Waiting && (is_cure || is_undone && !revision::works(seen));
         Ok(())
     }
 }

@@ -99,6 +99,17 @@ fn needs_person(rule: &str) -> bool {
     ResolvedBy::of(rule) == ResolvedBy::Person
 }
 
+fn who_fixes_note(why: &Why) -> FixedBy {
+    if why.rule == Rule::SettingsChanging {
+        FixedBy::Muster
+    } else if why.rule == Rule::FilesDiffer {
+        // The difference may be meant.
+        FixedBy::Nobody
+    } else {
+        FixedBy::You
+    }
+}
+
 /// Findings about this machine.
 fn own(status: &Status, found: &mut Vec<Finding>) {
     let lost = |why: &Why| why.is_any(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
@@ -125,7 +136,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
     let lasting = others.filter(|why| why.is_any(&lasting) || status.phase == Phase::Serving && waits(why));
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
-    found.extend(status.notes.iter().map(|why| finding(FixedBy::You, None, why.clone())));
+    found.extend(status.notes.iter().map(|why| finding(who_fixes_note(why), None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
     let stops = |why: &Why| {
         let row = why.rule.strip_prefix("host.").and_then(row);

@@ -32,7 +32,7 @@ use crate::decide::recover::Outlook;
 use crate::founding::Certificate;
 use crate::gossip::{GossipCounters, RefusalClaim, Role, role_or_unknown};
 use crate::types::receipt::Receipt;
-use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Upgrade, Why, brief, or_default};
+use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Recovery, Upgrade, Why, brief, or_default};
 
 /// For how many seconds an event is shown.
 const EVENT_SECONDS: i64 = 7 * 86_400;
@@ -85,6 +85,9 @@ pub struct Status {
     /// The last change of the cluster's settings.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub revision: Option<StatusRevision>,
+    /// The last `muster recover` that this machine has accepted.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Box<Recovery>>,
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
@@ -160,12 +163,21 @@ pub struct StatusRevision {
     /// The keys and files that it changes, without their values.
     pub changes: Vec<String>,
     pub undone: bool,
+    /// For an undo, the revision whose settings it brings back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<u64>,
 }
 
 impl StatusRevision {
     pub fn of(change: &Change) -> Self {
-        let changes = change.lines.iter().filter_map(|line| Some(brief(line.split_once(": ")?.0))).collect();
-        Self { number: change.number, by: brief(&change.by), changes, undone: change.undone.is_some() }
+        let changes = change.names.iter().map(|name| brief(name)).collect();
+        Self {
+            number: change.number,
+            by: brief(&change.by),
+            changes,
+            undone: change.undone.is_some(),
+            restores: change.restores,
+        }
     }
 }
 

@@ -54,6 +54,7 @@ pub fn status(
         pause,
         history: Vec::new(),
         certificate: record.certificate.clone(),
+        recovery: record.recovery.clone().map(Box::new),
         peers: seen
             .peers
             .peers
@@ -184,6 +185,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         backup: None,
         against: None,
         revision: None,
+        recovery: None,
         pause: None,
         history: Vec::new(),
         refusal: None,

@@ -26,7 +26,7 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     let value = serde_json::json!({
         "datastore": found.storage.name(), "data_dir": found.data_dir, "nodes": found.machines,
         "risks": assessment.risks, "unchecked": assessment.unchecked, "refusals": refusals,
-        "only_on_servers": only_on_servers(&found),
+        "only_on_servers": only_on_servers(&found, &paths),
     });
     ctx.print(&value, || {
         text(&found, &assessment, screen::width()) + &outlook(ctx, &paths, &found, &refusals)
@@ -66,10 +66,11 @@ fn outlook(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) 
         let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());
     }
-    let (files, mut notes) = (only_on_servers(found), String::new());
+    let (files, mut notes) = (only_on_servers(found, paths), String::new());
     if !files.is_empty() {
         let text = format!(
-            "After the take-over, any agent may become a server. Copy these files to every machine first: {}",
+            "After the take-over, any agent may become a server. Copy these files to every machine first: {}. For machines \
+             that join later, run after the take-over: muster config put FILE",
             files.join(", ")
         );
         notes += &wrap(&text, "", "  ", screen::width());

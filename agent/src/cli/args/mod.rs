@@ -533,7 +533,9 @@ impl Command {
                     BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. }
                 )
                 | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
-                | Self::Config(ConfigCommand::Cluster(RevisionCommand::Diff | RevisionCommand::History))
+                | Self::Config(ConfigCommand::Cluster(
+                    RevisionCommand::Get { .. } | RevisionCommand::Diff | RevisionCommand::History
+                ))
                 | Self::Token(TokenCommand::New { .. } | TokenCommand::Show | TokenCommand::Worker)
                 | Self::Drill(DrillCommand::Last)
                 | Self::Upgrade { command: None }

@@ -60,6 +60,10 @@ pub(super) fn living(
         ),
         None => println!("\nWhat is lost: everything that was written in the last {age}."),
     }
+    paragraph!(
+        "What stays: the settings and files of muster config. k3s applies their manifests again. To take a change \
+         back, too: muster config undo"
+    );
     println!("The current data is moved aside on every server, not deleted.");
     println!("What happens, in this order:");
     println!("  1  the other servers are informed and move their data aside; k3s stops here");
@@ -122,7 +126,7 @@ pub(super) fn all_lost(
     let before = runtime.block_on(store.restorer(&found.cluster))?;
     let age = age(about.taken_unix);
     paragraph!(
-        "Backup {} of cluster {}: made {age} ago by {}, k3s {}, revision {}, {} MiB.",
+        "Backup {} of cluster {}: made {age} ago by {}, k3s {}, etcd revision {}, {} MiB.",
         about.id,
         about.cluster,
         about.by,

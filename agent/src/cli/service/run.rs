@@ -7,11 +7,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
 use crate::cli::DONE;
+use crate::config::sources::for_older;
 use crate::config::{ConfigWatcher, Env, Flags, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::metrics::Metrics;
-use crate::revisions::exchange::replace_damaged;
+use crate::revisions::rescue::Rescue;
 use crate::types::Rule;
 
 /// How soon a failed start is retried.
@@ -50,6 +51,9 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     for why in loaded.why() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
+    for line in &loaded.overridden {
+        tracing::info!("{}", line.text);
+    }
     let settings = loaded.settings.clone();
     if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
         return Ok(());
@@ -57,6 +61,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::begin(settings.metrics_listen);
     let mut parking = Parking::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
+    let mut rescue = Rescue::default();
     let world = loop {
         match engine::begin(&settings).await {
             Ok(world) => break world,
@@ -67,6 +72,10 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
                         return Ok(());
                     }
                     why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
+                }
+                let is_foreign_state = why.is_any(&[Rule::LedgerHeld, Rule::LedgerNewer]);
+                if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
+                    return Ok(());
                 }
                 let unwritable = why.rule == Rule::LedgerUnwritable;
                 parking.report(why, &metrics);
@@ -79,6 +88,12 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
             }
         }
     };
+    // A Muster on trial leaves nothing behind that the old one would read.
+    if !crate::cli::upgrade::trial::is_candidate()
+        && let Err(cause) = for_older::write_copy(Path::new("/"), &Env::of_process(), flags)
+    {
+        tracing::warn!("a Muster older than 0.3.0 would lack the cluster's settings here: {cause:#}");
+    }
     let world = made.insert(world);
     world.show_in(metrics);
     world.watch(watch);
@@ -96,6 +111,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
 async fn configured(flags: &Flags) -> Loaded {
     let env = Env::of_process();
     let mut parking = Parking::of_flags(flags);
+    let mut rescue = Rescue::default();
     loop {
         let errors = match load_making_token(Path::new("/"), &env, flags, clock::random) {
             Ok(loaded) => return loaded,
@@ -105,10 +121,7 @@ async fn configured(flags: &Flags) -> Loaded {
             // Write it every time: an old status would look like a hung agent.
             parking.report(errors.why(), &Metrics::begin(None));
             tokio::time::sleep(RETRY_DELAY).await;
-            if let Err(cause) = replace_damaged(&env, flags).await {
-                tracing::debug!("the cluster's settings were not fetched: {cause:#}");
-            }
-            if !errors.fingerprint.holds() {
+            if rescue.update_settings(&env, flags) || !errors.fingerprint.holds() {
                 break;
             }
         }

@@ -12,8 +12,8 @@ use crate::config::sources::revision;
 use crate::config::token::next_token_file;
 use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, load};
 use crate::edge::fs;
-use crate::k3s::config::cluster_files::agents_need;
 use crate::k3s::config::config_file::read_mapping;
+use crate::k3s::config::file_kinds::agents_need;
 use crate::k3s::config::spec::Passwords;
 use crate::types::Secret;
 
@@ -70,7 +70,7 @@ impl Redactor {
         }
         // A change that went back has left its secrets in the journals.
         if let Some(all) = revision::FILE.read(&state_dir).assume_absent("their shape is still masked") {
-            for one in all.earlier.into_iter().chain([all.before, all.after]) {
+            for one in all.older.into_iter().chain(all.earlier).chain([all.before, all.after]) {
                 mixed.extend(one.values.iter().map(|(name, value)| format!("{name}: {value}")));
                 mixed.extend(
                     one.files.into_iter().filter(|(name, _)| agents_need(name)).map(|(_, text)| text),

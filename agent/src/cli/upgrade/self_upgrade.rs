@@ -5,22 +5,25 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use serde_json::Value;
 
 use super::SEE_PROGRESS;
 use crate::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
 use crate::cli::{Invocation, runtime};
-use crate::config::Settings;
+use crate::config::{Env, Flags, Loaded, Settings, load};
 use crate::decide::admission::Operation;
 use crate::decide::admission::requirements::{TokenChanges, muster_upgrade};
 use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
 use crate::identity::successor;
+use crate::k3s::config::file_kinds::is_known_to_0_3;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::release::{Arch, check_elf};
 use crate::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
 use crate::report::{StatusPeer, listed};
+use crate::types::version::takes_orders;
 use crate::types::{MusterRelease, MusterStage};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
@@ -110,7 +113,36 @@ fn version_of(program: &str) -> anyhow::Result<String> {
 
 fn can_run(program: &str, version: &str, server: &ServingServer<'_>) -> anyhow::Result<()> {
     understands_token(program, version, &server.settings)?;
-    ask(program, &["config", "show"]).map(drop).context("it refuses the configuration of this machine")
+
+    let shown = ask(program, &["--output", "json", "config", "show"]);
+    let shown = shown.context("it refuses the configuration of this machine, or the cluster's settings")?;
+    let theirs: Vec<Value> = serde_json::from_str(&shown.stdout).context("it does not show its settings")?;
+
+    let lost =
+        list_lost_settings(&load(Path::new("/"), &Env::of_command(), &Flags::default())?, &theirs, version);
+    ensure!(lost.is_empty(), "it would lose these settings of the cluster: {}", lost.join(", "));
+
+    if !takes_orders(Some(version)) {
+        ensure!(server.status.paused().is_none(), "it would ignore the pause. First run: muster resume");
+    }
+    Ok(())
+}
+
+/// The cluster's keys for which another program shows another value, and the files that it refuses.
+fn list_lost_settings(ours: &Loaded, theirs: &[Value], version: &str) -> Vec<String> {
+    if version.starts_with("0.3.") {
+        return ours.revision.files.keys().filter(|name| !is_known_to_0_3(name)).cloned().collect();
+    }
+    if takes_orders(Some(version)) {
+        return Vec::new();
+    }
+
+    let is_of_cluster =
+        |key: &str| ours.revision.values.keys().chain(&ours.overrides).any(|name| name.starts_with(key));
+    let rows = ours.shown.iter().filter(|row| is_of_cluster(&row.key));
+    let lost =
+        rows.filter(|row| !theirs.iter().any(|its| its["key"] == row.key && its["value"] == row.value));
+    lost.map(|row| row.key.clone()).collect()
 }
 
 fn understands_token(program: &str, version: &str, settings: &Settings) -> anyhow::Result<()> {

@@ -22,6 +22,12 @@ use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CANDIDATE: &str = ".muster-next";
+
+/// Whether this process is a new Muster on trial.
+pub(crate) fn is_candidate() -> bool {
+    std::env::current_exe().is_ok_and(|running| running.ends_with(CANDIDATE))
+}
 
 /// Runs the trial if one is due. True when the new program is installed, and the service must restart.
 /// `alive` feeds the watchdog.
@@ -30,8 +36,8 @@ pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
         .assume_absent("no trial begins, and the agent reports the file");
     let Some(own) = own.filter(|own| own.stage == MusterStage::Trial) else { return false };
     let installed = program("muster");
-    let candidate = installed.with_file_name(".muster-next");
-    if std::env::current_exe().is_ok_and(|running| running.file_name() == candidate.file_name()) {
+    let candidate = installed.with_file_name(CANDIDATE);
+    if is_candidate() {
         return false;
     }
     let tried = attempt(settings, &own.release, &candidate, alive).await;

@@ -29,6 +29,7 @@ use super::settings::{
 use super::show::{key_of, masked_text};
 use crate::founding::FoundingDays;
 use crate::gossip::WantedRole;
+use crate::host::HELD_BY_K3S;
 use crate::identity::birth::parse_day;
 use crate::identity::successor::follows;
 use crate::identity::{Birth, GroupToken};
@@ -51,6 +52,7 @@ const NOT_REPLACED: &str =
 
 /// UDP ports that k3s's own network takes: VXLAN, and WireGuard for both families.
 const TAKEN_PORTS: [u64; 3] = [8472, 51820, 51821];
+const EMBEDDED_REGISTRY_PORT: u16 = 5001;
 
 /// Checks every value. Returns the errors in the order of the keys, and the accepted values that are probably
 /// mistakes.
@@ -253,7 +255,7 @@ impl<'a> Checker<'a> {
         if self.merged.text(Key::MetricsListen) == Some("off") {
             return None;
         }
-        self.text(Key::MetricsListen, |text| {
+        let listen = self.text(Key::MetricsListen, |text| {
             let allowed = "valid values are off and an address with its port, such as 127.0.0.1:7847";
             let listen: SocketAddr = text.parse().ok().context(allowed)?;
             ensure!(listen.port() != 0, "valid values are ports 1 to 65535");
@@ -263,7 +265,22 @@ impl<'a> Checker<'a> {
                  \"network\" if that is meant"
             );
             Ok(listen)
-        })
+        })?;
+
+        // Muster starts first at a boot, and would keep k3s from starting.
+        if self.is_port_needed(listen.port()) {
+            let reason = "k3s or Muster's gossip needs this port, so the metrics cannot have it. Use another, such as 7847";
+            self.doubts.push(self.refusal(Key::MetricsListen, &listen.to_string(), reason));
+            return None;
+        }
+        Some(listen)
+    }
+
+    fn is_port_needed(&self, port: u16) -> bool {
+        if port == EMBEDDED_REGISTRY_PORT {
+            return self.merged.table(Key::K3sServerConfig).contains_key("embedded-registry");
+        }
+        HELD_BY_K3S.contains(&port) || self.merged.whole(Key::GossipPort) == Some(port.into())
     }
 
     fn host(&mut self) -> HostSettings {

@@ -4,7 +4,7 @@ use super::{misspelt_row, names};
 use crate::config::k3s_flags::{S3_SECRET, Whose, hides_s3_secret, plain_key, whose};
 use crate::config::keys::Key;
 use crate::config::merge::Merged;
-use crate::config::problem::{MOST_PROBLEMS, shortened};
+use crate::config::problem::{MOST_PROBLEMS, Remark, shortened};
 use crate::profile::{ROWS, row};
 
 /// The kubelet's flags that people often give to k3s itself.
@@ -22,12 +22,15 @@ const KUBELET_FLAGS: [&str; 11] = [
     "system-reserved",
 ];
 
-pub(crate) fn all(merged: &Merged) -> impl Iterator<Item = String> {
+pub(crate) fn all(merged: &Merged) -> impl Iterator<Item = Remark> {
+    let about = |key: Key| move |text| Remark { key: key.name().to_owned(), text };
     let flags = [Key::K3sServerConfig, Key::K3sAgentConfig].map(|table| misplaced_flags(merged, table));
+
     unknown_rows(merged)
-        .chain(misspelt_add_ons(merged))
+        .map(about(Key::HostSkip))
+        .chain(misspelt_add_ons(merged).map(about(Key::K3sDisable)))
         .chain(flags.concat())
-        .chain(ignored_s3_secret(merged))
+        .chain(ignored_s3_secret(merged).map(about(Key::K3sServerConfig)))
 }
 
 fn ignored_s3_secret(merged: &Merged) -> Option<String> {
@@ -71,7 +74,7 @@ fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
     })
 }
 
-fn misplaced_flags(merged: &Merged, table: Key) -> Vec<String> {
+fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
     let remark = |name: &String| {
         let flag = plain_key(name);
         let advice = if KUBELET_FLAGS.contains(&flag) {
@@ -83,7 +86,8 @@ fn misplaced_flags(merged: &Merged, table: Key) -> Vec<String> {
         } else {
             return None;
         };
-        Some(format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table)))
+        let text = format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table));
+        Some(Remark { key: format!("{}.{name}", table.name()), text })
     };
     merged.table(table).keys().filter_map(remark).take(MOST_PROBLEMS).collect()
 }

@@ -3,6 +3,7 @@
 
 pub(super) mod fingerprint;
 pub(super) mod flags;
+pub(crate) mod for_older;
 pub(super) mod fragment;
 pub(crate) mod inherited;
 pub(super) mod kernel;
@@ -270,6 +271,7 @@ impl Places {
                         names
                             .into_iter()
                             .rev()
+                            .filter(|name| name != for_older::NAME)
                             .filter(|name| is_drop_in(Path::new(name)) && taken.insert(name.clone()))
                             .map(|name| directory.join(name)),
                     ),
@@ -315,10 +317,13 @@ impl Places {
     /// `/proc`.
     fn command_line(&self) -> Result<CommandLine, ConfigError> {
         let path = self.beneath(Path::new(kernel::COMMAND_LINE));
-        if fs::known_there(&self.beneath(Path::new(kernel::CONTAINER)))
-            .assume_absent("most machines are no containers")
-            .is_some()
-        {
+        // A wrong guess would drop this machine's settings, or take those of its host.
+        let container = fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).into_result();
+        let container = container.map_err(|unread| ConfigError::Unreadable {
+            path: kernel::CONTAINER.into(),
+            source: io::Error::other(unread.cause),
+        })?;
+        if container.is_some() {
             return Ok(CommandLine::default());
         }
         match fs::read(&path) {

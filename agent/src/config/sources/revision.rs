@@ -77,9 +77,43 @@ pub(crate) fn typed(name: &str, text: &str) -> anyhow::Result<Json> {
         ValueKind::Whole => {
             text.parse::<u64>().ok().context(format!("{name} must be a whole number"))?.into()
         }
-        ValueKind::Table => as_toml().filter(|value| !value.is_f64()).unwrap_or_else(|| text.into()),
+        ValueKind::Table => as_toml().filter(|value| !value.is_f64()).unwrap_or_else(|| {
+            let arguments = split_arguments(text);
+            if plain_key(name).ends_with("-arg") && arguments.len() > 1 {
+                arguments.into()
+            } else {
+                text.into()
+            }
+        }),
         _ => as_toml().filter(Json::is_array).unwrap_or_else(|| Value::listed(text).json()),
     })
+}
+
+/// Splits `a=1,b=2` into two arguments. Commas within a value stay, as in `kube-reserved=cpu=1,memory=1Gi` and
+/// `enable-admission-plugins=A,B`.
+fn split_arguments(text: &str) -> Vec<String> {
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    let mut arguments: Vec<String> = Vec::new();
+
+    for part in text.split(',') {
+        let is_argument = part.split_once('=').is_some_and(|(name, _)| is_name(name));
+        match arguments.last_mut() {
+            Some(last) if !is_argument || last.matches('=').count() > 1 => *last = format!("{last},{part}"),
+            _ => arguments.push(part.to_owned()),
+        }
+    }
+    arguments
+}
+
+/// Refuses a name that is neither a key nor a flag in a table.
+pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
+    if Key::named(name).is_some() { Ok(()) } else { split(name).map(drop) }
+}
+
+/// The keys that a revision may set.
+#[cfg(test)]
+pub(crate) fn list_cluster_keys() -> impl Iterator<Item = &'static str> {
+    Key::ALL.iter().filter(|key| key.scope() == Scope::Cluster).map(|key| key.name())
 }
 
 /// The values of a TOML text by their full names.
@@ -150,7 +184,7 @@ pub(super) fn lay(places: &Places, env: &Env, values: &mut SourceValues, watched
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),
         // A user who cannot look into the state directory changes nothing.
         (_, Known::Unknown(unread))
-            if fs::known_there(&path).assume_absent("the user is not root").is_some() =>
+            if nix::unistd::geteuid().is_root() || !fs::known_there(&path).is_unknown() =>
         {
             watched.watch(&path);
             return problems.push(unreadable(&path, format!("{}; {}", unread.cause, FILE.advice)));
@@ -203,6 +237,10 @@ mod tests {
         let loaded = load(root.path(), &env, &Flags::default()).unwrap();
         assert_eq!(json!(loaded.settings.k3s.server_config), json!({ "debug": true, "v": 2 }));
         assert!(loaded.shown.iter().any(|row| row.key == "servers" && row.origin == "revision 7"));
+        let [line] = &loaded.overridden[..] else { panic!("{:?}", loaded.overridden) };
+        assert!(
+            line.text.contains("config.v in /etc/muster/muster.toml:2 has no effect, because revision 7")
+        );
         put("override.toml", "k3s.server-config.v = 3\n");
         let loaded = load(root.path(), &env, &Flags::default()).unwrap();
         assert_eq!((loaded.settings.servers, &loaded.settings.k3s.server_config["v"]), (5, &json!(3)));
@@ -219,6 +257,9 @@ mod tests {
             ("k3s.disable", "traefik,servicelb", json!(["traefik", "servicelb"])),
             ("k3s.server-config.debug", "true", json!(true)),
             ("k3s.server-config.kubelet-arg", "max-pods=9", json!("max-pods=9")),
+            ("k3s.server-config.kubelet-arg", "a=1,b=2", json!(["a=1", "b=2"])),
+            ("k3s.server-config.kubelet-arg", "a=X,Y,b=cpu=1,memory=2", json!(["a=X,Y", "b=cpu=1,memory=2"])),
+            ("k3s.server-config.vmodule", "a=1,b=2", json!("a=1,b=2")),
             ("k3s.server-config.kubelet-arg", "[\"a=1\", \"b=2\"]", json!(["a=1", "b=2"])),
         ] {
             assert_eq!(typed(name, text).unwrap(), value);

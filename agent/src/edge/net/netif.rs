@@ -35,6 +35,8 @@ pub struct AddressSettings<'a> {
     /// The addresses that `founders` lists: a machine that has one of them is that founder, whichever
     /// interface has it.
     pub founders: &'a [IpAddr],
+    /// Whether this machine only joins, and was given the addresses of servers, as by an invitation.
+    pub is_invited: bool,
     /// `node-ip` in a user's own configuration for k3s. It counts if the machine has the address.
     pub for_k3s: &'a [IpAddr],
     /// Whether the first pod network is an IPv6 one: a node's address must be of its family.
@@ -159,12 +161,14 @@ pub fn choose(facts: AddressFacts<'_>, settings: AddressSettings<'_>) -> Result<
             |address: &&Address| address.interface == route || facts.toward_peers.contains(&address.ip);
         let leading: Vec<&Address> = usable.clone().filter(leads).collect();
         let mut own = candidates(facts.addresses);
-        // etcd refuses a member that connects from another address than it announces. So if the founders are
+        // etcd refuses a member that connects from another address than it announces. So if the servers are
         // in a VPN, this machine uses the VPN, too.
         let beside_founders = |address: &&Address| {
             kind_of(&address.interface) == LinkKind::Vpn && facts.toward_peers.contains(&address.ip)
         };
-        own.extend(usable.filter(beside_founders).filter(|_| !settings.founders.is_empty()));
+        if settings.is_invited || !settings.founders.is_empty() {
+            own.extend(usable.filter(beside_founders));
+        }
         // If the default route uses a tunnel, the peers are behind it.
         if matches!(kind_of(route), LinkKind::Vpn | LinkKind::Container) {
             own.retain(|address| leading.contains(address));
@@ -820,5 +824,16 @@ mod tests {
     #[test]
     fn the_way_to_a_seed_on_this_machine_is_its_own_address() {
         assert_eq!(source_toward("127.0.0.1:7846".parse().unwrap()), Some(ip("127.0.0.1")));
+    }
+
+    #[test]
+    fn an_invited_machine_uses_the_vpn_through_which_it_reaches_the_servers() {
+        let all = addresses(&[("eth0", "10.0.0.5", 24), ("tailscale0", "100.64.0.2", 32)]);
+        let settings = AddressSettings { is_invited: true, ..AddressSettings::default() };
+
+        for own in &all {
+            let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &[own.ip] };
+            assert_eq!(choose(facts, settings).unwrap().interface, own.interface);
+        }
     }
 }

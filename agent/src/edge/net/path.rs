@@ -68,7 +68,7 @@ trait PathProbe {
     fn is_late(&self) -> bool;
 }
 
-/// Measures the path to an address. Blocks for about 5 s at most.
+/// Measures the path to an address. Blocks for about 8 s at most.
 pub fn measure(to: IpAddr) -> PathMtu {
     match Socket::connect(SocketAddr::new(to, PORT)) {
         Ok(mut socket) => find(&mut socket, SMALL[usize::from(to.is_ipv6())]),
@@ -114,6 +114,14 @@ fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<P
         } else {
             sizes.drain(..=middle);
         }
+    }
+
+    // A machine that is busy, or limits its answers, also leaves a packet unanswered.
+    if probe.send(most)? == ProbeResult::Arrived {
+        return Ok(known(most, false));
+    }
+    if probe.send(arrived)? != ProbeResult::Arrived {
+        return unknown("the machine has stopped answering");
     }
     Ok(known(arrived, true))
 }
@@ -213,12 +221,14 @@ mod tests {
         told: u32,
         carried: u32,
         heard: bool,
+        /// The numbers of the packets that get no answer.
+        lost: std::ops::Range<u32>,
         kernel_mtu: u32,
         sent: u32,
     }
 
     fn network(own: u32, told: u32, carried: u32) -> Network {
-        Network { own, told, carried, heard: true, kernel_mtu: own, sent: 0 }
+        Network { own, told, carried, heard: true, lost: 0..0, kernel_mtu: own, sent: 0 }
     }
 
     impl PathProbe for Network {
@@ -236,7 +246,8 @@ mod tests {
                 self.kernel_mtu = self.told;
                 return Ok(ProbeResult::TooLarge);
             }
-            Ok(if self.heard && bytes <= self.carried { ProbeResult::Arrived } else { ProbeResult::Silence })
+            let is_answered = self.heard && !self.lost.contains(&self.sent);
+            Ok(if is_answered && bytes <= self.carried { ProbeResult::Arrived } else { ProbeResult::Silence })
         }
 
         fn is_late(&self) -> bool {
@@ -260,7 +271,7 @@ mod tests {
             let own = probe.own;
             let seen = find(&mut probe, 576);
             assert_eq!(seen, PathMtu { bytes: Known::Yes(bytes), own: Some(own), silent }, "{name}");
-            assert!(probe.sent <= 8, "{name}: {} datagrams", probe.sent);
+            assert!(probe.sent <= 10, "{name}: {} datagrams", probe.sent);
         }
     }
 
@@ -282,5 +293,13 @@ mod tests {
         let seen = measure([127, 0, 0, 1].into());
         assert!(seen.bytes == Known::Yes(65_535) || seen.bytes.yes().is_none(), "{seen:?}");
         assert!(seen.own.is_some() && !seen.silent, "{seen:?}");
+    }
+
+    #[test]
+    fn lost_answers_do_not_look_like_a_narrow_path() {
+        for lost in [2..3, 2..5, 2..99] {
+            let seen = find(&mut Network { lost, ..network(1_500, 1_500, 1_500) }, 576);
+            assert!(!seen.silent && seen.bytes.yes().is_none_or(|bytes| *bytes == 1_500), "{seen:?}");
+        }
     }
 }

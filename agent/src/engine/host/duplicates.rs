@@ -70,16 +70,26 @@ fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why
 
 /// The other live machines that claim this node's address: behind a NAT every virtual machine may have the same
 /// one. A peer with this machine's UUID or hardware address is this machine before it was reimaged.
-pub(crate) fn same_address(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<String> {
-    let before = |hashes: &IdentityHashes| {
+pub(crate) fn same_address(
+    own: &IdentityHashes,
+    name: &str,
+    address: IpAddr,
+    view: &PeerView,
+) -> Vec<String> {
+    let before = |peer: &Peer| {
+        let hashes = &peer.claim.identity_hashes;
+        // A machine with a worker token has no hashes.
+        if [own, hashes].contains(&&IdentityHashes::default()) {
+            return peer.claim.name == name;
+        }
+
         let equal = |one: Option<u64>, other: Option<u64>| one.is_some() && one == other;
         match (own.uuid, hashes.uuid) {
             (Some(_), Some(_)) => own.uuid == hashes.uuid,
             _ => equal(own.mac, hashes.mac),
         }
     };
-    let claims =
-        |peer: &&Peer| peer.live && peer.claim.address == address && !before(&peer.claim.identity_hashes);
+    let claims = |peer: &&Peer| peer.live && peer.claim.address == address && !before(peer);
     view.peers.values().filter(claims).map(|peer| peer.claim.name.clone()).collect()
 }
 
@@ -127,7 +137,7 @@ mod tests {
             peer.claim_mut().identity_hashes = other;
             peer.claim_mut().name = "node2".into();
             view.peers.insert(peer.claim.owner.clone(), peer);
-            same_address(&own, nat, &view)
+            same_address(&own, "node2", nat, &view)
         };
         // Vagrant gives the first card of every machine the hardware address of the box.
         let (one, other) = (hashes(Some(1), 5), hashes(Some(2), 5));
@@ -137,5 +147,9 @@ mod tests {
         assert!(others(one, other, false).is_empty(), "it is silent: the address was given to this machine");
         assert!(others(one, hashes(Some(1), 9), true).is_empty(), "this machine, with a new card");
         assert!(others(hashes(None, 5), hashes(None, 5), true).is_empty(), "this machine, imaged again");
+        assert!(
+            others(one, IdentityHashes::default(), true).is_empty(),
+            "this machine, when it was a worker"
+        );
     }
 }

@@ -8,19 +8,23 @@ use std::time::Duration;
 
 use crate::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
 use crate::config::sources::revision::FILE;
-use crate::config::{Env, Flags, Loaded, Settings, ShownSetting};
-use crate::decide::change::revision;
+use crate::config::{Env, Flags, Loaded, Settings};
+use crate::decide::change::revision::{self, rollout};
 use crate::decide::{Fault, Observed};
 use crate::edge::fs;
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use crate::engine::tasks::Job;
 use crate::engine::{Applied, Real, RevisionKeeper, RevisionStore};
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 use crate::k3s::Paths;
-use crate::k3s::config::cluster_files::{self, REGISTRIES};
-use crate::ledger::Record;
+use crate::k3s::config::cluster_files;
+use crate::k3s::config::file_kinds::{FileKind, REGISTRIES};
+use crate::ledger::Data;
+use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
-use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, check, digests, other_parts};
+use crate::revisions::local_files::{self, LocalFile};
+use crate::revisions::named_files::list_missing;
+use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, digests, other_parts};
 use crate::types::{Known, Why, brief};
 
 pub(crate) const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
@@ -31,7 +35,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 struct Disk<'a> {
     paths: &'a Paths,
     flags: &'a Flags,
-    record: &'a Record,
+    seen: &'a Observed,
 }
 
 impl RevisionStore for Disk<'_> {
@@ -55,11 +59,24 @@ impl RevisionStore for Disk<'_> {
     }
 
     fn place_files(&mut self, revision: &Revision) -> anyhow::Result<()> {
-        cluster_files::put(self.paths, &revision.files)
+        let record = &self.seen.record;
+        let is_server = record.role() == Some(Role::Server) || matches!(record.data, Data::Recovering { .. });
+
+        // A spare has the servers' other files already. Its kubelet would run their pods.
+        let mut files = revision.files.clone();
+        files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
+        cluster_files::put(self.paths, &files)
     }
 
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String> {
-        let checked = check(&Env::of_process(), self.flags, is_proposal.then_some(self.record), revision);
+        let address = Some(self.seen.node.address);
+        let checker = Checker { paths: self.paths, env: Env::of_process(), flags: self.flags, address };
+
+        let checked = if is_proposal {
+            checker.check_proposal(revision, &self.seen.record)
+        } else {
+            checker.check_usable(revision)
+        };
         checked.err().map(|cause| brief(&format!("{cause:#}")))
     }
 }
@@ -68,7 +85,10 @@ pub(crate) struct ClusterSettings {
     exchange: Arc<Exchange>,
     pub(crate) keeper: RevisionKeeper,
     flags: Flags,
-    shown: Vec<ShownSetting>,
+    /// The settings with which the agent has started, and the files of the revision in force.
+    loaded: Option<Loaded>,
+    local_files: Vec<LocalFile>,
+    missing_file: Option<Fault>,
     compared_at: Option<Duration>,
     job: Job<anyhow::Result<Revisions>>,
     /// When a copy was last requested, and how many were.
@@ -86,7 +106,9 @@ impl ClusterSettings {
             exchange: Arc::new(exchange),
             keeper: RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none()),
             flags: Flags::default(),
-            shown: Vec::new(),
+            loaded: None,
+            local_files: Vec::new(),
+            missing_file: None,
             compared_at: None,
             job: Job::default(),
             asked: Default::default(),
@@ -96,7 +118,45 @@ impl ClusterSettings {
     }
 
     pub(crate) fn why(&self, seen: &Observed) -> Option<Why> {
-        self.fault.as_ref().map(Fault::why).or_else(|| revision::warning(seen))
+        let warning = self.fault.as_ref().map(Fault::why).or_else(|| revision::warning(seen));
+        warning.or_else(|| Some(self.missing_file.as_ref()?.why())).or_else(|| self.report_lacking(seen))
+    }
+
+    fn report_lacking(&self, seen: &Observed) -> Option<Why> {
+        if !seen.record.is_member_server() {
+            return None;
+        }
+
+        let other = self.overview.as_ref()?.machines.iter().find(|machine| !machine.lacks.is_empty())?;
+        Some(Fault::FilesDiffer { machine: other.name.clone(), paths: other.lacks.clone() }.why())
+    }
+
+    fn list_lacking(&self, other: &Claim) -> Vec<String> {
+        let theirs = other.restart.revision.as_ref().and_then(|its| its.files.as_ref());
+        let may_be_server = other.eligible || other.role == Role::Server;
+        theirs
+            .map(|theirs| local_files::list_lacking(&self.local_files, theirs, may_be_server))
+            .unwrap_or_default()
+    }
+
+    /// Reads what the machines compare with each other.
+    fn read_files(&mut self, paths: &Paths) {
+        let Some(loaded) = &mut self.loaded else { return };
+        if let Some(in_force) =
+            self.keeper.stored().map(Revisions::in_force).filter(|now| **now != loaded.revision)
+        {
+            loaded.revision = in_force.clone();
+        }
+
+        let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
+        let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();
+        self.keeper.claim.digests = digests(&loaded.shown, &registries);
+
+        self.local_files = local_files::list_local(paths, loaded);
+        self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
+
+        let missing = list_missing(paths, loaded).into_iter().next();
+        self.missing_file = missing.map(|file| Fault::FileMissing { setting: file.setting, path: file.path });
     }
 
     fn show(&mut self, seen: &Observed, run_dir: &Path) {
@@ -119,10 +179,13 @@ impl ClusterSettings {
                 ),
             ]
             .concat(),
+            lacks: self.list_lacking(claim),
         });
-        let own = Machine { name, role: Role::Server, revision, differs: Vec::new() };
+        let own = Machine { name, role: Role::Server, revision, differs: Vec::new(), lacks: Vec::new() };
+        let awaited = self.keeper.stored().map(|copy| rollout::list_awaited(seen, copy)).unwrap_or_default();
         let overview = Overview {
-            refusal: revision::refusal(seen),
+            refused: self.keeper.refused.clone(),
+            awaited: awaited.into_iter().map(brief).collect(),
             machines: [own].into_iter().chain(others).collect(),
         };
         let write = |bytes: Vec<u8>| fs::write_volatile(&OVERVIEW.path(run_dir), &bytes, 0o600).is_ok();
@@ -136,7 +199,8 @@ impl Real {
     /// Tells the agent with which revision it has started.
     pub(crate) fn started_with(&mut self, flags: &Flags, loaded: &Loaded) {
         let own = &mut self.k3s.revisions;
-        (own.flags, own.shown) = (flags.clone(), loaded.shown.clone());
+        own.flags = flags.clone();
+        own.loaded = Some(loaded.clone());
         own.keeper.running = loaded.revision.values.clone();
         own.keeper.claim.overrides = brief(&loaded.overrides.join(", "));
     }
@@ -162,11 +226,12 @@ impl Real {
     }
 
     fn follow_revisions(&mut self, seen: &Observed) -> anyhow::Result<()> {
-        let (own, state) = (&mut self.k3s.revisions, &self.settings.state_dir);
-        let disk = &mut Disk { paths: &self.k3s.paths, flags: &own.flags, record: &seen.record };
+        let own = &mut self.k3s.revisions;
+        let state = &self.settings.state_dir;
+        let disk = &mut Disk { paths: &self.k3s.paths, flags: &own.flags, seen };
         if let Known::Yes(copy) = REQUEST.read(state) {
             let stamp = copy.stamp.clone();
-            own.keeper.take(seen, disk, copy)?;
+            own.keeper.take_request(seen, disk, copy)?;
             // After a restore this is the only copy. A command has ended with the refusal.
             if stamp.stage == Stage::Rolling || own.keeper.claim.refuses != Some(stamp) {
                 fs::remove(&REQUEST.path(state))?;
@@ -186,9 +251,8 @@ impl Real {
         }
         own.keeper.advance(seen, disk)?;
         if own.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
-            let registries = fs::known_text(&self.k3s.paths.config_dir().join(REGISTRIES));
-            let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();
-            (own.keeper.claim.digests, own.compared_at) = (digests(&own.shown, &registries), Some(seen.now));
+            own.read_files(&self.k3s.paths);
+            own.compared_at = Some(seen.now);
         }
         Ok(())
     }

@@ -108,6 +108,16 @@ pub(crate) fn of_server(config: &Value) -> FlagValues {
 /// Puts the `running` values into the settings, and reports the values that were requested instead.
 /// `settings` include the operator's `config.yaml`.
 pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, paths: &Paths) -> Vec<Why> {
+    hold_changes(running, settings, role, paths).iter().map(K3sFileFault::why).collect()
+}
+
+/// [`hold`] with typed reports.
+pub(crate) fn hold_changes(
+    running: &FlagValues,
+    settings: &mut K3sSettings,
+    role: K3sRole,
+    paths: &Paths,
+) -> Vec<K3sFileFault> {
     let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
     let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };
     keys.insert(BACKEND.to_owned(), settings.flannel_backend.as_str().into());
@@ -118,7 +128,7 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
         let overrides = effective(keys, &drop_ins, &one) != *has;
         let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag));
         let (running, drop_in) = (has.clone(), drop_in.map(|file| file.path.clone()));
-        notes.push(K3sFileFault::ChangeHeld { procedure: one, running, wanted, drop_in }.why());
+        notes.push(K3sFileFault::ChangeHeld { procedure: one, running, wanted, drop_in });
     }
     let backend = keys.remove(BACKEND).as_ref().map(text);
     settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());

@@ -4,6 +4,7 @@ pub(crate) mod cluster_files;
 pub(crate) mod config_file;
 pub mod containerd;
 pub(crate) mod extra_files;
+pub(crate) mod file_kinds;
 pub mod held;
 pub mod last_good;
 pub mod own;

@@ -235,8 +235,8 @@ pub(crate) fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
 
 /// The drop-ins in the order in which k3s reads them.
 pub(crate) fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
-    let files = extra_config_files(paths);
-    let files = files.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    let files = extra_config_files(paths).assume_absent("unreadable.rs reports it, and k3s is not restarted");
+    let files = files.iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
     let read = |path: &PathBuf| {
         let text = text_for_k3s(path).assume_absent("unreadable.rs reports it")?;
         Some(OperatorsFile { path: path.clone(), keys: read_mapping(&text).ok()?, is_drop_in: true, text })

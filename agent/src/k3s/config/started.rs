@@ -10,9 +10,10 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::cluster_files::{AUDIT, REPLACED};
+use super::cluster_files::REPLACED;
 use super::config_file::{items, read_mapping};
 use super::extra_files::{extra_config_files, text_for_k3s};
+use super::file_kinds::{AUDIT, CREDENTIAL_PROVIDERS, FileKind, path_of};
 use super::own::drop_ins;
 use crate::decide::K3sFileFault;
 use crate::edge::fs;
@@ -66,16 +67,21 @@ impl Started {
         let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
         let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
         let registries = paths.config_dir().join("registries.yaml");
-        // Only the cluster's policy counts. Older records lack a machine's own, which is no change.
-        let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
-        let is_placed = placed.is_some_and(|files| files.contains_key(AUDIT));
-        let is_used =
-            config.get("kube-apiserver-arg").is_some_and(|arguments| arguments.to_string().contains(AUDIT));
-        let audit = (is_placed && is_used).then(|| paths.data_dir.join("server").join(AUDIT));
-        for path in drop_ins.map(|(_, path)| path).chain([registries]).chain(audit) {
+        let mut settings = serde_json::to_string(&config).ok()?;
+        for path in drop_ins.map(|(_, path)| path).chain([registries]) {
             if let Some(text) = fs::read_text(&path).ok()? {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 parts.insert(name, short_hash(text.as_bytes()));
+                settings.push_str(&text);
+            }
+        }
+        // Of other files, only the cluster's count. Older records lack a machine's own, which is no change.
+        let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
+        for name in placed.unwrap_or_default().into_keys() {
+            let is_listed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
+            if !is_listed && is_read_at_start(paths, &name, &settings) {
+                let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
+                parts.extend(content.map(|content| (name, short_hash(&content))));
             }
         }
         let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
@@ -150,6 +156,17 @@ impl Started {
     /// Whether k3s was started from the binary that is there now.
     pub fn is_of(&self, now: &Self) -> bool {
         self.0.get(BINARY) == now.0.get(BINARY)
+    }
+}
+
+/// Whether k3s must restart to use a file of a revision. `settings` is the text of its flags and registries.
+pub(crate) fn is_read_at_start(paths: &Paths, name: &str, settings: &str) -> bool {
+    match FileKind::of(name) {
+        Some(FileKind::AuditPolicy) => settings.contains(AUDIT),
+        Some(FileKind::ServerFile | FileKind::File) => path_of(paths, name).is_ok_and(|path| {
+            path.ends_with(CREDENTIAL_PROVIDERS) || settings.contains(&*path.to_string_lossy())
+        }),
+        kind => kind.is_some_and(FileKind::is_read_at_start),
     }
 }
 

@@ -27,11 +27,46 @@ pub(crate) const TOO_LARGE: &str = "the file is larger than 1 MiB";
 
 /// The entries of the top-level mapping, in their order. An empty document has none.
 pub(super) fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
+    read_entries(text, Dialect::Flags)
+}
+
+/// The documents of a manifest, without empty ones. Like Kubernetes, this splits the text at each `---`.
+pub(crate) fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
+    check_characters(text)?;
+    let lines: Vec<&str> = text.lines().collect();
+    let mut documents = Vec::new();
+    let mut lines_before = 0;
+
+    for part in lines.split(|line| line.starts_with("---")) {
+        let text = part.join("\n");
+        let entries = check_tabs(&text).and_then(|()| read_entries(&text, Dialect::Objects));
+        let entries = entries.map_err(|fault| error(lines_before + fault.line, fault.cause))?;
+        if !entries.is_empty() {
+            documents.push(entries.into_iter().collect());
+        }
+        lines_before += part.len() + 1;
+    }
+    Ok(documents)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    Flags,
+    /// Merge keys count, and aliases may repeat more.
+    Objects,
+}
+
+fn read_entries(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, YamlError> {
     if text.len() > MAX_BYTES {
         return Err(error(1, TOO_LARGE));
     }
-    let mut reader =
-        Reader { events: Parser::new_from_str(text), anchors: BTreeMap::new(), repeated: 0, line: 1 };
+    let mut reader = Reader {
+        events: Parser::new_from_str(text),
+        anchors: BTreeMap::new(),
+        repeated: 0,
+        line: 1,
+        dialect,
+    };
     reader.document().map_err(|fault| odd_space(text).unwrap_or(fault))
 }
 
@@ -78,6 +113,7 @@ struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
     repeated: usize,
+    dialect: Dialect,
     /// The line of the last event.
     line: usize,
 }
@@ -125,6 +161,14 @@ impl<'a> Reader<'a> {
         while let Some(key) = self.item()? {
             let value = self.item()?.unwrap_or_default();
             match key {
+                Value::String(key) if self.dialect == Dialect::Objects && key.contains('\u{a0}') => {
+                    return Err(error(self.line, "a key has a non-breaking space"));
+                }
+                Value::String(key) if self.dialect == Dialect::Objects && key == "<<" => {
+                    let merged = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
+                    entries
+                        .splice(..0, merged.iter().rev().filter_map(Value::as_object).flat_map(Clone::clone));
+                }
                 // k3s drops what a merge key brings.
                 Value::String(key) if key == "<<" => {}
                 Value::String(key) => entries.push((key, value)),
@@ -146,7 +190,8 @@ impl<'a> Reader<'a> {
                 let value = other.alias_id().and_then(|id| self.anchors.get(&id));
                 let value = value.ok_or_else(|| error(self.line, "this alias has no value"))?;
                 self.repeated += value.to_string().len();
-                if self.repeated > MAX_REPEATED {
+                let most = if self.dialect == Dialect::Objects { MAX_BYTES } else { MAX_REPEATED };
+                if self.repeated > most {
                     return Err(error(self.line, "the aliases repeat too much"));
                 }
                 value.clone()

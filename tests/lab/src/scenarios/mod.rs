@@ -52,6 +52,8 @@ mod page;
 mod pod_test;
 mod recover;
 mod revisions;
+mod revisions_carry;
+mod revisions_undo;
 mod routine;
 pub mod runner;
 mod surroundings;
@@ -232,6 +234,8 @@ const FILES: &[&[Scenario]] = &[
     page::SCENARIOS,
     maintenance::SCENARIOS,
     revisions::SCENARIOS,
+    revisions_carry::SCENARIOS,
+    revisions_undo::SCENARIOS,
     encryption::SCENARIOS,
     upgrade::SCENARIOS,
     database::SCENARIOS,

@@ -10,8 +10,9 @@ use super::address::{self, ADDRESS};
 use super::context::{Context, without};
 use super::heal::{self, role};
 use super::packages::pid;
-use super::{Scenario, upgrade};
+use super::{Scenario, invite, upgrade};
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::pods;
 use crate::writer::{self, Writer};
 
@@ -37,7 +38,13 @@ const MIRROR: &str = "mirrors:\n  lab.invalid:\n    endpoint:\n      - \"https:/
 const SERVER_DIR: &str = "/var/lib/rancher/k3s/server";
 const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
 
-fn config(ctx: &mut Context, server: &Host, fact: &str, line: &str, succeeds: bool) -> Result<String> {
+pub(super) fn config(
+    ctx: &mut Context,
+    server: &Host,
+    fact: &str,
+    line: &str,
+    succeeds: bool,
+) -> Result<String> {
     muster(ctx, server, fact, &format!("config {line}"), succeeds)
 }
 
@@ -50,6 +57,23 @@ fn muster(ctx: &mut Context, server: &Host, fact: &str, line: &str, succeeds: bo
     ctx.fact(&line, &*output);
     // Messages are wrapped.
     Ok(output.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+/// Waits until a shell command succeeds on a host.
+pub(super) fn wait_for(ctx: &Context, host: &Host, line: &str, seconds: u64) -> Result<()> {
+    ctx.until(&format!("on {}: {line}", host.name), seconds, || Ok(host.shell(line).ok())).map(drop)
+}
+
+/// Adds a bare machine by an invitation.
+pub(super) fn invite_host(ctx: &mut Context, lab: &mut Lab, flags: &str) -> Result<Host> {
+    let index = u8::try_from(lab.hosts.len() + 1)?;
+    let new = ctx.add_host(lab, index, &format!("node{index}"))?;
+    std::fs::remove_dir_all(new.path("/etc/muster"))?;
+
+    new.start()?;
+    new.booted(ctx.limit(30))?;
+    invite::join(ctx, &lab.hosts[0], flags, &new)?;
+    Ok(new)
 }
 
 fn changes(ctx: &mut Context) -> Result<()> {

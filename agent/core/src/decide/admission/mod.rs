@@ -14,7 +14,7 @@ use std::fmt;
 
 pub use acts::{admit_act, leave_operation};
 pub(crate) use running::watched_elsewhere;
-pub use running::{admit_now, hazard, refused_requests};
+pub use running::{admit_now, admit_revision, hazard, refused_requests};
 pub(in crate::decide) use running::{waits, waits_to_ask};
 
 pub use crate::types::Hazard;
@@ -97,7 +97,7 @@ impl Operation {
             Self::Reboot          => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
             Self::UpgradeK3s      => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, W, A, W, A, A, W, A],
             Self::UpgradeMuster   => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, A, W, W, A, A, W, A],
-            Self::ChangeSettings  => [R, R, R, R, R, A, A, W, W, W, A, A, A, A, A, A, R, R, W, W, A],
+            Self::ChangeSettings  => [R, R, R, R, R, A, A, R, A, R, A, A, A, A, A, A, R, R, R, A, A],
             Self::RotateKey       => [R, W, W, R, R, A, A, W, W, W, A, A, A, A, A, A, W, A, W, A, A],
             Self::LoadKey         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, A, A],
             Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],

@@ -58,6 +58,14 @@ pub fn admit_now(seen: &Observed, operation: Operation) -> Result<Admitted, Refu
     admit_change(operation, |one| hazard(seen, one))
 }
 
+/// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
+pub fn admit_revision(seen: &Observed) -> Result<Admitted, Refusal> {
+    admit_change(Operation::ChangeSettings, |one| match hazard(seen, one) {
+        Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
+        found => found,
+    })
+}
+
 /// What an operation waits for.
 pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
     admit_now(seen, operation).err().map(|refusal| refusal.why.next)
@@ -73,11 +81,11 @@ pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> 
 /// The requests that commands must not make on this server now, by the name of their operation. An unknown
 /// hazard lets a request in, and holds its act.
 pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
-    use Operation::{Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
+    use Operation::{ChangeSettings, Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
     let find = |one| found(hazard(seen, one).yes().cloned());
     let refused =
         |one: Operation| Some((one.name().to_owned(), admit(one, Moment::Request, find).err()?.why));
-    let requests = [UpgradeK3s, UpgradeMuster, RotateKey, RotateToken, Recover].into_iter();
+    let requests = [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover].into_iter();
     requests.filter(|_| seen.record.is_member_server()).filter_map(refused).collect()
 }
 

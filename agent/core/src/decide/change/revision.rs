@@ -1,5 +1,7 @@
-//! A change of the cluster's settings: how far this machine has come, and when the change is done or goes back.
-//! No progress is stored. Every server derives the result from the claims.
+//! A change of the cluster's settings: how far this machine has come with it, and what its status says.
+
+pub mod cure;
+pub mod rollout;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -7,8 +9,7 @@ use std::time::Duration;
 
 use super::settings::{PROVEN_AFTER, may_have_changed};
 use super::trial_limits::{can_pass, limit_and_cause};
-use crate::config::revisions::{Failure, Progress, RevisionClaim, Stage, Stamp};
-use crate::decide::admission::{Moment, Operation, admit, hazard};
+use crate::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
 use crate::decide::observed::Observed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
@@ -60,7 +61,7 @@ pub fn lacks(seen: &Observed) -> Option<Why> {
     let ahead = seen.other_servers().find(|claim| stamp(claim) > own.stamp.as_ref());
     let detail = match ahead {
         Some(server) => format!("this machine fetches the cluster's settings from {}", server.name),
-        None if own.progress == Progress::Receiving => "this machine takes up the cluster's settings".into(),
+        None if own.progress == Progress::Receiving => "this machine applies the cluster's settings".into(),
         None => return None,
     };
     let next = "continues by itself. If it lasts, open the gossip port of the servers for TCP";
@@ -140,43 +141,6 @@ impl RevisionTrial {
         let is_over = is_proven && restart.settings.tried.is_none();
         (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
     }
-}
-
-/// The result of the change that is rolling, once these machines show it. Older ones take no part.
-pub fn result<'a>(
-    rolling: &Stamp,
-    machines: impl Iterator<Item = (&'a str, &'a RevisionClaim)>,
-) -> Option<Result<(), Failure>> {
-    let mut is_done = true;
-    for (name, claim) in machines {
-        let has_it = claim.stamp.as_ref() == Some(rolling);
-        if has_it && claim.progress == Progress::Failed || claim.refuses.as_ref() == Some(rolling) {
-            return Some(Err(Failure { machine: name.to_owned(), cause: brief(&claim.cause) }));
-        }
-        is_done &= has_it && claim.progress == Progress::Applied;
-    }
-    is_done.then_some(Ok(()))
-}
-
-/// [`result`] as this server sees it. A server that is silent, perhaps for its restart, has not passed.
-pub fn result_here(seen: &Observed, own: &RevisionClaim) -> Option<Result<(), Failure>> {
-    let rolling = own.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
-    let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
-    let is_voter = |claim: &Claim| claim.role == Role::Server && seen.record.voters.contains_key(&claim.name);
-    let tries = |claim: &Claim| stamp(claim) == Some(rolling) && is_voter(claim);
-    let silent = seen.of_cluster(certificate).filter(|(claim, live)| !live && tries(claim));
-    let others = members(seen).chain(silent.map(|(claim, _)| claim));
-    let others = others.filter_map(|claim| Some((&*claim.name, of(claim)?)));
-    result(rolling, others.chain([(&*seen.node.name, own)]))
-}
-
-/// Why no change may be proposed on this server now.
-pub fn refusal(seen: &Observed) -> Option<Why> {
-    let admitted = admit(Operation::ChangeSettings, Moment::Request, |one| hazard(seen, one));
-    admitted.err().map(|refusal| refusal.why).or_else(|| lacks(seen)).or_else(|| {
-        let detail = "this server hears fewer than a majority of the servers";
-        (!can_pass(seen, Role::Server)).then(|| Why::new(Rule::SettingsChanging, detail, "see muster status"))
-    })
 }
 
 /// The settings that must be the same on all servers, and that a peer has with another value.

@@ -202,6 +202,14 @@ rules! {
             "two machines differ in a setting that must be the same, or an older Muster lacks the cluster's settings"
             | "uses each machine's own value"
             | "choose one: `muster config set KEY VALUE`. Upgrade an older Muster";
+        FileMissing "file-missing" Person:
+            "a setting names a file that this machine does not have"
+            | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
+            | "on a server that has the file: `muster config put FILE`. Or copy it here";
+        FilesDiffer "files-differ" Either:
+            "k3s reads a file on this server that another machine lacks, such as a static pod"
+            | "nothing. The file is lost when the servers that have it are replaced"
+            | "[give it to the cluster](configuration.md#files): `muster config put FILE`. If the difference is meant, nothing";
         K3sVersionOverruled "k3s-version-overruled" Muster:
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"

@@ -179,7 +179,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         Leave | LeaveAtOnce | LeaveUnattended => {
             heals(Remedy::Demote { name: "node1".into(), uid: String::new(), stuck: false })
         }
-        ChangeSettings => revision::refusal(&seen).is_none(),
+        ChangeSettings => revision::rollout::admit_change(&seen).is_ok(),
         RotateToken => !refused_requests(&seen).contains_key(operation.name()),
         Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),
         Recover => next_ledger().recovery.is_some(),

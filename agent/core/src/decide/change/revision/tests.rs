@@ -1,9 +1,13 @@
+use super::cure::Cure;
+use super::rollout::Rollout;
 use super::*;
-use crate::config::revisions::{Revision, Revisions};
+use crate::config::revisions::{Failure, Revision, Revisions};
 use crate::decide::heal::tests::healer;
+use crate::decide::pause::PauseSeen;
 use crate::decide::tests::{heal_of, hears, server, settings, view};
 use crate::engine::{Applied, RevisionKeeper, RevisionStore};
 use crate::gossip::Unwell;
+use crate::types::{Known, Pause};
 
 fn rolling() -> Stamp {
     Stamp { number: 2, stage: Stage::Rolling, attempt: 0, by: "node1".into() }
@@ -26,9 +30,107 @@ fn member(others: [RevisionClaim; 2]) -> Observed {
     seen
 }
 
+fn checked_by(names: &[&str]) -> Revisions {
+    let ca = healer(&settings(&[])).1.ca_hash.clone();
+    let proposal = Revisions::propose(None, &ca, "node1", Revision::default(), 1).unwrap();
+    Revisions { checked_by: names.iter().map(ToString::to_string).collect(), ..proposal.begin(vec![], 0) }
+}
+
+fn result_after(seconds: u64, mut seen: Observed, copy: &Revisions) -> Option<Result<(), Failure>> {
+    let mut rollout = Rollout::default();
+    rollout.find_result(&seen, &at(Progress::Applied), copy);
+
+    seen.now += Duration::from_secs(seconds);
+    rollout.find_result(&seen, &at(Progress::Applied), copy)
+}
+
+#[test]
+fn a_worker_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_back() {
+    let seen = member([at(Progress::Applied), at(Progress::Applied)]);
+    let copy = checked_by(&["worker"]);
+    assert_eq!(result_after(299, seen.clone(), &copy), None);
+    assert_eq!(result_after(300, seen.clone(), &copy).unwrap().unwrap_err().machine, "worker");
+
+    let undo = Revisions { is_undo: true, ..copy.clone() };
+    assert_eq!(result_after(60, seen.clone(), &undo), None);
+    assert_eq!(result_after(300, seen.clone(), &undo), Some(Ok(())));
+
+    let mut cut_off = seen;
+    view(&mut cut_off).peers.clear();
+    cut_off.k3s.api = Known::Yes(false);
+    assert_eq!(result_after(900, cut_off, &copy), None);
+}
+
+#[test]
+fn the_old_claim_of_a_reinstalled_server_holds_no_change() {
+    let mut seen = member([at(Progress::Trying), at(Progress::Applied)]);
+    for peer in view(&mut seen).peers.values_mut() {
+        peer.live = of(&peer.claim).unwrap().progress == Progress::Applied;
+        peer.claim_mut().name = "node2".into();
+    }
+
+    assert_eq!(result_after(0, seen, &checked_by(&["node2"])), Some(Ok(())));
+}
+
+#[test]
+fn only_a_server_that_stays_sick_restarts_without_a_turn_and_voters_go_in_order() {
+    let is_due_after = |seconds, mut seen: Observed, is_sick: bool| {
+        let unwell = is_sick.then(|| Unwell { cause: "no DNS".into(), lasts: true });
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.claim_mut().restart.unwell = unwell.clone());
+        heal_of(&mut seen).restart.wellness.unwell = unwell;
+
+        let mut cure = Cure::default();
+        cure.is_due(&seen);
+        seen.now += Duration::from_secs(seconds);
+        cure.is_due(&seen)
+    };
+    let mut seen = member([at(Progress::Waiting), at(Progress::Waiting)]);
+    assert!(!is_due_after(60, seen.clone(), false));
+    assert!(!is_due_after(9, seen.clone(), true));
+    assert!(is_due_after(10, seen.clone(), true));
+
+    seen.node.name = "zulu".into();
+    assert!(!is_due_after(60, seen.clone(), true));
+    seen.k3s.voter = Known::Absent;
+    assert!(is_due_after(10, seen, false));
+}
+
+#[test]
+fn a_change_begins_only_with_admission_and_without_an_objection_but_an_undo_always() {
+    let change = checked_by(&[]);
+    let proposal = Revisions { stamp: rolling().at(Stage::Proposed), since: None, ..change.clone() };
+    let accepts = RevisionClaim { stamp: Some(proposal.stamp.clone()), ..RevisionClaim::default() };
+    let begin = |seen: &Observed, copy: &Revisions| {
+        let mut disk = Some(proposal.clone());
+        let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+        keeper.advance(seen, &mut disk).unwrap();
+        keeper.take_request(seen, &mut disk, copy.clone()).unwrap();
+
+        let begun = disk.filter(|saved| saved.stamp == rolling());
+        assert_eq!(begun.is_none(), keeper.refused.is_some());
+        begun.map(|saved| saved.checked_by.len())
+    };
+
+    let mut seen = member([accepts.clone(), accepts.clone()]);
+    assert_eq!(begin(&seen, &change), Some(3));
+
+    let objects = RevisionClaim { refuses: accepts.stamp.clone(), ..accepts.clone() };
+    assert_eq!(begin(&member([accepts.clone(), objects]), &change), None);
+
+    seen.k3s.api = Known::Yes(false);
+    view(&mut seen).peers.values_mut().for_each(|peer| peer.claim_mut().ready = Some(false));
+    assert_eq!(begin(&seen, &change), Some(3), "it may cure the cluster");
+
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    let order = Pause::after(0, 0, cluster, "node2", "", 60);
+    heal_of(&mut seen).pause = Some(PauseSeen { order, left: Duration::from_secs(60), kept_by: Vec::new() });
+    assert_eq!(begin(&seen, &change), None);
+    assert!(begin(&seen, &Revisions { is_undo: true, ..change.clone() }).is_some());
+}
+
 #[test]
 fn a_change_is_done_when_all_have_applied_it_and_goes_back_when_one_fails() {
-    let with = |third| result_here(&member([at(Progress::Applied), third]), &at(Progress::Applied));
+    let with = |third| result_after(0, member([at(Progress::Applied), third]), &checked_by(&[]));
     assert_eq!(with(at(Progress::Applied)), Some(Ok(())));
     assert_eq!(with(at(Progress::Trying)), None);
     assert_eq!(with(RevisionClaim::default()), None, "it has not received the change");

@@ -1,0 +1,281 @@
+//! Turns the arguments of `set`, `unset`, `apply` and `put` into the next revision.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::Value;
+
+use crate::config::revisions::Revision;
+use crate::config::sources::revision::{check_key, typed, values_of};
+use crate::config::{Loaded, argument_name, explicit_settings, plain_key};
+use crate::edge::fs::{self, text};
+use crate::k3s::config::cluster_files::MAX_BYTES;
+use crate::k3s::config::config_file::items;
+use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
+use crate::report::listed;
+use crate::revisions::check::Checker;
+use crate::revisions::content::{check_content, check_shared_flag, detect_kind, list_objects};
+use crate::revisions::named_files::{is_carried, list_named};
+use crate::revisions::preview::{find_value, read_placed};
+
+#[derive(Debug, Default, clap::Args)]
+pub(in crate::cli) struct PutArgs {
+    /// A text file of at most 1 MiB. Its place or its content decides where it goes.
+    file: PathBuf,
+    /// What the file is, where that is unclear.
+    #[arg(long = "as", value_name = "KIND")]
+    kind: Option<FileKind>,
+    /// Its name in the cluster, if that is not the file's own.
+    #[arg(long)]
+    name: Option<String>,
+}
+
+pub(super) struct Draft<'a> {
+    pub(super) checker: &'a Checker<'a>,
+    /// This machine's settings before the change.
+    pub(super) before: &'a Loaded,
+    pub(super) revision: Revision,
+}
+
+fn read_file(file: &Path) -> anyhow::Result<String> {
+    let text = text::read(file, MAX_BYTES).with_context(|| format!("cannot read {}", file.display()))?;
+    text.with_context(|| format!("there is no file {}", file.display()))
+}
+
+impl Draft<'_> {
+    pub(super) fn set_key(&mut self, given: &str, text: &str, more: &[String]) -> anyhow::Result<()> {
+        let key = given.trim_end_matches('+');
+        let mut value = typed(key, text)?;
+        for text in more {
+            value = items(&value).chain(items(&typed(key, text)?)).cloned().collect();
+        }
+
+        if key != given {
+            let name_of = |item: &Value| item.as_str().map(argument_name);
+            let stays =
+                |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
+            value = items(&self.read_unmasked(key)).filter(stays).chain(items(&value)).cloned().collect();
+        }
+        self.insert_value(key.to_owned(), value)
+    }
+
+    fn read_unmasked(&self, key: &str) -> Value {
+        let Checker { paths, env, flags, .. } = self.checker;
+        let found = explicit_settings(&paths.root, env, flags).into_iter().find_map(|setting| {
+            if setting.key == key {
+                return Some(setting.value);
+            }
+            let flag = key.strip_prefix(setting.key)?.strip_prefix('.')?;
+            Some(setting.value.as_object()?.iter().find(|(other, _)| plain_key(other) == flag)?.1.clone())
+        });
+
+        // A default has no secret.
+        found.or_else(|| find_value(self.before, key).cloned()).unwrap_or_default()
+    }
+
+    fn insert_value(&mut self, key: String, value: Value) -> anyhow::Result<()> {
+        check_key(&key)?;
+        if plain_key(&key).ends_with("-arg") {
+            check_shared_flag(&key, &value)?;
+        }
+
+        self.revision.values.retain(|other, _| plain_key(other) != plain_key(&key));
+        self.revision.values.insert(key, value);
+        Ok(())
+    }
+
+    pub(super) fn apply_file(&mut self, file: &Path) -> anyhow::Result<()> {
+        let values = values_of(file, &read_file(file)?).map_err(|problem| anyhow!(problem.line()))?;
+        values.into_iter().try_for_each(|(key, value)| self.insert_value(key, value))
+    }
+
+    /// Removes a key, or a file by its name in the cluster or the one that `put` was given.
+    pub(super) fn remove_entry(&mut self, given: &str) -> anyhow::Result<()> {
+        let Revision { values, files, .. } = &mut self.revision;
+        let value = values.remove(given).or_else(|| values.remove(plain_key(given)));
+        if value.is_some() || files.remove(given).is_some() {
+            return Ok(());
+        }
+
+        let is_meant = |name: &&String| Path::new(name).file_name() == Path::new(given).file_name();
+        let meant: Vec<String> = files.keys().filter(is_meant).cloned().collect();
+        match &meant[..] {
+            [] => bail!("the cluster's settings have no {given}. To list them: muster config diff"),
+            [name] => files.remove(name),
+            _ => bail!("several files have that name. Choose one: {}", meant.join(", ")),
+        };
+        Ok(())
+    }
+
+    pub(super) fn put_file(&mut self, put: &PutArgs) -> anyhow::Result<()> {
+        let text = read_file(&put.file)?;
+        self.insert_file(put, text).with_context(|| put.file.display().to_string())
+    }
+
+    fn insert_file(&mut self, put: &PutArgs, text: String) -> anyhow::Result<()> {
+        let paths = self.checker.paths;
+        let name = self.choose_name(put, &text)?;
+        let path = path_of(paths, &name)?;
+        check_content(&name, &text, &self.revision)?;
+
+        if put.name.is_none() && FileKind::of(&name) == Some(FileKind::Manifest) {
+            let old = read_placed(paths, &self.revision, &name).unwrap_or_default();
+            let old = list_objects(&old).unwrap_or_default();
+            ensure!(
+                old.is_empty() || !old.is_disjoint(&list_objects(&text)?),
+                "it would replace {name}, and k3s would delete {}. To keep both, add --name OTHER.yaml. To replace it, \
+                 add --name {}",
+                listed(&Vec::from_iter(old.iter().map(String::as_str))),
+                path.file_name().unwrap_or_default().to_string_lossy()
+            );
+        }
+
+        self.revision.files.retain(|other, _| !path_of(paths, other).is_ok_and(|other| other == path));
+        self.revision.files.insert(name, text);
+        Ok(())
+    }
+
+    fn choose_name(&self, put: &PutArgs, text: &str) -> anyhow::Result<String> {
+        let paths = self.checker.paths;
+        let file = std::path::absolute(&put.file)?;
+        let file_name =
+            put.name.clone().unwrap_or_else(|| file.file_name().unwrap_or_default().to_string_lossy().into());
+
+        let kind = match put.kind.or_else(|| self.find_kind_by_place(&file)) {
+            Some(kind) => kind,
+            None => detect_kind(&file_name, text)?.context(
+                "what kind of file is this? Add --as with one of: manifest, registries, drop-in, server-file (a setting \
+                 of the servers names it), file (agents need it, too). For all kinds, see docs/configuration.md#files",
+            )?,
+        };
+        if let Some(name) = kind.name_of(paths, &file)
+            && put.name.is_none()
+        {
+            return Ok(name);
+        }
+
+        let rest = match kind {
+            FileKind::Registries | FileKind::AuditPolicy => String::new(),
+            FileKind::ServerFile | FileKind::File => {
+                put.name.clone().unwrap_or_else(|| file.display().to_string())
+            }
+            FileKind::Kubelet => Path::new(&file_name).with_extension("conf").display().to_string(),
+            _ => file_name,
+        };
+        Ok(format!("{}{}", kind.prefix(), rest.trim_start_matches('/')))
+    }
+
+    /// The kind of a file that lies where k3s or a setting expects it.
+    fn find_kind_by_place(&self, file: &Path) -> Option<FileKind> {
+        let paths = self.checker.paths;
+        let carried =
+            self.revision.files.keys().find(|name| path_of(paths, name).is_ok_and(|path| path == file));
+        if let Some(name) = carried {
+            return FileKind::of(name);
+        }
+
+        let mut fixed = FileKind::all().filter(|kind| !matches!(kind, FileKind::ServerFile | FileKind::File));
+        fixed.find(|kind| kind.name_of(paths, file).is_some()).or_else(|| {
+            let is_for_agents = file.ends_with(CREDENTIAL_PROVIDERS)
+                || list_named(paths, self.before).iter().find(|named| named.path == file)?.is_for_agents;
+            Some(if is_for_agents { FileKind::File } else { FileKind::ServerFile })
+        })
+    }
+
+    /// Adds the files that the change begins to name. Machines object to each other one that they lack.
+    pub(super) fn attach_named_files(&mut self) -> anyhow::Result<()> {
+        let paths = self.checker.paths;
+        let named_before = list_named(paths, self.before);
+
+        for file in list_named(paths, &self.checker.load_with(&self.revision)?) {
+            let is_new = !named_before.contains(&file) && !is_carried(paths, &self.revision, &file.path);
+            let is_plain_file =
+                fs::known_entry(&file.path).into_result()?.is_some_and(|entry| entry.is_file());
+
+            if is_new
+                && is_plain_file
+                && !file.is_personal()
+                && let Some(name) = file.name_in_revision(paths)
+            {
+                self.revision.files.insert(name, read_file(&file.path)?);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::revisions::testing::Server;
+
+    fn edit(server: &Server, edit: impl FnOnce(&mut Draft<'_>)) -> Revision {
+        let checker = server.checker();
+        let before = checker.load_with(&Revision::default()).unwrap();
+        let mut draft = Draft { checker: &checker, before: &before, revision: Revision::default() };
+        edit(&mut draft);
+        draft.revision
+    }
+
+    #[test]
+    fn a_plus_keeps_the_other_arguments_and_several_values_are_a_list() {
+        let server = Server::with_settings(
+            "k3s.server-config.etcd-arg = ['auth-token-ttl=9', 'quota-backend-bytes=1']",
+        );
+        let revision = edit(&server, |draft| {
+            draft.set_key("k3s.server-config.etcd-arg+", "quota-backend-bytes=2", &[]).unwrap();
+            draft.set_key("k3s.agent-config.kubelet-arg+", "a=1", &["b=x=1,y=2".into()]).unwrap();
+            assert!(draft.set_key("k3s.agent-config.kubelet-arg", "provider-id=a", &[]).is_err());
+        });
+
+        assert_eq!(
+            revision.values["k3s.server-config.etcd-arg"],
+            json!(["auth-token-ttl=9", "quota-backend-bytes=2"])
+        );
+        assert_eq!(revision.values["k3s.agent-config.kubelet-arg"], json!(["a=1", "b=x=1,y=2"]));
+    }
+
+    #[test]
+    fn a_manifest_does_not_replace_an_unrelated_one_and_goes_by_the_name_that_it_was_given() {
+        let server = Server::with_settings("");
+        let put = |file: &str, name: Option<&str>| {
+            server.write(file, &format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {}}}", &file[..4]));
+            PutArgs { file: server.paths.root.join(file), name: name.map(str::to_owned), kind: None }
+        };
+
+        let revision = edit(&server, |draft| {
+            draft.put_file(&put("shop/app.yaml", None)).unwrap();
+            for (file, cause) in
+                [("blog/app.yaml", "delete Secret shop"), ("blog/my app.yaml", "letters, digits")]
+            {
+                assert!(format!("{:#}", draft.put_file(&put(file, None)).unwrap_err()).contains(cause));
+            }
+            draft.put_file(&put("blog/app.yaml", Some("blog.yaml"))).unwrap();
+            draft.remove_entry("shop/app.yaml").unwrap();
+        });
+        assert_eq!(Vec::from_iter(revision.files.keys()), ["manifests/blog.yaml"]);
+    }
+
+    #[test]
+    fn a_setting_brings_its_file_unless_machines_have_their_own() {
+        let server = Server::with_settings("backup.bucket = 'backups'");
+        for file in ["etc/muster/store-key", "etc/rancher/k3s/resolv.conf", "etc/rancher/k3s/node.crt"] {
+            server.write(file, "text");
+        }
+
+        let revision = edit(&server, |draft| {
+            draft.set_key("backup.credentials-file", "/etc/muster/store-key", &[]).unwrap();
+            draft.set_key("k3s.agent-config.resolv-conf", "/etc/rancher/k3s/resolv.conf", &[]).unwrap();
+            draft
+                .set_key("k3s.agent-config.kubelet-arg", "tls-cert-file=/etc/rancher/k3s/node.crt", &[])
+                .unwrap();
+            draft.attach_named_files().unwrap();
+        });
+        assert_eq!(
+            Vec::from_iter(revision.files.keys()),
+            ["files/etc/rancher/k3s/resolv.conf", "server-files/etc/muster/store-key"]
+        );
+    }
+}

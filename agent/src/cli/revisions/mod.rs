@@ -1,0 +1,113 @@
+//! The commands of `muster config` that change or compare the settings of the whole cluster.
+
+mod change;
+mod edit;
+mod progress;
+mod show;
+mod state;
+mod undo;
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+
+use super::{DONE, Invocation};
+use crate::config::Flags;
+use crate::revisions::Machine;
+use change::{ChangeArgs, change};
+use edit::PutArgs;
+use state::read_overview;
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum RevisionCommand {
+    /// Print the value that a key has on this machine. Secrets are masked.
+    #[command(after_help = "Example:\n  muster config get healing.grace-s")]
+    Get {
+        /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config.
+        key: String,
+    },
+    /// Set a key for the whole cluster. Run this on a server.
+    #[command(after_help = "Example:\n  muster config set k3s.agent-config.kubelet-arg max-pods=200")]
+    Set {
+        /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config. With + at the end, a list keeps its other items.
+        key: String,
+        /// Text, a number, true, false, or a list such as '["a", "b"]'. For a secret, use apply.
+        #[arg(allow_hyphen_values = true)]
+        value: String,
+        /// More items of the list.
+        more: Vec<String>,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Remove a key or a file from the cluster's settings. Each machine uses its own again.
+    #[command(after_help = "Example:\n  muster config unset registries.yaml")]
+    Unset {
+        /// A key or a file, as muster config diff lists it.
+        key: String,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Set all keys of a TOML file as one change.
+    #[command(after_help = "Example:\n  muster config apply changes.toml")]
+    Apply {
+        /// A file in the form of muster.toml.
+        file: PathBuf,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Give the cluster a file, such as registries.yaml, a manifest, or a file that a setting names.
+    #[command(after_help = "Example:\n  muster config put registries.yaml")]
+    Put {
+        #[command(flatten)]
+        put: PutArgs,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
+    /// Take the last change back. Repeat it to go further back.
+    #[command(after_help = "Example:\n  muster config undo")]
+    Undo(ChangeArgs),
+    /// Show which machines differ from the cluster's settings, and in what.
+    #[command(after_help = "Example:\n  muster config diff")]
+    Diff,
+    /// List the changes of the cluster's settings. Secrets are masked.
+    #[command(after_help = "Example:\n  muster config history")]
+    History,
+}
+
+pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<u8> {
+    match command {
+        RevisionCommand::Get { key } => show::print_value(ctx, &key),
+        RevisionCommand::Set { key, value, more, args } => {
+            change(ctx, args, &|draft| draft.set_key(&key, &value, &more))
+        }
+        RevisionCommand::Unset { key, args } => change(ctx, args, &|draft| draft.remove_entry(&key)),
+        RevisionCommand::Apply { file, args } => change(ctx, args, &|draft| draft.apply_file(&file)),
+        RevisionCommand::Put { put, args } => change(ctx, args, &|draft| draft.put_file(&put)),
+        RevisionCommand::Undo(args) => undo::undo_change(ctx, args),
+        RevisionCommand::Diff => show::print_differences(ctx),
+        RevisionCommand::History => show::print_history(ctx),
+    }
+}
+
+/// Makes `muster up --servers` on a server of a running cluster a change of the whole cluster.
+pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
+    let Some(servers) = ctx.flags.servers else { return Ok(()) };
+    let ctx = &Invocation { flags: Flags { servers: None, ..ctx.flags.clone() }, json: false };
+    let Ok(now) = ctx.load() else { return Ok(()) };
+    let is_set = now.revision.values.contains_key("servers");
+    let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");
+    let is_new = u64::try_from(now.settings.servers) != Ok(servers);
+    if !read_overview(ctx).map_or(is_set && is_new, |all| is_new || all.machines.iter().any(differs)) {
+        return Ok(());
+    }
+
+    let args = ChangeArgs { yes: true, no_wait: true, no_rehearsal: false };
+    let changed = change(ctx, args, &|draft| draft.set_key("servers", &servers.to_string(), &[]));
+    match changed {
+        // The flag alone would have no effect.
+        Err(cause) if is_set => return Err(cause),
+        Err(cause) => paragraph!("The cluster was not changed: {cause:#}. Only this machine gets the flag."),
+        Ok(code) => ensure!(code == DONE || !is_set, "the number of servers was not changed"),
+    }
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! `muster config get`, `diff` and `history`.
+
+use std::path::Path;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::progress::describe_progress;
+use super::state::{read_overview, read_stored};
+use super::undo::describe_target;
+use crate::cli::terminal::screen;
+use crate::cli::{DONE, Invocation};
+use crate::config::revisions::{Change, Revision, Revisions};
+use crate::config::sources::revision::check_name;
+use crate::config::{Env, Loaded, SetBy, load, plain_key};
+use crate::edge::clock;
+use crate::report::span;
+use crate::revisions::Machine;
+use crate::revisions::preview::{describe_differences, find_value};
+use crate::types::brief;
+
+pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
+    check_name(key)?;
+    let loaded = ctx.load()?;
+    let value = find_value(&loaded, key);
+    let origin = if value.is_some() { find_origin(ctx, &loaded, key)? } else { SetBy::Default.to_string() };
+
+    ctx.print(&json!({ "key": key, "value": value, "origin": origin }), || match value {
+        None => String::new(),
+        Some(Value::String(text)) => format!("{text}\n"),
+        Some(other) => format!("{other}\n"),
+    })?;
+    for line in loaded.overridden.iter().filter(|line| line.key == key) {
+        screen::error(&line.text);
+    }
+    Ok(DONE)
+}
+
+/// The flags of one table may come from several sources.
+fn find_origin(ctx: &Invocation, loaded: &Loaded, key: &str) -> anyhow::Result<String> {
+    let origin_in =
+        |loaded: &Loaded, key: &str| Some(loaded.shown.iter().find(|row| row.key == key)?.origin.clone());
+    let is_same = |other: &String| plain_key(other) == plain_key(key);
+
+    Ok(if let Some(origin) = origin_in(loaded, key) {
+        origin
+    } else if loaded.overrides.iter().any(is_same) {
+        SetBy::Override.to_string()
+    } else if loaded.revision.values.keys().any(is_same) {
+        SetBy::Revision(loaded.revision.number).to_string()
+    } else {
+        let own = load(Path::new("/"), &Env::of_command().without_cluster(), &ctx.flags)?;
+        key.rsplit_once('.').and_then(|(table, _)| origin_in(&own, table)).unwrap_or_default()
+    })
+}
+
+#[derive(Serialize)]
+struct Difference {
+    name: String,
+    difference: String,
+}
+
+fn list_differences(machine: &Machine, known: Option<&Revisions>) -> Vec<String> {
+    let mut found = Vec::from_iter(known.and_then(|known| describe_progress(machine, &known.stamp)));
+
+    if let Some(claim) = machine.revision.as_ref().filter(|claim| !claim.overrides.is_empty()) {
+        found.push(format!("overrides {}", claim.overrides));
+    }
+    if !machine.differs.is_empty() {
+        found.push(format!("differs from this server in {}", brief(&machine.differs.join(", "))));
+    }
+    found.extend(machine.lacks.iter().map(|path| format!("lacks {path}")));
+    found
+}
+
+pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
+    let known = read_stored(ctx)?;
+    let overview = read_overview(ctx)?;
+    let in_force = known.as_ref().map(Revisions::in_force).cloned().unwrap_or_default();
+    let settings = describe_differences(&Revision::default(), &in_force, None);
+
+    let mut found = Vec::new();
+    for machine in &overview.machines {
+        let differences = list_differences(machine, known.as_ref()).into_iter();
+        found.extend(differences.map(|difference| Difference { name: machine.name.clone(), difference }));
+    }
+
+    let silent = ctx.status()?.machines().into_iter().filter(|one| !one.live).map(|one| one.name);
+    let silent = std::collections::BTreeSet::from_iter(silent.chain(overview.awaited));
+    found
+        .extend(silent.into_iter().map(|name| Difference { name, difference: "does not answer".to_owned() }));
+
+    ctx.print(&json!({ "revision": in_force.number, "settings": settings, "machines": found }), || {
+        let mut text = if settings.is_empty() {
+            "The cluster has no settings of its own.\n".to_owned()
+        } else {
+            format!("Revision {}:\n  {}\n", in_force.number, settings.join("\n  "))
+        };
+        text.extend(found.iter().map(|one| format!("{} {}\n", one.name, one.difference)));
+        text + if found.is_empty() { "No machine differs.\n" } else { "" }
+    })?;
+    Ok(DONE)
+}
+
+fn describe_change(change: &Change) -> String {
+    let age = span(clock::wall_seconds().saturating_sub(change.at_unix).try_into().unwrap_or(0));
+    let mut text = format!("Revision {}, on {}, {age} ago\n", change.number, change.by);
+
+    text.extend(change.restores.map(|number| format!("  undo: back to {}\n", describe_target(number))));
+    text.extend(change.lines.iter().map(|line| format!("  {line}\n")));
+    text.extend(change.undone.iter().map(|why| format!("  taken back. {}: {}\n", why.machine, why.cause)));
+    text
+}
+
+pub(super) fn print_history(ctx: &Invocation) -> anyhow::Result<u8> {
+    let history = read_stored(ctx)?.map(|known| known.history).unwrap_or_default();
+
+    ctx.print(&history, || {
+        if history.is_empty() {
+            return "The cluster's settings have never been changed.\n".to_owned();
+        }
+        history.iter().map(describe_change).collect()
+    })?;
+    Ok(DONE)
+}

@@ -1,0 +1,39 @@
+//! What the commands read from this machine's agent.
+
+use anyhow::{bail, ensure};
+
+use crate::cli::{Invocation, require_root, required};
+use crate::config::revisions::{Revisions, Stage};
+use crate::config::sources::revision::FILE;
+use crate::gossip::Role;
+use crate::revisions::{OVERVIEW, Overview};
+
+pub(super) fn read_stored(ctx: &Invocation) -> anyhow::Result<Option<Revisions>> {
+    require_root("the cluster's settings may hold secrets")?;
+    Ok(FILE.read(&ctx.state_dir()).into_result()?)
+}
+
+pub(super) fn read_overview(ctx: &Invocation) -> anyhow::Result<Overview> {
+    required(
+        OVERVIEW.read(&ctx.run_dir()),
+        "this machine is not a server, or its service runs an older Muster",
+    )
+}
+
+/// The highest number that any machine has begun. It fails if a change from here would drop another server's.
+pub(super) fn find_highest_number(known: Option<&Revisions>, overview: &Overview) -> anyhow::Result<u64> {
+    let own = overview.machines.first().and_then(|own| own.revision.as_ref()?.stamp.as_ref());
+    ensure!(known.is_some() || own.is_none(), "{} is missing. Muster writes it again within 30 s", FILE.name);
+
+    let mut highest = 0;
+    for machine in &overview.machines {
+        let Some(stamp) = machine.revision.as_ref().and_then(|claim| claim.stamp.as_ref()) else { continue };
+        if machine.role == Role::Server && Some(stamp) > known.map(|known| &known.stamp) {
+            bail!("{} has newer settings than this server. Run the command there", machine.name);
+        }
+        if stamp.stage != Stage::Proposed {
+            highest = highest.max(stamp.number);
+        }
+    }
+    Ok(highest)
+}

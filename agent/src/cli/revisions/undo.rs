@@ -1,0 +1,69 @@
+//! `muster config undo`. The change may be what harms the cluster, so this needs no API, no other machine, no
+//! settings that load, and no running agent.
+
+use anyhow::Context;
+
+use super::change::{ChangeArgs, add_unchanged, print_effects, require_server};
+use super::progress::roll_out;
+use super::state::{find_highest_number, read_overview, read_stored};
+use crate::cli::order::reserve_stdout;
+use crate::cli::status::current;
+use crate::cli::terminal::screen;
+use crate::cli::{FAILED, Invocation};
+use crate::config::Env;
+use crate::config::revisions::{Revision, Revisions};
+use crate::edge::clock;
+use crate::revisions::check::Checker;
+use crate::revisions::preview::{Effects, describe_differences};
+
+const NOTHING_TO_UNDO: &str =
+    "there is no change to undo. Muster keeps the settings from before the last 10 changes";
+
+pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
+    require_server(ctx)?;
+    let known = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
+    let previous = known.previous().context(NOTHING_TO_UNDO)?;
+
+    // An agent that has been parked since the boot knows no other machine.
+    let overview = read_overview(ctx).unwrap_or_default();
+    let highest = find_highest_number(Some(&known), &overview).map_err(add_unchanged)?;
+    let status = ctx.status().ok();
+    let name = status.as_ref().map_or("a server", |status| &status.node.name);
+
+    let lines = describe_differences(known.in_force(), previous, None);
+    let copy = known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
+    if known.is_on_trial() {
+        println!("Revision {} is being rolled out. This takes it back:", known.stamp.number);
+    } else {
+        println!("Revision {} goes back to {}:", copy.stamp.number, describe_target(previous.number));
+    }
+    lines.iter().for_each(|line| println!("  {line}"));
+
+    match find_effects(ctx, &known, previous).ok().zip(status.as_ref()) {
+        Some((effects, status)) => print_effects(&effects, status),
+        None => println!("k3s restarts where its settings change."),
+    }
+    if status.as_ref().and_then(current).is_none() {
+        paragraph!("Muster does not run here. The undo begins when you start it: systemctl restart muster");
+    }
+
+    if !screen::is_confirmed(args.yes) {
+        return Ok(FAILED);
+    }
+    roll_out(ctx, &copy, args.no_wait)
+}
+
+pub(super) fn describe_target(number: u64) -> String {
+    if number == 0 {
+        "each machine's own settings".to_owned()
+    } else {
+        format!("the settings of revision {number}")
+    }
+}
+
+fn find_effects(ctx: &Invocation, known: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
+    let paths = ctx.local_k3s().0;
+    let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
+    Effects::of(&paths, &known.ca, &checker.load_with(known.in_force())?, &checker.load_with(previous)?)
+}

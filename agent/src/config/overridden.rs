@@ -1,0 +1,52 @@
+//! Finds the lines of this machine's files that have no effect, because a later source sets another value.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value as Json;
+
+use super::k3s_flags::plain_key;
+use super::keys::{Key, Value};
+use super::merge::{Merged, Set, SetBy};
+use super::problem::Remark;
+use super::show::key_of;
+
+/// The values by their full names. A table has one for each flag.
+fn list_values(key: Key, set: &Set) -> BTreeMap<String, Json> {
+    let Value::Table(table) = &set.value else { return [(key.name().to_owned(), set.value.json())].into() };
+    let full_name = |flag: &str| format!("{}.{}", key.name(), key_of(plain_key(flag)));
+    table.iter().map(|(flag, value)| (full_name(flag), value.clone())).collect()
+}
+
+pub(super) fn find_overridden(merged: &Merged) -> Vec<Remark> {
+    Key::ALL.iter().flat_map(|key| find_in_layers(*key, &merged.list_layers(*key))).collect()
+}
+
+fn find_in_layers(key: Key, layers: &[&Set]) -> Vec<Remark> {
+    let mut remarks = Vec::new();
+    let Some(last) = layers.last() else { return remarks };
+
+    for (at, layer) in layers.iter().enumerate() {
+        // An image's defaults are meant to be replaced.
+        if !matches!(&layer.origin, SetBy::File { path, .. } if !path.starts_with("/usr")) {
+            continue;
+        }
+
+        let in_force = list_values(key, last);
+        for (name, value) in list_values(key, layer) {
+            let Some(counts) = in_force.get(&name).filter(|counts| **counts != value) else { continue };
+            let sets_it = |later: &&&Set| list_values(key, later).get(&name) == Some(counts);
+            let winner = &layers[at..].iter().find(sets_it).unwrap_or(last).origin;
+
+            let advice = match winner {
+                SetBy::Revision(_) => {
+                    "Change it with muster config set, or for this machine in /etc/muster/override.toml"
+                }
+                _ => "Change it there",
+            };
+            let text =
+                format!("{name} in {} has no effect, because {winner} overrides it. {advice}", layer.origin);
+            remarks.push(Remark { key: name, text });
+        }
+    }
+    remarks
+}

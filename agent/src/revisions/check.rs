@@ -1,0 +1,188 @@
+//! One machine's check of a revision.
+
+use std::net::IpAddr;
+
+use anyhow::{bail, ensure};
+
+use super::named_files::{NamedFile, list_missing};
+use crate::config::revisions::Revision;
+use crate::config::{Env, Flags, Loaded, Settings, explicit_settings, load, texts};
+use crate::decide::K3sFileFault;
+use crate::k3s::config::config_file::musters_keys;
+use crate::k3s::config::file_kinds::path_of;
+use crate::k3s::config::permanent::Permanent;
+use crate::k3s::config::{cluster_files, held, own};
+use crate::k3s::{K3sRole, Paths};
+use crate::ledger::Record;
+use crate::types::Why;
+
+pub(crate) struct Checker<'a> {
+    pub(crate) paths: &'a Paths,
+    pub(crate) env: Env,
+    pub(crate) flags: &'a Flags,
+    /// The node's address.
+    pub(crate) address: Option<IpAddr>,
+}
+
+impl Checker<'_> {
+    pub(crate) fn load_with(&self, revision: &Revision) -> anyhow::Result<Loaded> {
+        Ok(load(&self.paths.root, &self.env.clone().with_revision(revision.clone()), self.flags)?)
+    }
+
+    /// The settings that this machine would have with a revision, unless it could not run with them.
+    pub(crate) fn check_usable(&self, revision: &Revision) -> anyhow::Result<Loaded> {
+        let loaded = self.load_with(revision)?;
+        check_floating_address(&loaded.settings, self.paths, self.address)?;
+
+        let own = explicit_settings(&self.paths.root, &self.env, self.flags);
+        for (name, text) in &revision.files {
+            cluster_files::check(self.paths, name, text)?;
+
+            let path = path_of(self.paths, name)?;
+            if let Some(token) = own.iter().find(|one| !one.is_of_cluster() && one.file() == Some(&path)) {
+                bail!("{} is this machine's {}, which no revision may replace", path.display(), token.key);
+            }
+        }
+        Ok(loaded)
+    }
+
+    /// Also objects to each probable mistake that the revision adds.
+    pub(crate) fn check_proposal(&self, revision: &Revision, record: &Record) -> anyhow::Result<Loaded> {
+        let after = self.check_usable(revision)?;
+        if !record.is_member() {
+            return Ok(after);
+        }
+        // The revision may be the correction of settings that do not load.
+        let Ok(before) = load(&self.paths.root, &self.env, self.flags) else { return Ok(after) };
+
+        let changed = before.revision.differences(revision);
+        for doubt in &after.doubted {
+            let was_doubted = before.doubted.iter().any(|earlier| earlier.key == doubt.key);
+            ensure!(was_doubted && !changed.contains(&*doubt.key), "{}", doubt.text);
+        }
+
+        if let Some(kept) = after.kept.as_ref().filter(|kept| before.kept.as_ref() != Some(kept)) {
+            bail!(describe(&kept.why()));
+        }
+
+        let held_before = self.list_held(&before, record);
+        let is_new = |held: &&K3sFileFault| !held_before.iter().any(|earlier| is_same_change(earlier, held));
+        if let Some(held) = self.list_held(&after, record).iter().find(is_new) {
+            bail!(describe(&held.why()));
+        }
+
+        let missing_before = list_missing(self.paths, &before);
+        let missing =
+            list_missing(self.paths, &after).into_iter().find(|file| !missing_before.contains(file));
+        if let Some(NamedFile { setting, path, .. }) = missing {
+            bail!(
+                "{setting} names {}, which this machine would not have. Copy it to each machine first, or see \
+                 docs/configuration.md#files",
+                path.display()
+            );
+        }
+        Ok(after)
+    }
+
+    /// The flags of k3s that would not change, because they need more than a restart.
+    fn list_held(&self, loaded: &Loaded, record: &Record) -> Vec<K3sFileFault> {
+        let Some(certificate) = &record.certificate else { return Vec::new() };
+        let Some(role) = record.role().and_then(K3sRole::of) else { return Vec::new() };
+
+        let running = Permanent::read(&self.paths.state_dir, &certificate.ca_hash);
+        let mut wanted = own::with_users_keys(&loaded.settings.k3s, self.paths).0;
+        held::hold_changes(running.flags(), &mut wanted, role, self.paths)
+    }
+}
+
+fn is_same_change(one: &K3sFileFault, other: &K3sFileFault) -> bool {
+    let K3sFileFault::ChangeHeld { procedure: flag, wanted: value, .. } = one else { return false };
+    matches!(other, K3sFileFault::ChangeHeld { procedure, wanted, .. } if procedure.name() == flag.name() && wanted == value)
+}
+
+fn describe(why: &Why) -> String {
+    format!("{}; {}", why.detail, why.next)
+}
+
+/// Refuses a floating address that is the node's, or with which k3s is set up here.
+pub(crate) fn check_floating_address(
+    settings: &Settings,
+    paths: &Paths,
+    own: Option<IpAddr>,
+) -> anyhow::Result<()> {
+    let Some(floating) = settings.floating_address else { return Ok(()) };
+    let of_k3s = musters_keys(paths).and_then(|keys| keys.get("node-ip").map(texts)).unwrap_or_default();
+
+    ensure!(
+        own != Some(floating) && !of_k3s.contains(&floating.to_string()),
+        "api.floating-address = \"{floating}\" is this machine's own address. A floating address must be free"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{Server, revision};
+    use crate::config::revisions::Revisions;
+    use crate::config::sources::revision::list_cluster_keys;
+
+    /// The lab's `config-harmful` plays the same file on a cluster.
+    const HARMFUL: &str = include_str!("../../testdata/harmful-values.txt");
+
+    #[test]
+    fn every_key_of_a_revision_has_a_harmful_value() {
+        let is_set = |key: &str| [" =", "."].iter().any(|end| HARMFUL.contains(&format!("\n{key}{end}")));
+        let without: Vec<&str> = list_cluster_keys().filter(|key| !is_set(key)).collect();
+
+        assert!(without.is_empty(), "add these to testdata/harmful-values.txt: {without:?}");
+    }
+
+    #[test]
+    fn each_harmful_value_is_refused_or_one_undo_restores_every_setting() {
+        let server = Server::with_settings("servers = 3");
+        let before = server.propose(&revision("", &[])).unwrap();
+        let ca = &server.record.certificate.as_ref().unwrap().ca_hash;
+        let mut wrong = Vec::new();
+
+        for block in HARMFUL.split("\n\n").skip(1) {
+            if block.starts_with("# refused") {
+                let accepted =
+                    block.lines().skip(1).filter(|line| server.propose(&revision(line, &[])).is_ok());
+                wrong.extend(accepted.map(|line| format!("accepted: {line}")));
+                continue;
+            }
+
+            let harmful = revision(block, &[]);
+            wrong.extend(server.propose(&harmful).err().map(|cause| format!("refused: {cause:#}")));
+
+            let done = Revisions::propose(None, ca, "a", harmful, 0).unwrap().begin(vec![], 0).end(Ok(()));
+            let undone = done.undo("a", 0, vec![], 0).unwrap();
+            assert_eq!(server.checker().check_usable(undone.in_force()).unwrap().shown, before.shown);
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+
+    #[test]
+    fn a_mistake_from_before_blocks_no_other_change_and_takes_no_port_from_k3s() {
+        let server =
+            Server::with_settings("metrics-listen = '127.0.0.1:6443'\nk3s.server-config.max-pods = 9");
+
+        let loaded = server.propose(&revision("k3s.server-config.debug = true", &[])).unwrap();
+        assert_eq!(loaded.settings.metrics_listen, None);
+        assert!(server.propose(&revision("metrics-listen = '127.0.0.1:2379'", &[])).is_err());
+    }
+
+    #[test]
+    fn a_file_that_a_setting_names_must_be_here_or_in_the_revision() {
+        let server = Server::with_settings("servers = 3");
+        let store = "backup = { bucket = 'backups', credentials-file = '/etc/muster/store-key' }";
+        let registries = ("registries.yaml", "configs: {a: {tls: {ca_file: /etc/ssl/a.pem}}}");
+
+        assert!(server.propose(&revision(store, &[])).unwrap_err().to_string().contains("store-key"));
+        assert!(server.propose(&revision(store, &[("server-files/etc/muster/store-key", "")])).is_ok());
+
+        assert!(server.propose(&revision("", &[registries])).unwrap_err().to_string().contains("a.pem"));
+        server.write("etc/ssl/a.pem", "");
+        assert!(server.propose(&revision("", &[registries])).is_ok());
+    }
+}

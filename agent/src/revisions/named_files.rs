@@ -1,0 +1,158 @@
+//! The files that settings name: Muster's keys, k3s's flags, the arguments of its components, and registries.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::config::revisions::Revision;
+use crate::config::sources::revision::{check_key, is_for_workers};
+use crate::config::{Loaded, argument_name, is_for_agents, plain_key};
+use crate::edge::fs;
+use crate::gossip::WantedRole;
+use crate::k3s::Paths;
+use crate::k3s::config::cluster_files::REPLACED;
+use crate::k3s::config::config_file::{items, read_mapping};
+use crate::k3s::config::extra_files::text_for_k3s;
+use crate::k3s::config::file_kinds::{DROP_INS, FileKind, REGISTRIES, path_of};
+use crate::k3s::config::own;
+
+/// k3s's flags that name a file to read (`pkg/cli/cmds`), besides those that end in `-file` or `-config`.
+const FILE_FLAGS: [&str; 5] =
+    ["etcd-s3-endpoint-ca", "flannel-cni-conf", "flannel-conf", "private-registry", "resolv-conf"];
+const WRITTEN_FILES: [&str; 2] = ["lock-file", "log-file"];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NamedFile {
+    /// The key, flag or argument that names it.
+    pub(crate) setting: String,
+    pub(crate) path: PathBuf,
+    pub(crate) is_for_agents: bool,
+}
+
+impl NamedFile {
+    /// Its name in a revision, if a revision may write to its place.
+    pub(crate) fn name_in_revision(&self, paths: &Paths) -> Option<String> {
+        let kind = if self.is_for_agents { FileKind::File } else { FileKind::ServerFile };
+        FileKind::AuditPolicy.name_of(paths, &self.path).or_else(|| kind.name_of(paths, &self.path))
+    }
+
+    /// Whether machines usually have their own version, as of a certificate and its key.
+    pub(crate) fn is_personal(&self) -> bool {
+        ["cert", "key", "kubeconfig", "vpn-auth"].iter().any(|word| self.setting.contains(word))
+    }
+}
+
+struct Collector<'a> {
+    paths: &'a Paths,
+    files: Vec<NamedFile>,
+}
+
+impl Collector<'_> {
+    fn add_path(&mut self, setting: &str, value: Option<&str>, is_for_agents: bool) {
+        let Some(relative) = value.and_then(|value| value.strip_prefix('/')) else { return };
+        let path = self.paths.root.join(relative);
+
+        let data = &self.paths.data_dir;
+        let is_made_by_k3s = path.starts_with(data) && path.parent() != Some(&data.join("server"))
+            || path == self.paths.config_dir().join("k3s.yaml");
+        let is_optional = path == FileKind::Registries.place(self.paths);
+        // Muster's service has temporary directories of its own.
+        let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
+        if is_made_by_k3s || is_optional || is_hidden {
+            return;
+        }
+
+        match self.files.iter_mut().find(|file| file.path == path) {
+            Some(known) => known.is_for_agents |= is_for_agents,
+            None => self.files.push(NamedFile { setting: setting.to_owned(), path, is_for_agents }),
+        }
+    }
+
+    fn add_flags(&mut self, flags: &BTreeMap<String, Value>, reach_agents: bool) {
+        for (flag, value) in flags {
+            let flag = plain_key(flag);
+            for text in items(value).filter_map(Value::as_str) {
+                let (name, value) = match text.split_once('=') {
+                    Some((_, value)) if flag.ends_with("-arg") => (argument_name(text), value),
+                    _ => (flag.to_owned(), text),
+                };
+                if is_input(&name) {
+                    self.add_path(&name, Some(value), reach_agents && is_for_agents(flag));
+                }
+            }
+        }
+    }
+
+    fn add_registries(&mut self, text: &str) {
+        let keys = read_mapping(text).unwrap_or_default();
+        let registries = keys.get("configs").and_then(Value::as_object).into_iter().flatten();
+
+        for (_, registry) in registries {
+            for key in ["ca_file", "cert_file", "key_file"] {
+                self.add_path(&format!("{key} in {REGISTRIES}"), registry["tls"][key].as_str(), true);
+            }
+        }
+    }
+}
+
+fn is_input(name: &str) -> bool {
+    let names_file =
+        ["-file", "cafile", "certfile", "keyfile", "config"].iter().any(|end| name.ends_with(end));
+    names_file && !WRITTEN_FILES.contains(&name) || FILE_FLAGS.contains(&name)
+}
+
+/// The registries that k3s has with a revision.
+pub(super) fn read_registries(paths: &Paths, revision: &Revision) -> String {
+    let own = || text_for_k3s(&FileKind::Registries.place(paths)).assume_absent("unreadable.rs reports it");
+    revision.files.get(REGISTRIES).cloned().or_else(own).unwrap_or_default()
+}
+
+/// The flags of each drop-in that k3s has with a revision.
+pub(super) fn read_drop_ins(paths: &Paths, revision: &Revision) -> Vec<BTreeMap<String, Value>> {
+    let own = own::drop_ins(paths).into_iter().filter(|file| !is_carried(paths, revision, &file.path));
+    let carried = revision.files.iter().filter(|(name, _)| name.starts_with(DROP_INS));
+    own.map(|file| file.keys).chain(carried.filter_map(|(_, text)| read_mapping(text).ok())).collect()
+}
+
+pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+    let mut collector = Collector { paths, files: Vec::new() };
+
+    for row in &loaded.shown {
+        if (row.key.ends_with("-file") || row.key == "k3s.checksums") && check_key(&row.key).is_ok() {
+            collector.add_path(&row.key, row.value.as_str(), is_for_workers(&row.key, [].into_iter()));
+        }
+    }
+
+    let k3s = own::with_users_keys(&loaded.settings.k3s, paths).0;
+    collector.add_flags(&k3s.server_config, false);
+    collector.add_flags(&k3s.agent_config, true);
+    for flags in read_drop_ins(paths, &loaded.revision) {
+        collector.add_flags(&flags, true);
+    }
+
+    collector.add_registries(&read_registries(paths, &loaded.revision));
+    collector.files
+}
+
+pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> bool {
+    revision.files.keys().any(|name| path_of(paths, name).is_ok_and(|place| place == path))
+}
+
+/// The files that this machine needs, now or as a server, and does not have once these settings are in force.
+pub(crate) fn list_missing(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
+    let mut files = list_named(paths, loaded);
+    files.retain(|file| file.is_for_agents || loaded.settings.role != WantedRole::Agent);
+    files.retain(|file| !loaded.settings.balances && !is_carried(paths, &loaded.revision, &file.path));
+    if files.is_empty() {
+        return files;
+    }
+
+    // A file that only an earlier revision has brought goes with that revision.
+    let placed = REPLACED.read(&paths.state_dir).assume_absent("no file is removed while it is damaged");
+    let brought = placed.iter().flatten().filter(|(_, original)| original.is_none());
+    let leaving: Vec<PathBuf> = brought.filter_map(|(name, _)| path_of(paths, name).ok()).collect();
+
+    files.retain(|file| leaving.contains(&file.path) || fs::known_metadata(&file.path).is_absent());
+    files
+}

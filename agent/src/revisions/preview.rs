@@ -1,0 +1,201 @@
+//! What a change does to the cluster, found by rendering k3s's configuration before and after it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use serde_json::{Value, json};
+
+use super::content::list_objects;
+use super::named_files::{read_drop_ins, read_registries};
+use crate::config::revisions::Revision;
+use crate::config::sources::revision::masked;
+use crate::config::{DatastoreSettings, Loaded, plain_key};
+use crate::k3s::config::config_file::items;
+use crate::k3s::config::file_kinds::{FileKind, path_of};
+use crate::k3s::config::own;
+use crate::k3s::config::spec::{K3sSpec, NodeNames, Passwords};
+use crate::k3s::config::started::is_read_at_start;
+use crate::k3s::{K3sRole, Paths};
+use crate::types::{CaHash, url_host};
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Effects {
+    pub(crate) restarts_servers: bool,
+    pub(crate) restarts_agents: bool,
+    /// The new number of servers, if it changes.
+    pub(crate) servers: Option<usize>,
+    /// The objects and add-ons that k3s deletes.
+    pub(crate) deleted: BTreeSet<String>,
+    /// The objects that stay in the cluster without their manifest.
+    pub(crate) orphaned: BTreeSet<String>,
+}
+
+/// Everything that k3s reads only when it starts.
+#[derive(PartialEq)]
+struct Rendered<'a> {
+    flags: BTreeMap<String, Vec<Value>>,
+    /// All of it goes into the endpoint. Its password file may not be in place yet.
+    database: Option<DatastoreSettings>,
+    files: BTreeMap<&'a String, &'a String>,
+}
+
+impl Effects {
+    pub(crate) fn of(paths: &Paths, ca: &CaHash, before: &Loaded, after: &Loaded) -> anyhow::Result<Self> {
+        let differs = |role| anyhow::Ok(render(paths, ca, before, role)? != render(paths, ca, after, role)?);
+        let mut effects = Self {
+            restarts_servers: differs(K3sRole::Server)?,
+            restarts_agents: differs(K3sRole::Agent)?,
+            servers: Some(after.settings.servers).filter(|servers| *servers != before.settings.servers),
+            ..Self::default()
+        };
+
+        let disabled =
+            after.settings.k3s.disable.iter().filter(|name| !before.settings.k3s.disable.contains(name));
+        effects.deleted.extend(disabled.map(|name| format!("the add-on {name}")));
+
+        // An older Muster has accepted manifests that do not parse. k3s has made no objects from them.
+        let objects_in = |text: &String| list_objects(text).unwrap_or_default();
+        for name in before.revision.differences(&after.revision) {
+            let kind = FileKind::of(name);
+            if !matches!(kind, Some(FileKind::Manifest | FileKind::ServerPod | FileKind::StaticPod)) {
+                continue;
+            }
+
+            let old = read_placed(paths, &before.revision, name).as_ref().map(objects_in).unwrap_or_default();
+            match after.revision.files.get(name).map(objects_in) {
+                None if kind == Some(FileKind::Manifest) => effects.orphaned.extend(old),
+                new => effects.deleted.extend(&old - &new.unwrap_or_default()),
+            }
+        }
+        Ok(effects)
+    }
+}
+
+/// The file that a revision has under a name, or else this machine's own file in that place.
+pub(crate) fn read_placed(paths: &Paths, revision: &Revision, name: &str) -> Option<String> {
+    let own =
+        || crate::edge::fs::known_text(&path_of(paths, name).ok()?).assume_absent("it is not replaced then");
+    revision.files.get(name).cloned().or_else(own)
+}
+
+fn render<'a>(paths: &Paths, ca: &CaHash, loaded: &'a Loaded, role: K3sRole) -> anyhow::Result<Rendered<'a>> {
+    let Loaded { settings, revision, .. } = loaded;
+    // No revision changes a machine's name or address, so any will do.
+    let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    let api_names = settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect();
+    let node = NodeNames { name: "preview".to_owned(), address, second: None, interface: None, api_names };
+
+    let k3s = own::with_users_keys(&settings.k3s, paths).0;
+    let passwords = Passwords::of(settings);
+    let spec = match role {
+        K3sRole::Server => K3sSpec::disarmed_server(&node, &k3s, paths, &passwords, ca, None)?,
+        K3sRole::Agent => K3sSpec::agent(&node, &k3s, paths, &passwords.agent, ca, address)?,
+    };
+
+    let mut text =
+        json!([spec.keys, read_drop_ins(paths, revision), read_registries(paths, revision)]).to_string();
+    let mut database = None;
+    if role == K3sRole::Server {
+        database = k3s.datastore.map(|all| DatastoreSettings { backup_within: Default::default(), ..all });
+        let rows = loaded.shown.iter().filter(|row| row.key.starts_with("k3s.datastore."));
+        text.extend(rows.map(|row| row.value.to_string()));
+    }
+
+    Ok(Rendered {
+        flags: spec
+            .keys
+            .iter()
+            .map(|(flag, value)| (flag.clone(), items(value).cloned().collect()))
+            .collect(),
+        database,
+        files: revision.files.iter().filter(|(name, _)| is_read_at_start(paths, name, &text)).collect(),
+    })
+}
+
+/// The masked value of a key, or of one flag in a table. `None` if it has none.
+pub(crate) fn find_value<'a>(loaded: &'a Loaded, name: &str) -> Option<&'a Value> {
+    let row_of = |key: &str| loaded.shown.iter().find(|row| row.key == key);
+    if let Some(row) = row_of(name) {
+        return Some(&row.value).filter(|value| !value.is_null());
+    }
+
+    let (table, flag) = name.rsplit_once('.')?;
+    let mut flags = row_of(table)?.value.as_object()?.iter();
+    flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
+}
+
+/// One line for each difference. A file's content is never shown, because any part of it may be a secret.
+pub(crate) fn describe_differences(
+    before: &Revision,
+    after: &Revision,
+    here: Option<&Loaded>,
+) -> Vec<String> {
+    let describe = |revision: &Revision, name: &str| {
+        let file = revision.files.get(name).map(|text| format!("{} bytes", text.len()));
+        file.or_else(|| Some(masked(name, revision.values.get(name)?)))
+    };
+
+    let line = |name: &str| {
+        let old = describe(before, name).or_else(|| Some(find_value(here?, name)?.to_string()));
+        match (old, describe(after, name)) {
+            (Some(old), Some(new)) if before.files.contains_key(name) => {
+                format!("{name}: replaced, {old} -> {new}")
+            }
+            (Some(old), Some(new)) => format!("{name}: {old} -> {new}"),
+            (None, Some(new)) => format!("{name}: {new}"),
+            (_, None) => format!("{name}: removed"),
+        }
+    };
+    before.differences(after).into_iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{Server, revision};
+    use super::*;
+
+    fn effects(server: &Server, before: &Revision, after: &Revision) -> Effects {
+        let ca = &server.record.certificate.as_ref().unwrap().ca_hash;
+        let load = |revision| server.checker().load_with(revision).unwrap();
+        Effects::of(&server.paths, ca, &load(before), &load(after)).unwrap()
+    }
+
+    #[test]
+    fn k3s_restarts_where_its_rendered_configuration_changes() {
+        let server = Server::with_settings(
+            "k3s.server-config.v = 1\n[k3s.datastore]\nkind = 'postgres'\nhost = 'db'\npassword-file = '/etc/muster/db'",
+        );
+        for (after, servers, agents) in [
+            (revision("k3s.datastore.user = 'other'", &[]), true, false),
+            (revision("k3s.datastore.backup-within-h = 1", &[]), false, false),
+            (revision("k3s.server-config.v = 1", &[]), false, false),
+            (revision("k3s.agent-config.v = 1", &[]), false, true),
+            (revision("api.addresses = ['https://api.example:6443']", &[]), true, false),
+            (revision("", &[("containerd/config.toml.tmpl", "")]), true, true),
+            (revision("", &[("audit.yaml", ""), ("server-pods/a.yaml", "")]), false, false),
+        ] {
+            let found = effects(&server, &Revision::default(), &after);
+            assert_eq!(
+                [found.restarts_servers, found.restarts_agents],
+                [servers, agents],
+                "{:?}",
+                after.values
+            );
+        }
+    }
+
+    #[test]
+    fn objects_that_disappear_and_fewer_servers_are_named() {
+        let secret = |name| format!("---\napiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
+        let before = revision(
+            "",
+            &[("manifests/a.yaml", &(secret("a") + &secret("b"))), ("manifests/c.yaml", &secret("c"))],
+        );
+        let after = revision("servers = 1\nk3s.disable = ['traefik']", &[("manifests/a.yaml", &secret("a"))]);
+
+        let found = effects(&Server::with_settings("servers = 3"), &before, &after);
+        assert_eq!(Vec::from_iter(found.deleted), ["Secret b", "the add-on traefik"]);
+        assert_eq!(Vec::from_iter(found.orphaned), ["Secret c"]);
+        assert_eq!(found.servers, Some(1));
+    }
+}

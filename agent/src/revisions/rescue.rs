@@ -1,0 +1,94 @@
+//! Keeps the cluster's settings up to date on a machine whose agent cannot start. The settings may be the cause,
+//! so an undo must reach it. A damaged copy is replaced in the same way.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::REQUEST;
+use super::exchange::Exchange;
+use crate::config::revisions::Revisions;
+use crate::config::sources::revision::FILE;
+use crate::config::{Env, Flags, Settings, load};
+use crate::edge::clock;
+use crate::edge::http::Http;
+use crate::ledger::{self, Record};
+use crate::types::Known;
+
+const MOST_ASKED: usize = 7;
+const FETCH_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(crate) struct Rescue {
+    asked_at: Option<Duration>,
+    /// They run in the background, so that a silent machine delays neither the status nor the next start.
+    fetches: JoinSet<anyhow::Result<Revisions>>,
+    fetched: Vec<Revisions>,
+}
+
+impl Rescue {
+    /// Saves a newer copy from `muster config undo` or from another machine. Returns whether there was one.
+    pub(crate) fn update_settings(&mut self, env: &Env, flags: &Flags) -> bool {
+        self.save_newest(env, flags).unwrap_or_else(|cause| {
+            tracing::debug!("the cluster's settings were not fetched: {cause:#}");
+            false
+        })
+    }
+
+    fn save_newest(&mut self, env: &Env, flags: &Flags) -> anyhow::Result<bool> {
+        let settings = load(Path::new("/"), &env.clone().without_cluster(), flags)?.settings;
+        let state = &settings.state_dir;
+        let record = ledger::peek(state)?.unwrap_or_default();
+        let Some(certificate) = &record.certificate else { return Ok(false) };
+        let saved = match FILE.read(state) {
+            Known::Absent => return Ok(false),
+            Known::Yes(saved) => Some(saved.stamp),
+            Known::Unknown(_) => None,
+        };
+
+        self.poll_peers(&settings, &record);
+        // Nothing tells whether the replacement of a damaged copy is outdated, so all answers are awaited.
+        if saved.is_none() && !self.fetches.is_empty() {
+            return Ok(false);
+        }
+
+        // A change needs admission, which only a running agent gives.
+        let request = REQUEST.read(state).assume_absent("the command reports that it gets no answer");
+        let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_on_trial()));
+        let newer =
+            copies.filter(|copy| copy.ca == certificate.ca_hash && Some(&copy.stamp) > saved.as_ref());
+        let Some(newest) = newer.max_by_key(|copy| copy.stamp.clone()) else { return Ok(false) };
+
+        FILE.replace(state, &newest)?;
+        tracing::info!(stamp = ?newest.stamp, "the cluster's settings");
+        Ok(true)
+    }
+
+    fn poll_peers(&mut self, settings: &Settings, record: &Record) {
+        while let Some(answer) = self.fetches.try_join_next() {
+            self.fetched.extend(answer.into_iter().flatten());
+        }
+
+        let now = clock::since_boot();
+        let is_busy = !self.fetches.is_empty() || !self.fetched.is_empty();
+        if is_busy || self.asked_at.is_some_and(|at| now < at + FETCH_INTERVAL) {
+            return;
+        }
+        self.asked_at = Some(now);
+
+        let mut peers: Vec<_> = record.peers.values().collect();
+        peers.sort_by_key(|peer| !peer.voter);
+        let addresses: Vec<SocketAddr> = peers.iter().take(MOST_ASKED).map(|peer| peer.address).collect();
+
+        let exchange = Arc::new(Exchange::new(settings));
+        let http = Arc::new(Http::new());
+        for from in addresses {
+            let exchange = Arc::clone(&exchange);
+            let http = Arc::clone(&http);
+            self.fetches.spawn(async move { exchange.fetch(&http, from).await });
+        }
+    }
+}
