@@ -90,7 +90,7 @@ impl VitalsSeen {
             in_use_bytes: last.and_then(|last| last.in_use),
             quota_bytes: last.and_then(|last| last.quota),
             write_p99_seconds: slowest.map(|took| took.as_secs_f64()),
-            write_limit_seconds: None,
+            ..StatusEtcd::default()
         });
         let for_seconds = |since: &Duration| now.saturating_sub(*since).as_secs();
         let lacking = self.lacking.iter().map(|(one, since)| StatusLacking {
