@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
 
+use super::remote::Remote;
 use super::{FAILED, print_json, record, status};
 use crate::config::{Env, Flags, Loaded, Settings, load};
 use crate::k3s::{Paths, loopback};
@@ -17,9 +18,15 @@ pub(crate) struct Invocation {
     pub(crate) flags: Flags,
     /// Whether the output is meant for programs.
     pub(crate) json: bool,
+    /// The cluster of `--kubeconfig`. The status and the API are then those of that cluster.
+    pub(crate) remote: Option<Remote>,
 }
 
 impl Invocation {
+    pub(crate) fn local(flags: Flags, json: bool) -> Self {
+        Self { flags, json, remote: None }
+    }
+
     /// The whole configuration, or its problems as one error.
     pub(crate) fn load(&self) -> anyhow::Result<Loaded> {
         Ok(load(Path::new("/"), &Env::of_command(), &self.flags)?)
@@ -55,7 +62,10 @@ impl Invocation {
     }
 
     pub(crate) fn status(&self) -> anyhow::Result<Status> {
-        status::read_at(&self.status_path())
+        match &self.remote {
+            Some(remote) => remote.read_status(),
+            None => status::read_at(&self.status_path()),
+        }
     }
 
     pub(crate) fn record(&self) -> anyhow::Result<Record> {

@@ -144,7 +144,11 @@ pub fn main() -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    let ctx = &Invocation { flags: cli.settings, json };
+    let remote = match cli.kubeconfig.as_deref().map(remote::Remote::open).transpose() {
+        Ok(remote) => remote,
+        Err(error) => return exit_code(Err(error), false),
+    };
+    let ctx = &Invocation { flags: cli.settings, json, remote };
     let only_shows = cli.command.only_shows();
     // ring is the one provider; reqwest takes the process's default. A second install is refused, and
     // harmless.
@@ -153,10 +157,8 @@ pub fn main() -> ExitCode {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
     }
-    if let Some(kubeconfig) = &cli.kubeconfig {
-        return exit_code(remote::run(ctx, kubeconfig, cli.command), only_shows);
-    }
     if cli.command.needs_own_k3s()
+        && ctx.remote.is_none()
         && let Err(error) = watched::refuse_if_watched(ctx)
     {
         terminal::screen::error(&error.to_string());
@@ -171,7 +173,7 @@ pub fn main() -> ExitCode {
         Command::Apply(args) => host::apply(ctx, &args.root),
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
         Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
-        Command::Status(args) => status::show(ctx, status::Source::Local, args),
+        Command::Status(args) => status::status(ctx, args),
         Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None) } => status::explain::all(json),
         Command::Why { explain: None } => status::why(ctx),

@@ -44,7 +44,12 @@ pub(super) struct RebootArgs {
 }
 
 pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> {
-    let ServingServer { status, .. } = ServingServer::here(ctx, "muster reboot")?;
+    let status = match &ctx.remote {
+        // A reboot can be withdrawn whatever the state of the cluster.
+        Some(remote) if args.cancel => remote.read_status()?,
+        Some(remote) => remote.read_status_for_order()?,
+        None => ServingServer::here(ctx, "muster reboot")?.status,
+    };
     let (http, runtime) = (Http::new(), runtime()?);
     let api = runtime
         .block_on(ready_api(ctx, &http))
@@ -67,7 +72,7 @@ pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> 
     reserve_stdout(ctx);
     let (ordered, left_out) =
         choose(&status, named, args.all).map_err(|cause| anyhow!("Nothing was changed. {cause}"))?;
-    left_out.iter().chain(&announcement(&status, &ordered)).for_each(|line| screen::paragraph(line));
+    left_out.iter().chain(&announcement(ctx, &status, &ordered)).for_each(|line| screen::paragraph(line));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
@@ -110,7 +115,7 @@ fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(V
     Ok((ordered, left_out.into_values().collect()))
 }
 
-fn announcement(status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
+fn announcement(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
     let what = match ordered {
         [one] => format!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
         _ => format!(
@@ -118,7 +123,7 @@ fn announcement(status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
             names(ordered)
         ),
     };
-    let own = ordered.iter().any(|node| node.name == status.node.name);
+    let own = ctx.remote.is_none() && ordered.iter().any(|node| node.name == status.node.name);
     let own = own.then(|| "The reboot of this machine ends this command, and nothing else.".to_owned());
     [what].into_iter().chain(own).chain(pause_note(status)).collect()
 }

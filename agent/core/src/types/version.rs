@@ -11,3 +11,8 @@ pub fn takes_orders(version: Option<&str>) -> bool {
 pub fn gives_receipts(version: Option<&str>) -> bool {
     takes_orders(version) && version.is_some_and(|version| !version.starts_with("0.3."))
 }
+
+/// Whether a server of this version publishes its status in Kubernetes. That came with the receipts.
+pub fn publishes_status(version: Option<&str>) -> bool {
+    gives_receipts(version)
+}

@@ -178,7 +178,7 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server, as root.
+    /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server as root, or with --kubeconfig.
     ///
     /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
     #[command(after_help = "Example:\n  muster remove node4")]
@@ -287,7 +287,7 @@ pub(super) enum Command {
     /// End a pause. Run it on a server, as root.
     #[command(after_help = "Example:\n  muster resume")]
     Resume,
-    /// Reboot machines one at a time, after their pods have moved away. Run it on a server, as root.
+    /// Reboot machines one at a time, after their pods have moved away. Run it on a server as root, or with --kubeconfig.
     #[command(
         after_help = "Examples:\n  muster reboot node2\n  muster reboot --all\n  muster reboot --cancel"
     )]

@@ -72,7 +72,7 @@ fn is_own_token_of_server(ctx: &Invocation) -> bool {
     }
 
     let flags = crate::config::Flags { token_file: None, ..ctx.flags.clone() };
-    match (Invocation { flags, json: ctx.json }).settings() {
+    match Invocation::local(flags, ctx.json).settings() {
         Ok(own) => own.token == given.token,
         // The service gets its token by the same flag.
         Err(_) => ctx.record().is_ok(),

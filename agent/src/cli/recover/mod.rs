@@ -410,7 +410,7 @@ mod tests {
         });
         later.peers.push(serde_json::from_value(node2).unwrap());
         write_status(&status_path(run_dir.path()), &later);
-        let found = heard(&Invocation { flags, json: false }, alone, "node2").unwrap();
+        let found = heard(&Invocation::local(flags, false), alone, "node2").unwrap();
         assert_eq!(found.map(|peer| peer.name).as_deref(), Some("node2"));
     }
 }

@@ -2,25 +2,24 @@
 
 mod config_file;
 
-use std::cell::RefCell;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 
 use self::config_file::Kubeconfig;
-use super::args::Command;
-use super::status::{self, Source};
-use super::{Invocation, runtime};
+use super::{runtime, status};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpError, MutualTls, Trust};
 use crate::edge::task::Runtime;
 use crate::k3s::kube::reports::{PublishedReport, ReportKind};
 use crate::k3s::kube::{KubeApi, KubeError};
 use crate::report::{Status, span};
+use crate::types::{Phase, lock};
 
 const FLAG: &str = "kubeconfig";
-const COMMANDS: [&str; 3] = ["status", "health", "log"];
+const COMMANDS: [&str; 5] = ["status", "health", "log", "remove", "reboot"];
 /// Commands that follow their work ask for the status several times a second.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.
@@ -35,6 +34,11 @@ pub(super) fn add_flag(command: clap::Command) -> clap::Command {
     }
 
     let flag = clap::Arg::new(FLAG).long(FLAG).value_name("FILE").value_parser(clap::value_parser!(PathBuf));
+    let flag = if command.get_name() == "health" {
+        flag.requires("all").conflicts_with_all(["ready", "wait"])
+    } else {
+        flag
+    };
     command.arg(flag.help("Use the cluster of this kubeconfig, from any machine and without root"))
 }
 
@@ -43,27 +47,11 @@ pub(super) fn read_flag(matches: &clap::ArgMatches) -> Option<PathBuf> {
     arguments.get_one(FLAG).cloned()
 }
 
-pub(super) fn run(ctx: &Invocation, kubeconfig: &Path, command: Command) -> anyhow::Result<u8> {
-    let remote = Remote {
-        config: Kubeconfig::read(kubeconfig)?,
-        http: Http::new(),
-        runtime: runtime()?,
-        cached: RefCell::default(),
-    };
-
-    match command {
-        Command::Status(args) => status::show(ctx, Source::Remote(&remote), args),
-        Command::Health { all: true, .. } => status::cluster::check_remotely(ctx, &remote),
-        Command::Log(args) => status::log::published::show_log(ctx, &args, &remote),
-        _ => bail!("with --kubeconfig, only the whole cluster can be checked: use muster health --all"),
-    }
-}
-
 pub(crate) struct Remote {
     config: Kubeconfig,
     http: Http,
     runtime: Runtime,
-    cached: RefCell<Option<CachedStatus>>,
+    cached: Mutex<Option<CachedStatus>>,
 }
 
 struct CachedStatus {
@@ -72,10 +60,15 @@ struct CachedStatus {
 }
 
 impl Remote {
-    fn api(&self) -> KubeApi<'_> {
+    pub(super) fn open(kubeconfig: &Path) -> anyhow::Result<Self> {
+        let config = Kubeconfig::read(kubeconfig)?;
+        Ok(Self { config, http: Http::new(), runtime: runtime()?, cached: Mutex::default() })
+    }
+
+    pub(super) fn api<'a>(&self, http: &'a Http) -> KubeApi<'a> {
         let trust = Trust::Only(self.config.server_ca.clone().into_bytes());
         let tls = MutualTls { trust, certificate: self.config.certificate.clone() };
-        KubeApi::at_url(&self.http, &self.config.server, tls)
+        KubeApi::at_url(http, &self.config.server, tls)
     }
 
     pub(super) fn sleep(&self, duration: Duration) {
@@ -84,7 +77,7 @@ impl Remote {
 
     /// The last published status, however old. Its time is converted to this machine's clock.
     pub(super) fn read_status(&self) -> anyhow::Result<Status> {
-        if let Some(cached) = &*self.cached.borrow()
+        if let Some(cached) = &*lock(&self.cached)
             && clock::since_boot() < cached.at + CACHE_LIFETIME
         {
             return Ok(cached.status.clone());
@@ -92,12 +85,25 @@ impl Remote {
 
         let report = self.read_report(ReportKind::Status)?;
         let status = parse_status(&report, clock::wall_seconds())?;
-        self.cached.replace(Some(CachedStatus { at: clock::since_boot(), status: status.clone() }));
+        *lock(&self.cached) = Some(CachedStatus { at: clock::since_boot(), status: status.clone() });
+        Ok(status)
+    }
+
+    /// A status on which an order may be based: a fresh one, from a server that serves.
+    pub(super) fn read_status_for_order(&self) -> anyhow::Result<Status> {
+        let status = self.read_status()?;
+        ensure!(!status::is_old(&status), "{} Nothing was changed", describe_staleness(&status));
+        ensure!(
+            status.phase == Phase::Serving,
+            "{} reports for the cluster, and is {}. Nothing was changed. See: muster status",
+            status.node.name,
+            status.phase
+        );
         Ok(status)
     }
 
     pub(super) fn read_report(&self, kind: ReportKind) -> anyhow::Result<PublishedReport> {
-        let read = || self.runtime.block_on(self.api().read_report(kind)).map_err(add_advice);
+        let read = || self.runtime.block_on(self.api(&self.http).read_report(kind)).map_err(add_advice);
         if let Some(report) = read()? {
             return Ok(report);
         }
@@ -169,6 +175,6 @@ mod tests {
         let parse = |name| crate::cli::command().try_get_matches_from(["muster", name, "--kubeconfig", "a"]);
 
         assert_eq!(read_flag(&parse("status").unwrap()), Some("a".into()));
-        assert!(parse("leave").is_err() && parse("uninstall").is_err());
+        assert!(parse("leave").is_err() && parse("uninstall").is_err() && parse("health").is_err());
     }
 }

@@ -46,11 +46,15 @@ pub(super) struct RemoveArgs {
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
-    let ServingServer { status, record, .. } = ServingServer::here(ctx, "muster remove")?;
+    let (status, record) = match &ctx.remote {
+        // The ledger only tells of an adoption or a recovery, and a server publishes no status during either.
+        Some(remote) => (remote.read_status_for_order()?, Record::new("")),
+        None => ServingServer::here(ctx, "muster remove").map(|server| (server.status, server.record))?,
+    };
     let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
     let machine = machine(&known, &args.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     let name = machine.map_or(&*args.name, |one| &one.name);
-    if machine.is_some_and(|one| one.id == status.node.id) {
+    if ctx.remote.is_none() && machine.is_some_and(|one| one.id == status.node.id) {
         paragraph!("{name} is this machine. It leaves the cluster, and its data is moved aside.");
         paragraph!("{}", consequence(&status, name));
         return if screen::is_confirmed(args.yes) {
@@ -110,7 +114,8 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     let now_unix = clock::wall_seconds();
     let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
     if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
-        let annotation = leave_order::order(identity, &status.node.name, now_unix, args.ignore_budgets);
+        let by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
+        let annotation = leave_order::order(identity, by, now_unix, args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: annotation } } });
         let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
         let code = order_remote_leave(ctx, &request, target, submit)?;

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::Source;
 use crate::balance::LOOKS_ONLY;
 use crate::cli::remote::Remote;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
@@ -50,21 +49,19 @@ pub(crate) async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHea
     Ok(ClusterHealth { status, old, found, unsure })
 }
 
-pub(crate) fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
-    print_health(ctx, Source::Local, runtime()?.block_on(check_cluster(ctx))?)
-}
-
 /// A workstation reaches only the API, so it relies on what the servers report.
-pub(crate) fn check_remotely(ctx: &Invocation, remote: &Remote) -> anyhow::Result<u8> {
+fn check_remotely(remote: &Remote) -> anyhow::Result<ClusterHealth> {
     let status = remote.read_status()?;
     let found =
         findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
-    let health = ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() };
-    print_health(ctx, Source::Remote(remote), health)
+    Ok(ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() })
 }
 
-fn print_health(ctx: &Invocation, source: Source<'_>, health: ClusterHealth) -> anyhow::Result<u8> {
-    let ClusterHealth { status, old, found, .. } = health;
+pub(crate) fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
+    let ClusterHealth { status, old, found, .. } = match &ctx.remote {
+        Some(remote) => check_remotely(remote)?,
+        None => runtime()?.block_on(check_cluster(ctx))?,
+    };
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { code(&found) };
     if ctx.json {
@@ -74,12 +71,12 @@ fn print_health(ctx: &Invocation, source: Source<'_>, health: ClusterHealth) -> 
             "stale": old
         }))?;
     } else {
-        match source.stale_warning(&status) {
+        match status::stale_warning(ctx, &status) {
             Some(warning) => paragraph!("{warning}\n"),
             None => paragraph!("{}", headline(&status)),
         }
         print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
-        print!("{}", source.footer(&status));
+        print!("{}", status::name_reporter(ctx, &status));
     }
     Ok(code)
 }

@@ -1,6 +1,6 @@
 //! `muster log`: reads the decision log, with or without a running agent.
 
-pub(crate) mod published;
+mod published;
 
 use std::io::IsTerminal;
 use std::os::unix::fs::MetadataExt;
@@ -44,6 +44,9 @@ pub(crate) struct LogArgs {
 }
 
 pub(crate) fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
+    if let Some(remote) = &ctx.remote {
+        return published::show_log(ctx, args, remote);
+    }
     let directory = ctx.state_dir();
     // Read the status first, so that the log contains everything it mentions.
     let running = ctx.status().ok();

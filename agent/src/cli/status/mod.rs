@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context;
 use console::Term;
 
-use super::remote::{Remote, describe_staleness};
+use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::{clock, fs};
@@ -38,50 +38,35 @@ pub(super) struct StatusArgs {
     detail: Detail,
 }
 
-/// Where a status comes from.
-#[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
-    Local,
-    Remote(&'a Remote),
+/// The warning above a status that is too old.
+fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
+    is_old(status).then(|| match ctx.remote {
+        None => silent(status, age(status)),
+        Some(_) => format!("{}\nThis is what it said then:", describe_staleness(status)),
+    })
 }
 
-impl Source<'_> {
-    /// The warning above a status that is too old.
-    fn stale_warning(self, status: &Status) -> Option<String> {
-        is_old(status).then(|| match self {
-            Self::Local => silent(status, age(status)),
-            Self::Remote(_) => format!("{}\nThis is what it said then:", describe_staleness(status)),
-        })
+/// Says which machine "here" is in a status from elsewhere.
+fn name_reporter(ctx: &Invocation, status: &Status) -> String {
+    if ctx.remote.is_none() {
+        return String::new();
     }
-
-    /// Says which machine "here" is in a status from elsewhere.
-    fn footer(self, status: &Status) -> String {
-        match self {
-            Self::Local => String::new(),
-            Self::Remote(_) => {
-                format!(
-                    "\nAs seen by {}, {} ago.\n",
-                    status.node.name,
-                    span(age(status).max(0).unsigned_abs())
-                )
-            }
-        }
-    }
+    format!("\nAs seen by {}, {} ago.\n", status.node.name, span(age(status).max(0).unsigned_abs()))
 }
 
-pub(super) fn show(ctx: &Invocation, source: Source<'_>, args: StatusArgs) -> anyhow::Result<u8> {
+pub(super) fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     let path = ctx.status_path();
     let shown = || {
-        let status = match source {
-            Source::Local => read_at(&path)?,
-            Source::Remote(remote) => remote.read_status()?,
+        let status = match &ctx.remote {
+            None => read_at(&path)?,
+            Some(remote) => remote.read_status()?,
         };
         if !ctx.json {
-            return Ok(text(source, &status, args.detail.is_verbose()) + &source.footer(&status));
+            return Ok(text(ctx, &status, args.detail.is_verbose()) + &name_reporter(ctx, &status));
         }
 
         let mut json = serde_json::to_string(&status)?;
-        if matches!(source, Source::Remote(_)) {
+        if ctx.remote.is_some() {
             let mut object: serde_json::Value = serde_json::from_str(&json)?;
             object["stale"] = is_old(&status).into();
             json = object.to_string();
@@ -95,8 +80,8 @@ pub(super) fn show(ctx: &Invocation, source: Source<'_>, args: StatusArgs) -> an
     Ok(DONE)
 }
 
-fn text(source: Source<'_>, status: &Status, verbose: bool) -> String {
-    let text = match source.stale_warning(status) {
+fn text(ctx: &Invocation, status: &Status, verbose: bool) -> String {
+    let text = match stale_warning(ctx, status) {
         None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
         Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
         None => summary(status, screen::width()),

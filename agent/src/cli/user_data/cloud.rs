@@ -62,13 +62,11 @@ impl Cloud {
     }
 
     /// The settings by which machines find each other, as TOML.
-    pub(super) fn discovery(self, cluster: &str, is_worker: bool) -> Option<String> {
+    pub(super) fn discovery(self, cluster: &str) -> Option<String> {
         Some(match self {
             Self::Aws => format!("aws.find = \"tag:muster-cluster={cluster}\""),
             Self::Gcp => format!("gcp.find = \"label:muster-cluster={cluster}\""),
-            // The network interfaces of a scale set have no tags.
-            Self::Azure if is_worker => "azure.find = \"none\"\nsweep.networks = [\"local\"]".to_owned(),
-            Self::Azure => "azure.find = \"group\"".to_owned(),
+            Self::Azure => format!("azure.find = \"tag:muster-cluster={cluster}\""),
             Self::Hetzner | Self::Openstack => return None,
         })
     }

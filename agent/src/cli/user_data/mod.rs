@@ -177,7 +177,7 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
     if args.from.is_none() {
         needs.push("The image must contain Muster. For a plain image, add --from URL.".to_owned());
     }
-    if matches!(args.cloud, Some(Cloud::Aws | Cloud::Gcp)) {
+    if args.cloud.is_some_and(Cloud::has_groups) {
         needs.push(format!(
             "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."
         ));

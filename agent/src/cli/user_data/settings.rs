@@ -97,7 +97,7 @@ fn render_options(args: &UserDataArgs, given: &[ExplicitSetting]) -> anyhow::Res
             "Hetzner's machines cannot search their network. Name three by their private addresses: --founders 10.0.0.11,10.0.0.12,10.0.0.13"
         );
         let cluster = value_of("cluster").and_then(Json::as_str).unwrap_or("muster");
-        text += &format!("[discovery]\n{}\n", cloud.discovery(cluster, args.worker).unwrap_or_default());
+        text += &format!("[discovery]\n{}\n", cloud.discovery(cluster).unwrap_or_default());
     }
     Ok(text)
 }

@@ -14,6 +14,7 @@ use crate::gossip::Role;
 use crate::k3s::kube::reports::ReportKind;
 use crate::report::decisions::files;
 use crate::report::{Status, StatusPeer};
+use crate::types::version::publishes_status;
 
 /// An unchanged status is published this often, so that its age tells whether it is stale.
 const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -95,8 +96,7 @@ fn is_publisher(status: &Status) -> bool {
 }
 
 fn can_publish(peer: &StatusPeer) -> bool {
-    let is_older = |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|old| version.starts_with(old));
-    peer.live && peer.role == Role::Server && !peer.version.as_deref().is_none_or(is_older)
+    peer.live && peer.role == Role::Server && publishes_status(peer.version.as_deref())
 }
 
 /// The last bytes of the log, across its two files. The first line may be incomplete.

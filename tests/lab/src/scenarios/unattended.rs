@@ -182,7 +182,7 @@ fn one_server(ctx: &mut Context) -> Result<()> {
     if ctx.binaries.real {
         check_permissions(ctx, &user)?;
     }
-    // ORDERS
+    check_orders(ctx, &user, worker)?;
     check_stale_answers(ctx, &user, server)
 }
 
@@ -213,7 +213,19 @@ fn check_permissions(ctx: &mut Context, user: &Workstation<'_>) -> Result<()> {
     user.kubectl(ctx, &format!("-n kube-system create role muster-reader {rights}"))?;
     user.kubectl(ctx, "-n kube-system create rolebinding jane --role=muster-reader --user=jane")?;
     user.wait_for(ctx, "muster status --kubeconfig jane.yaml", "As seen by")?;
+    user.expect_failure(ctx, "muster remove --kubeconfig jane.yaml node2 --yes", 1, "403")?;
     user.run(ctx, "muster log --kubeconfig jane.yaml").map(drop)
+}
+
+fn check_orders(ctx: &mut Context, user: &Workstation<'_>, worker: &Host) -> Result<()> {
+    worker.shell("touch /run/before-the-reboot")?;
+    user.run(ctx, &format!("muster reboot --kubeconfig admin.yaml {} --yes --wait", worker.name))?;
+    worker.shell("test ! -e /run/before-the-reboot").context("the worker has not rebooted")?;
+
+    user.run(ctx, &format!("muster remove --kubeconfig admin.yaml {} --yes", worker.name))?;
+    let nodes = user.kubectl(ctx, "get nodes --no-headers")?;
+    ensure!(!nodes.contains(&worker.name), "the worker's Node is left: {nodes}");
+    worker.shell("! systemctl is-active k3s-agent").context("k3s still runs on the worker").map(drop)
 }
 
 fn check_stale_answers(ctx: &mut Context, user: &Workstation<'_>, server: &Host) -> Result<()> {
@@ -231,6 +243,7 @@ fn check_stale_answers(ctx: &mut Context, user: &Workstation<'_>, server: &Host)
         1,
         "\"stale\":true",
     )?;
+    user.expect_failure(ctx, "muster reboot --kubeconfig direct.yaml --all --yes", 1, "is stale")?;
     server.shell("systemctl start muster").map(drop)
 }
 

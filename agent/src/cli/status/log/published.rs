@@ -14,7 +14,7 @@ use crate::report::decisions::files;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> anyhow::Result<u8> {
+pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> anyhow::Result<u8> {
     ensure!(!args.verify, "--verify needs the whole log. Run it on the machine, without --kubeconfig");
 
     let log = remote.read_report(ReportKind::Log)?;
