@@ -77,7 +77,7 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
         ensure!(is(host, conf::TOKEN_FILE, STORED), "{cloud}'s token is not what the store holds");
         let log = host.journal(Some("cloud-final.service"), &[])?;
         ensure!(
-            log.contains("cannot be read; looked again"),
+            log.contains("cannot be read; trying again"),
             "{cloud}: a store that failed once is not told of"
         );
         ensure!(

@@ -48,6 +48,8 @@ pub(super) const TOKEN_LINE: &str = "<replace this line: the output of muster to
 pub(super) const GROUP: [&str; 2] =
     ["servers = 3", "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]"];
 const DOWNLOADS: &str = "https://downloads.example.com/muster";
+/// What a user appends to make cloud-init report a machine that does not serve.
+pub(super) const WAITS_UNTIL_READY: &str = "runcmd:\n  - [muster, health, --ready, --wait, \"20\"]\n";
 const SUM: &str = "<sha256 of it>";
 
 /// One of the examples in `cloud-init/`.
@@ -221,10 +223,10 @@ pub(super) fn download(ctx: &mut Context) -> Result<()> {
     seed(first, &wrong, "wrong")?;
     first.start()?;
     let said = ended(ctx, first, 180)?;
-    ensure!(said.contains("muster-was-not-installed"), "cloud-init does not say so: {said}");
+    ensure!(said.contains("muster-got-no-program"), "cloud-init does not say so: {said}");
     ensure!(!first.path("/usr/local/bin/muster").exists(), "a wrong archive was unpacked");
     let log = first.journal(Some("cloud-final.service"), &[])?;
-    ensure!(log.contains("FAILED"), "sha256sum does not speak in the journal: {log}");
+    ensure!(log.contains("does not have the SHA-256"), "the journal does not name the cause: {log}");
     first.power_off()?;
     for host in &lab.hosts {
         seed(host, &good, "first")?;
@@ -273,7 +275,6 @@ pub(super) fn bad(ctx: &mut Context) -> Result<()> {
     let after = text.find("  - path: /etc/muster/muster.toml").context("no configuration in the example")?;
     let unreachable =
         "token-file = \"/etc/muster/token\"\n\n      [k3s]\n      sources = [\"https://10.77.0.253/k3s\"]";
-    let waits = "muster.service]\n  - [muster, health, --ready, --wait, \"20\"]";
     let source = replaced(&whole()?, "token-file = \"/etc/muster/token\"", unreachable)?;
     let texts = [
         [&text[..token], &text[after..]].concat(),
@@ -281,7 +282,7 @@ pub(super) fn bad(ctx: &mut Context) -> Result<()> {
         whole()?.replace('\n', "\r\n"),
         // The same text twice, as a careless paste gives it.
         whole()?.repeat(2),
-        replaced(&source, "muster.service]", waits)?,
+        source + WAITS_UNTIL_READY,
         whole()?,
     ];
     for (host, text) in lab.hosts.iter().zip(&texts) {

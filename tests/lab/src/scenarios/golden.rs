@@ -154,8 +154,7 @@ pub(super) fn baked(ctx: &mut Context) -> Result<()> {
     // Make it another machine: the hardware does not reveal the source of the image.
     copy.write("/etc/machine-id", format!("{}\n", "0123456789abcdef".repeat(2)))?;
     let text = replaced(&example("user-data.yaml")?, TOKEN_LINE, &layer::token())?;
-    let waits = "muster.service]\n  - [muster, health, --ready, --wait, \"20\"]";
-    let text = replaced(&text, "muster.service]", waits)?;
+    let text = text + first_boot::WAITS_UNTIL_READY;
     blank(ctx, copy, false)?;
     seed(copy, &text, "first")?;
     copy.start()?;
