@@ -94,6 +94,7 @@ impl Originals {
             paths.token_file(K3sRole::Server),
             paths.token_file(K3sRole::Agent),
             render::shutdown_file(paths).path,
+            crate::k3s::provider_id::path(paths),
             foreign_service::copy_path(paths),
             gate_drop_in(paths, role, false).path,
         ];

@@ -120,6 +120,7 @@ impl Discovery {
             error: state.error.clone(),
         });
         DiscoverySeen {
+            group: Default::default(),
             zone: facts.zone,
             group_max: facts.group_max,
             terminated: facts.terminated,

@@ -1,13 +1,10 @@
 //! Builds the sources from the settings.
 
-use std::sync::Arc;
-
 use super::cloud::Cloud;
 use super::fixed::LedgerSource;
-use super::{Failure, Source, dns, exec, file, fixed, mdns, sweep};
+use super::{Source, dns, exec, file, fixed, mdns, sweep};
 use crate::config::Settings;
 use crate::edge::clock;
-use crate::edge::http::web::Web;
 use crate::gossip::{GossipKeys, Prober};
 
 /// The inputs that sources need in addition to the settings.
@@ -61,16 +58,8 @@ pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>
     if let Some(path) = &discovery.file {
         sources.push(Box::new(file::File { path: path.clone(), port }));
     }
-    if !discovery.clouds.is_empty() {
-        let web = Web::new().map(Arc::new).map_err(Failure::new);
-        for settings in &discovery.clouds {
-            sources.push(Box::new(Cloud::new(
-                settings.clone(),
-                port,
-                web.clone(),
-                Arc::new(clock::wall_seconds),
-            )));
-        }
+    for cloud in Cloud::all(settings, port) {
+        sources.push(Box::new(cloud));
     }
     sources
 }

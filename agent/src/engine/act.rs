@@ -194,6 +194,11 @@ impl Real {
         if self.database.is_used() && spec.role == K3sRole::Server {
             spec = spec.with_database(&self.database.place()?);
         }
+        let is_member = lock(&self.ledger).record().is_member();
+        if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {
+            // A member has its Node already, and its k3s must start even on a full disk.
+            anyhow::ensure!(is_member, error);
+        }
         self.k3s.configure(&spec).await
     }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! GET /ready       whether the API here takes requests  balance::Ready
+//! GET /arrived     whether this machine has arrived     group
 //! GET /address     the Lease of the floating address    desk
 //! GET /token       the token that followed another one  handover
 //! GET /revisions   the cluster's settings               revisions::exchange
@@ -13,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::address::lease_relay::LeaseRelay;
+use super::group::ArrivalProbe;
 use super::token::handover::Handover;
 use crate::backup::BackupDir;
 use crate::backup::exchange::{self, AT_MOST};
@@ -27,6 +29,7 @@ pub(super) fn begin(
     settings: &Settings,
     own: IpAddr,
     ready: &Arc<Ready>,
+    arrival: ArrivalProbe,
     relay: &Arc<LeaseRelay>,
     tokens: &Arc<Handover>,
 ) -> HttpServer {
@@ -41,6 +44,7 @@ pub(super) fn begin(
     let (state_dir, revisions) = (settings.state_dir.clone(), Exchange::new(settings));
     let answers: Handler = Arc::new(move |request| {
         let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
+        let other = other.or_else(|| arrival.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
         let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
         other.unwrap_or_else(|| backups(request))

@@ -11,6 +11,7 @@ mod backup;
 mod database;
 pub(crate) mod drill;
 mod etcd_space;
+mod group;
 pub(crate) mod heal;
 mod host;
 mod k3s;
@@ -80,6 +81,7 @@ pub struct Real {
     http: Arc<Http>,
     host: host::Host,
     discovery: Discovery,
+    group: group::Group,
     k3s: k3s::K3s,
     supervisors: k3s::supervisors::Supervisors,
     database: database::Database,
@@ -196,6 +198,7 @@ impl World for Real {
     }
 
     async fn report(&mut self, seen: &Observed, report: &Report) {
+        self.group.answer(seen, &self.settings, &report.plan);
         self.show(seen, report);
     }
 

@@ -46,7 +46,8 @@ impl Real {
         let k3s = self.k3s.seen(now, &record);
         let host = self.host_seen(now, &peers, &record);
         let mut faults = Vec::new();
-        let discovery = self.discovery.seen();
+        let mut discovery = self.discovery.seen();
+        discovery.group = self.group.read(now);
         let (annul, permission) = self.read_founding(&record, &mut faults);
         let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut faults);
         let request = or_report(current(&self.settings.state_dir, &record), &mut faults);

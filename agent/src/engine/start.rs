@@ -94,11 +94,12 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     decisions.note(&of_start(&id, &name, lock(&ledger).record()));
     let discovery = discover(settings, &gossip, &ledger, &wake);
     let host = host::Host::new(view.clone(), &wake);
+    let group = super::group::Group::new(settings, &id, &wake);
     let ready = Arc::default();
     let relay = Arc::new(LeaseRelay::new(settings));
     let relay_client = RelayClient::new(settings, &http, relay_signer);
     let rotation = Rotation::new(settings, &http, token_signer);
-    let served = listen::begin(settings, address, &ready, &relay, &rotation.handover);
+    let served = listen::begin(settings, address, &ready, group.probe.clone(), &relay, &rotation.handover);
     let backups = Backups::new(settings, &name, &http, &init, &wake, served);
     let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
     super::address::programs::stop_unwanted(settings, &init).await;
@@ -123,6 +124,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         http,
         host,
         discovery,
+        group,
         k3s,
         database,
         memory: Memory::new(started),

@@ -23,6 +23,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &data_mounts::RECORD,
     &REPAIRS,
     &super::database::REVISION,
+    &super::group::ARRIVED,
     &super::restart::trial::WORKING,
     &super::restart::recent_reboots::FILE,
     &crate::backup::drill::LAST,

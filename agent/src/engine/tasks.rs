@@ -14,6 +14,7 @@
 //! | deleting redundant data | `prune.rs` | on a Ready member | 1 h | |
 //! | k3s's repeated error | `pod_test/mod.rs` | while the pod test fails | 30 s | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
+//! | answers to the group | `group.rs` | with a cloud | 10 s | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |
 //!

@@ -16,6 +16,7 @@ pub mod facts;
 pub(crate) mod fuzz;
 pub mod passwords;
 pub mod probe;
+pub(crate) mod provider_id;
 pub mod supervisor;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -151,6 +151,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::ServerGone, Looks),
     (Rule::NoticesDoubted, Looks),
     (Rule::NodeDeleted, Looks),
+    (Rule::GroupWaits, Outside("there are no lifecycle hooks in the simulator")),
+    (Rule::GroupUnanswered, Outside("there are no lifecycle hooks in the simulator")),
     (Rule::Drilling, Outside("there are no drills in the simulator")),
     (Rule::DrillRefused, Outside("there are no drills in the simulator")),
     (Rule::DataMissing, Restores),

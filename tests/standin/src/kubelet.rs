@@ -173,10 +173,24 @@ fn node_object(agent: &Agent) -> Value {
             },
         },
         "spec": {
-            "providerID": format!("k3s://{}", agent.node_name),
+            "providerID": read_provider_id(agent).unwrap_or_else(|| format!("k3s://{}", agent.node_name)),
             "taints": agent.taints.iter().map(taint).collect::<Vec<_>>(),
         },
         "status": status(agent, false),
+    })
+}
+
+/// The `providerID` of the last drop-in that has one.
+fn read_provider_id(agent: &Agent) -> Option<String> {
+    let entries = std::fs::read_dir(agent.data_dir.join("agent/etc/kubelet.conf.d")).ok()?;
+    let mut files = Vec::from_iter(entries.flatten().map(|entry| entry.path()));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "conf"));
+    files.sort();
+
+    files.iter().rev().find_map(|file| {
+        let text = std::fs::read_to_string(file).ok()?;
+        let value = text.lines().find_map(|line| line.strip_prefix("providerID:"))?;
+        Some(value.trim().trim_matches('"').to_owned())
     })
 }
 

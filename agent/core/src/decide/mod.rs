@@ -18,6 +18,7 @@ mod firewall;
 pub mod founding;
 pub mod gate;
 mod gossip_mode;
+pub mod group;
 pub mod guard;
 pub(crate) mod hand_over;
 pub mod heal;
@@ -150,6 +151,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(by_hand::stopped_elsewhere(seen));
     plan.why.extend(retired::named(seen));
     redundant::record_redundancy(seen, &mut plan);
+    plan.why.extend(group::explain_wait(seen, settings, &plan));
     keep_node_name(seen, &mut plan);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();
@@ -224,6 +226,7 @@ fn may_vote(seen: &Observed, settings: &Settings) -> bool {
         && seen.host.prepared
         && seen.host.blocks_all.is_empty()
         && seen.host.blocks_server.is_empty()
+        && !group::waits_in_warm_pool(seen)
 }
 
 fn role_of(record: &Record) -> Role {

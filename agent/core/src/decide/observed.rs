@@ -74,6 +74,7 @@ impl Observed {
 /// the state of every source. Nothing is concluded from a failed look-up: the field stays empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySeen {
+    pub group: super::group::GroupSeen,
     /// The zone this machine runs in.
     pub zone: Option<String>,
     /// The most machines that this machine's group may have.

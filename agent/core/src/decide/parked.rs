@@ -22,6 +22,7 @@ const PARKED: &[Check] = &[
     has_a_twin,
     |seen, settings| retired::parks(seen, settings).map(RuleResult::Plan),
     // These keep a newcomer out, and never stop a member.
+    super::group::hold_newcomer,
     has_left,
     name_is_taken,
     address_is_shared,

@@ -11,6 +11,7 @@ impl Status {
         let cluster = Cluster::of(self);
         let is_missed = |peer: &StatusPeer| match peer.phase {
             _ if peer.has_left() || peer.why == Rule::Leaving || is_superseded(self, peer) => false,
+            _ if peer.why == Rule::WarmPool => false,
             // Gossip still knows a server for a while after its replacement.
             Phase::Serving | Phase::Degraded if peer.role == Role::Server => {
                 cluster.servers_away.iter().any(|(name, _)| *name == peer.name)

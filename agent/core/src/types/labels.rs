@@ -10,6 +10,8 @@ use super::zones::LABEL;
 pub const IDENTITY: &str = "muster.internal/identity";
 /// Node annotation with the [`super::Instance`] of its machine.
 pub const INSTANCE: &str = "muster.internal/instance";
+/// Node annotation that keeps the cluster autoscaler from removing a machine.
+pub const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
 /// Node label with the role that the healer wants a machine to take.
 pub const ORDER: &str = "muster.internal/order";
 /// Node label of a machine that Muster cordoned, and that Muster makes schedulable again.

@@ -2,6 +2,8 @@
 //! `autoscaling:DescribeAutoScalingGroups` for a group, `ec2:DescribeInstances` for addresses. Signed with
 //! the instance's role.
 
+mod hooks;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use async_trait::async_trait;
 use reqwest::Method;
 use roxmltree::{Document, Node};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::instances::InstanceApi;
 use super::{
@@ -17,6 +20,7 @@ use super::{
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
 };
 use crate::config::{CloudKind, CloudSettings, Find};
+use crate::decide::group::{Answers, GroupSeen};
 use crate::edge::clock;
 use crate::edge::http::HttpResponse;
 use crate::edge::http::s3::aws_domain;
@@ -31,6 +35,7 @@ pub(super) struct Aws {
     settings: CloudSettings,
     token: CachedToken,
     identity: Option<AwsInstance>,
+    transition: Option<hooks::Transition>,
 }
 
 /// Facts that never change on a machine.
@@ -79,7 +84,7 @@ type QueryParameters<'a> = Vec<(&'a str, String)>;
 
 impl Aws {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), identity: None }
+        Self { settings, token: CachedToken::default(), identity: None, transition: None }
     }
 
     /// Asks the metadata service, with its token. If it rejects the token, a new one is used once.
@@ -284,24 +289,50 @@ impl Aws {
 
     /// The notice that this instance will be taken away.
     async fn ending(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+        if let Some(notice) = self.read_spot_notice(api).await? {
+            return Ok(Some(notice));
+        }
+        let fate = match self.read_target_state(api).await?.as_deref() {
+            Some("Terminated" | "Warmed:Terminated") => "is to be terminated",
+            Some(state) if state.starts_with("Warmed:") => "belongs in the warm pool",
+            _ => return Ok(None),
+        };
+        Ok(Some(format!("autoscaling: this instance {fate}")))
+    }
+
+    async fn read_spot_notice(&mut self, api: &Api) -> Result<Option<String>, Failure> {
         let spot = self.metadata(api, "meta-data/spot/instance-action").await?;
-        let spot = spot.and_then(|reply| {
+        Ok(spot.and_then(|reply| {
             let json: Value = serde_json::from_slice(&reply.body).ok()?;
             // `stop` and `hibernate` bring the machine back.
             let ends = text(&json, "/action")? == "terminate";
             ends.then(|| format!("spot: terminate at {}", text(&json, "/time").unwrap_or("any moment")))
-        });
-        if spot.is_some() {
-            return Ok(spot);
-        }
-        let state = self.metadata(api, "meta-data/autoscaling/target-lifecycle-state").await?;
-        let leaves = state.filter(|reply| reply.body.trim_ascii() == b"Terminated");
-        Ok(leaves.map(|_| "autoscaling: this instance is to be terminated".to_owned()))
+        }))
+    }
+
+    /// The state that the group is moving this instance to; `None` outside a group.
+    async fn read_target_state(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+        let reply = self.metadata(api, "meta-data/autoscaling/target-lifecycle-state").await?;
+        Ok(reply.as_ref().map(read_text))
     }
 }
 
 #[async_trait]
 impl Provider for Aws {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let AwsInstance { zone, instance, .. } = self.identity(api).await?;
+        Ok(format!("aws:///{zone}/{instance}"))
+    }
+
+    async fn answer_group(
+        &mut self,
+        api: &Api,
+        answers: Answers,
+        now: Instant,
+    ) -> Result<GroupSeen, Failure> {
+        self.answer_hooks(api, answers, now).await
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let zone = Some(self.identity(api).await?.zone);
         Ok(OwnInstance { zone, ending: self.ending(api).await })

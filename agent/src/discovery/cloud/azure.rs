@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use serde_json::Value;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::instances::InstanceApi;
 use super::{
@@ -12,10 +14,17 @@ use super::{
     OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
+use crate::decide::group::{Answers, GroupSeen};
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
 const API: &str = "https://management.azure.com";
+const EVENTS: &str = "scheduledevents?api-version=2020-07-01";
+const INTERFACES: &str = "providers/Microsoft.Network/networkInterfaces?api-version=2023-09-01";
+const SCALE_SETS: &str = "providers/Microsoft.Compute/virtualMachineScaleSets";
+const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
+/// The shortest delay that a scale set can have.
+const TERMINATION_NOTICE: Duration = Duration::from_secs(300);
 
 pub(super) struct Azure {
     settings: CloudSettings,
@@ -28,8 +37,14 @@ struct AzureInstance {
     subscription: String,
     resources: String,
     scale_set: Option<String>,
+    resource_id: Option<String>,
     name: String,
     zone: Option<String>,
+}
+
+struct ScaleSet {
+    name: String,
+    is_flexible: bool,
 }
 
 impl Azure {
@@ -58,6 +73,7 @@ impl Azure {
             subscription: needed("/compute/subscriptionId")?,
             resources: needed("/compute/resourceGroupName")?,
             scale_set: field("/compute/vmScaleSetName"),
+            resource_id: field("/compute/resourceId"),
             name: needed("/compute/name")?,
             zone,
         })
@@ -97,6 +113,80 @@ impl Azure {
         accept(what, reply).map(Some)
     }
 
+    /// Reads all pages of a list, and keeps what `select` returns.
+    async fn read_pages<T>(
+        &mut self,
+        api: &Api,
+        what: &str,
+        mut url: String,
+        select: impl Fn(&Value) -> Option<T>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut selected = Vec::new();
+        for _ in 0..MOST_PAGES {
+            let json = accept_json(what, self.get(api, what, &url).await?)?;
+            selected.extend(items(&json, "/value").filter_map(&select));
+            match next_page(base(&self.settings.endpoint, API), text(&json, "/nextLink"))? {
+                Some(next) => url = next,
+                None => return Ok(selected),
+            }
+        }
+        Err(endless(what))
+    }
+
+    async fn list_scale_set(
+        &mut self,
+        api: &Api,
+        top: &str,
+        set: &ScaleSet,
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let what = "network interfaces";
+        if !set.is_flexible {
+            let name = url_encoded(&set.name);
+            let url = format!("{top}/{SCALE_SETS}/{name}/networkInterfaces?api-version=2018-10-01");
+            return self.read_pages(api, what, url, machine).await;
+        }
+
+        // A Flexible scale set has no list of its own. It names its machines `SET_SUFFIX`.
+        let select = |card: &Value| {
+            let machine = machine(card)?;
+            let (prefix, _) = machine.id.rsplit('/').next()?.rsplit_once('_')?;
+            prefix.eq_ignore_ascii_case(&set.name).then_some(machine)
+        };
+        self.read_pages(api, what, format!("{top}/{INTERFACES}"), select).await
+    }
+
+    /// The machines whose network interface or scale set has the tag.
+    async fn list_tagged(
+        &mut self,
+        api: &Api,
+        top: &str,
+        has_tag: &(dyn Fn(&Value) -> bool + Sync),
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let select = |card: &Value| if has_tag(card) { machine(card) } else { None };
+        let mut machines =
+            self.read_pages(api, "network interfaces", format!("{top}/{INTERFACES}"), select).await?;
+
+        let select = |set: &Value| {
+            let name = text(set, "/name")?.to_owned();
+            let is_flexible = text(set, "/properties/orchestrationMode") == Some("Flexible");
+            has_tag(set).then_some(ScaleSet { name, is_flexible })
+        };
+        let url = format!("{top}/{SCALE_SETS}?api-version=2023-09-01");
+        let sets = match self.read_pages(api, "scale sets", url, select).await {
+            Ok(sets) => sets,
+            // A cluster of single machines needs no permission for scale sets.
+            Err(_) if !machines.is_empty() => Vec::new(),
+            Err(failure) => return Err(failure),
+        };
+
+        for set in sets {
+            let mut members = self.list_scale_set(api, top, &set).await?;
+            members.retain(|member| machines.iter().all(|known| known.ips != member.ips));
+            machines.extend(members);
+        }
+        Ok(machines)
+    }
+
     /// The largest size that an autoscale setting allows the scale set.
     async fn group_max(&mut self, api: &Api, top: &str, scale_set: &str) -> Result<Option<u32>, Failure> {
         let url = format!("{top}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01");
@@ -111,9 +201,30 @@ impl Azure {
         Ok(profiles.filter_map(|profile| text(profile, "/capacity/maximum")?.parse().ok()).max())
     }
 
+    /// Lets Azure delete this machine before its notice has run out.
+    async fn approve_termination(&self, api: &Api, name: &str, events: &Value) -> Result<(), Failure> {
+        // An approval counts for all machines of the event, and the others may not have left.
+        let own = items(events, "/Events").find(|event| {
+            event["EventType"] == "Terminate"
+                && event["EventStatus"] == "Scheduled"
+                && event["Resources"] == json!([name])
+        });
+        let Some(event) = own else { return Ok(()) };
+
+        let url = format!("{}/metadata/{EVENTS}", base(&self.settings.metadata, METADATA));
+        let approval = json!({ "StartRequests": [{ "EventId": event["EventId"] }] });
+        let request = CloudRequest {
+            method: Method::POST,
+            headers: vec![("metadata", "true"), ("content-type", "application/json")],
+            body: Some(approval.to_string().into_bytes()),
+            ..CloudRequest::get("approval of the notice", url)
+        };
+        api.ask(&request).await.map(drop)
+    }
+
     /// The notice that this machine will be taken away.
     async fn ending(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
-        let events = self.metadata(api, "scheduledevents?api-version=2020-07-01").await;
+        let events = self.metadata(api, EVENTS).await;
         // The first request enables the events, which takes up to two minutes.
         let first = if self.was_reported { "" } else { "; Azure may still be switching them on" };
         let events = events.map_err(|failure| Failure {
@@ -132,6 +243,37 @@ impl Azure {
 
 #[async_trait]
 impl Provider for Azure {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let id = self.identity(api).await?.resource_id.unwrap_or_default();
+        match id.splitn(6, '/').collect::<Vec<_>>()[..] {
+            // Azure does not keep the case of a resource group, so its controllers use lower case.
+            ["", "subscriptions", subscription, _, group, machine] => Ok(format!(
+                "azure:///subscriptions/{subscription}/resourceGroups/{}/{machine}",
+                group.to_lowercase()
+            )),
+            _ => Err(Failure::new("metadata: no /compute/resourceId")),
+        }
+    }
+
+    async fn answer_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+        let mut seen = GroupSeen::default();
+        if !answers.is_ending {
+            return Ok(seen);
+        }
+
+        let name = self.identity(api).await?.name;
+        let events = self.metadata(api, EVENTS).await?;
+        let is_preempted = items(&events, "/Events").any(|event| {
+            event["EventType"] == "Preempt" && items(event, "/Resources").any(|machine| *machine == name)
+        });
+        seen.notice_period = Some(if is_preempted { PREEMPTION_NOTICE } else { TERMINATION_NOTICE });
+
+        if answers.may_go {
+            seen.failure = self.approve_termination(api, &name, &events).await.err().map(Into::into);
+        }
+        Ok(seen)
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let identity = self.identity(api).await?;
         Ok(OwnInstance { ending: self.ending(api, &identity.name).await, zone: identity.zone })
@@ -146,41 +288,22 @@ impl Provider for Azure {
             url_encoded(&identity.resources)
         );
         let mut listing = Listing::new();
-        let (mut url, tag) = match self.settings.find.clone() {
-            Find::Metadata => return Ok(listing),
+        match self.settings.find.clone() {
+            Find::Metadata => {}
+            Find::Tag(key, value) => {
+                let has_tag = |resource: &Value| resource["tags"][&key].as_str() == value.as_deref();
+                listing.machines = self.list_tagged(api, &top, &has_tag).await?;
+            }
             Find::Group => {
-                let set =
+                let name =
                     identity.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
-                listing.group_max = self.group_max(api, &top, &set).await;
-                let compute = "providers/Microsoft.Compute/virtualMachineScaleSets";
-                (
-                    format!("{top}/{compute}/{}/networkInterfaces?api-version=2018-10-01", url_encoded(&set)),
-                    None,
-                )
-            }
-            Find::Tag(key, value) => (
-                format!("{top}/providers/Microsoft.Network/networkInterfaces?api-version=2023-09-01"),
-                Some((key, value)),
-            ),
-        };
-        let what = "network interfaces";
-        for _ in 0..MOST_PAGES {
-            let json = accept_json(what, self.get(api, what, &url).await?)?;
-            for card in items(&json, "/value") {
-                let tags = card.pointer("/tags");
-                let wanted = tag.as_ref().is_none_or(|(key, value)| {
-                    tags.and_then(|tags| tags.get(key)).and_then(Value::as_str) == value.as_deref()
-                });
-                if wanted {
-                    listing.machines.extend(machine(card));
-                }
-            }
-            match next_page(&base, text(&json, "/nextLink"))? {
-                Some(next) => url = next,
-                None => return Ok(listing),
+                let is_flexible =
+                    identity.resource_id.is_some_and(|id| id.contains("Microsoft.Compute/virtualMachines/"));
+                listing.group_max = self.group_max(api, &top, &name).await;
+                listing.machines = self.list_scale_set(api, &top, &ScaleSet { name, is_flexible }).await?;
             }
         }
-        Err(endless(what))
+        Ok(listing)
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {

@@ -27,6 +27,13 @@ impl DigitalOcean {
 
 #[async_trait]
 impl Provider for DigitalOcean {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let url = format!("{}/metadata/v1.json", base(&self.settings.metadata, METADATA));
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
+        let id = json["droplet_id"].as_u64().ok_or_else(|| Failure::new("metadata: no droplet_id"))?;
+        Ok(format!("digitalocean://{id}"))
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let url = format!("{}/metadata/v1.json", base(&self.settings.metadata, METADATA));
         let json = api.json(&CloudRequest::get("metadata", url)).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::instances::InstanceApi;
 use super::{
@@ -12,10 +13,13 @@ use super::{
     OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
 use crate::config::{CloudSettings, Find};
+use crate::decide::group::{Answers, GroupSeen};
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
+const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
+const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90);
 /// The fields that are requested from a list.
 pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
     networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";
@@ -100,6 +104,21 @@ fn last(path: &str) -> &str {
 
 #[async_trait]
 impl Provider for Gcp {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let project = self.project(api).await?;
+        let json = self.metadata(api, "instance/?recursive=true").await?;
+        let field = |place| text(&json, place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
+        Ok(format!("gce://{project}/{}/{}", last(field("/zone")?), field("/name")?))
+    }
+
+    async fn answer_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+        Ok(GroupSeen {
+            notice_period: answers.is_ending.then_some(PREEMPTION_NOTICE),
+            shutdown_period: Some(SHUTDOWN_PERIOD),
+            ..GroupSeen::default()
+        })
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let json = self.metadata(api, "instance/?recursive=true").await?;
         let zone = text(&json, "/zone").map(|zone| last(zone).to_owned());

@@ -30,6 +30,12 @@ impl Hetzner {
 
 #[async_trait]
 impl Provider for Hetzner {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let url = format!("{}/hetzner/v1/metadata/instance-id", base(&self.settings.metadata, METADATA));
+        let reply = api.ask(&CloudRequest::get("metadata", url)).await?;
+        Ok(format!("hcloud://{}", read_text(&reply)))
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let base = base(&self.settings.metadata, METADATA);
         let url = format!("{base}/hetzner/v1/metadata/availability-zone");

@@ -13,6 +13,7 @@ mod digitalocean;
 mod gcp;
 mod hetzner;
 mod instances;
+mod lifecycle;
 mod machines;
 mod openstack;
 #[cfg(test)]
@@ -32,7 +33,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::pace::Pace;
 use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
-use crate::config::{CloudKind, CloudSettings, Find};
+use crate::config::{CloudKind, CloudSettings, Find, Settings};
+use crate::decide::group::{Answers, GroupSeen};
+use crate::edge::clock;
 use crate::edge::http::web::Web;
 
 /// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
@@ -113,6 +116,12 @@ impl Listing {
 /// One cloud's API.
 #[async_trait]
 trait Provider: Send {
+    /// This machine's provider ID, from the metadata service.
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
+    /// Answers this machine's group, in a cloud whose groups wait for that.
+    async fn answer_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
+        Ok(GroupSeen::default())
+    }
     /// Zone and notices, from the metadata service.
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure>;
     /// Lists all matching machines.
@@ -135,7 +144,7 @@ impl<T: Clone> CachedFact<T> {
     }
 }
 
-pub(super) struct Cloud {
+pub(crate) struct Cloud {
     settings: CloudSettings,
     port: u16,
     api: Result<Api, Failure>,
@@ -174,6 +183,13 @@ impl ListState {
 }
 
 impl Cloud {
+    /// A client for each configured cloud. `port` is the gossip port of peers.
+    pub(crate) fn all(settings: &Settings, port: u16) -> Vec<Self> {
+        let web = std::cell::LazyCell::new(|| Web::new().map(Arc::new).map_err(Failure::new));
+        let connect = |cloud| Self::new(cloud, port, web.clone(), Arc::new(clock::wall_seconds));
+        settings.discovery.clouds.iter().cloned().map(connect).collect()
+    }
+
     pub(super) fn new(
         settings: CloudSettings,
         port: u16,

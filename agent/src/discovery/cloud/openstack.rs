@@ -83,6 +83,13 @@ impl OpenStack {
 
 #[async_trait]
 impl Provider for OpenStack {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
+        let id = text(&json, "/uuid").ok_or_else(|| Failure::new("metadata: no uuid"))?;
+        Ok(format!("openstack:///{id}"))
+    }
+
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
         let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
         let json = api.json(&CloudRequest::get("metadata", url)).await?;

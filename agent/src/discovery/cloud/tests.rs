@@ -12,6 +12,7 @@ use crate::k3s::testing::{Reply as Answer, Seen, Server, reply};
 use crate::types::{Secret, url_encoded};
 
 mod fates;
+mod lifecycle;
 mod lookups;
 mod matrix;
 

@@ -19,7 +19,7 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
 use crate::k3s::kube::taints;
 use crate::ledger::Data;
-use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER};
+use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
 use crate::types::{Instance, Known, MemberSeen, Why, chain, lock, try_yes};
 
 impl Real {
@@ -108,8 +108,12 @@ impl Real {
         let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         // One write for both: the identity shows that the taints are done, too.
         let fields = |node: &serde_json::Value| {
-            let mut patch = taints::for_a_server(node, &k3s);
+            let has_taints = node["metadata"]["annotations"][IDENTITY] == self.node.id.as_str();
+            let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
+            if node["metadata"]["annotations"][SCALE_DOWN_DISABLED].is_null() {
+                patch["metadata"]["annotations"][SCALE_DOWN_DISABLED] = json!("true");
+            }
             patch
         };
         let surveyor = self.surveyor();

@@ -19,7 +19,7 @@ use crate::k3s::{K3sRole, loopback};
 use crate::ledger::Record;
 use crate::report::StatusVitals;
 use crate::types::Known;
-use crate::types::labels::{IDENTITY, INSTANCE, ORDER};
+use crate::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
 use survey::Surveyor;
 
 impl Real {
@@ -53,7 +53,12 @@ impl Real {
         let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
         HealReadings {
             node: node.unwrap_or_default().map(|node| OwnNode {
-                identity: node.annotations.get(IDENTITY).cloned(),
+                // An older version has written only the identity, so that Node is marked again.
+                identity: node
+                    .annotations
+                    .get(SCALE_DOWN_DISABLED)
+                    .and(node.annotations.get(IDENTITY))
+                    .cloned(),
                 instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
                 order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
             }),

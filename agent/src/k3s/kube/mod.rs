@@ -163,6 +163,7 @@ impl From<NodeObject> for NodeInfo {
             key.starts_with("muster.internal/")
                 || key.starts_with("etcd.k3s.cattle.io/")
                 || key == super::secrets::key_file::ANNOTATION
+                || key == crate::types::labels::SCALE_DOWN_DISABLED
                 || FLANNEL_ADDRESSES.contains(&key)
                 || [NODE_ARGUMENTS, NODE_ENVIRONMENT].contains(&key)
         };

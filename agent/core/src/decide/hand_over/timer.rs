@@ -8,6 +8,8 @@ use crate::decide::observed::Observed;
 
 /// How long `muster-leave.service` delays a power-off.
 const POWER_OFF_PERIOD: Duration = Duration::from_secs(220);
+/// How old a notice may be when discovery finds it.
+const NOTICE_LATENCY: Duration = Duration::from_secs(10);
 
 /// Times since boot. All are `None` while the machine stays.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,8 +43,15 @@ impl DepartureTimer {
 }
 
 /// How long the machine lives after its end is announced; `None` if it lives until it has left.
-fn read_period(_seen: &Observed, requests: &Requests) -> Option<Duration> {
+fn read_period(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let is_powering_off = requests.leave.as_ref().is_some_and(|leave| leave.unattended);
 
-    (is_powering_off || requests.notice.is_some()).then_some(POWER_OFF_PERIOD)
+    let group = &seen.discovery.group;
+    let of_shutdown = is_powering_off.then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
+
+    let is_notice_running = requests.notice.is_some() && !group.hook_holds;
+    let promised = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
+    let of_notice = is_notice_running.then(|| promised.unwrap_or(POWER_OFF_PERIOD));
+
+    of_shutdown.into_iter().chain(of_notice).min()
 }

@@ -92,6 +92,8 @@ impl Since {
                 _ => now.saturating_sub(since),
             };
             let follows = match &seen.record.certificate {
+                // The cloud's API has confirmed the notice.
+                Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, lasts),
                 // A server loses nothing by a false alarm if another machine keeps the cluster.
                 Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
                     notice::await_delay(notice, lasts)

@@ -868,6 +868,18 @@ rules! {
             "the cloud says that more than half of the machines, rounded up, will end, which may be a false alarm"
             | "agents stay; servers leave only if a machine without a notice can keep the cluster"
             | "if it is true: `muster leave --yes` on the machines that will end";
+        WarmPool "warm-pool" Muster:
+            "this machine is in the warm pool of its autoscaling group"
+            | "prepares the host and fetches k3s. It joins when the group puts it in service"
+            | "";
+        GroupWaits "group-waits" Either:
+            "this machine is Ready, but has not [arrived](clouds.md#arrived-and-may-go)"
+            | "leaves its launch hook open, so a refresh does not continue"
+            | "if it cannot be a server, fix the image or the machine type. For workers, set `role = \"agent\"`";
+        GroupUnanswered "group-unanswered" Either:
+            "this machine cannot read or complete its group's lifecycle hooks, or approve Azure's notice"
+            | "retries, and still leaves at a notice or a shutdown"
+            | "add the [permission](discovery.md#least-privilege) that the message names";
         NodeDeleted "node-deleted" Muster:
             "somebody deleted this machine's Node while k3s runs"
             | "restarts k3s after a minute, which creates the Node again; pods keep running"

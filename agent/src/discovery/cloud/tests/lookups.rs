@@ -41,6 +41,10 @@ impl Provider for Fake {
             None => std::future::pending().await,
         }
     }
+    async fn read_provider_id(&mut self, _: &Api) -> Result<String, Failure> {
+        unreachable!("a lookup needs no provider ID")
+    }
+
     async fn is_gone(&mut self, _: &Api, id: &str) -> Result<bool, Failure> {
         let said = {
             let mut script = self.0.lock().unwrap();

@@ -1,0 +1,173 @@
+//! The two answers that a machine gives its autoscaling group: whether it has arrived, and whether it may go.
+
+use std::time::Duration;
+
+use super::join::give_up;
+use super::observed::Observed;
+use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
+use super::ready::{lacks_binary, lacks_host};
+use super::rules::RuleResult;
+use crate::config::{HealingMode, Settings};
+use crate::gossip::{Claim, Role, WantedRole};
+use crate::ledger::Data;
+use crate::types::{Phase, Rule, Why};
+
+/// How long a new machine waits for its metadata service before it continues without it.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a machine that has not arrived asks its group for more time.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+/// This machine's state in its cloud's group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupSeen {
+    /// Whether a cloud is configured whose metadata service has not answered yet.
+    pub awaits_metadata: bool,
+    pub in_warm_pool: bool,
+    /// Whether Muster's launch hook keeps this machine out of service.
+    pub awaits_arrival: bool,
+    /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
+    /// notice.
+    pub hook_holds: bool,
+    /// The least time between this machine's notice and its end, if the cloud promises one.
+    pub notice_period: Option<Duration>,
+    /// How long the cloud lets a shutdown take, if it has a fixed limit.
+    pub shutdown_period: Option<Duration>,
+    pub failure: Option<GroupFailure>,
+}
+
+/// Why the group gets no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GroupFailure {
+    #[error("its role lacks the permission {permission}")]
+    Denied { permission: String },
+    #[error("{0}")]
+    Request(String),
+}
+
+/// What a machine lacks before it has arrived.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Lack {
+    #[error("it does not serve yet")]
+    Membership,
+    #[error("it has not run a pod yet")]
+    Pods,
+    #[error("the cluster needs another server, and this machine does not vote yet")]
+    Vote,
+    #[error("it could not replace a server: {0}")]
+    Fitness(String),
+}
+
+/// A machine's answers at one moment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Answers {
+    pub has_arrived: bool,
+    /// Whether the group should keep waiting for its arrival.
+    pub needs_time: bool,
+    /// Whether it has a notice that its configuration lets it follow.
+    pub is_ending: bool,
+    pub may_go: bool,
+}
+
+pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
+    let lack = find_lack(seen, settings, plan);
+    let is_hopeless = plan.phase == Phase::Parked || matches!(lack, Some(Lack::Fitness(_)));
+    let is_early = seen.age(seen.watch.started) < ARRIVAL_TIMEOUT;
+
+    Answers {
+        has_arrived: lack.is_none(),
+        needs_time: is_server_in_outage(seen) || (is_early && !is_hopeless),
+        is_ending: seen.heal.requests.notice.is_some(),
+        may_go: may_go(seen),
+    }
+}
+
+/// Whether the cluster loses nothing when this machine ends.
+pub fn may_go(seen: &Observed) -> bool {
+    seen.heal.requests.leave.is_some() && seen.record.data == Data::None
+}
+
+/// Whether no server serves, so that the cluster may need this server's disk to come back.
+pub fn is_server_in_outage(seen: &Observed) -> bool {
+    seen.holds_data() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)
+}
+
+fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Lack> {
+    // The group stops a machine once it has arrived in the warm pool, so the slow work is done first.
+    if waits_in_warm_pool(seen) {
+        return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| Lack::Membership);
+    }
+    if plan.phase != Phase::Serving {
+        return Some(Lack::Membership);
+    }
+
+    // A balancer has no role, and runs no k3s.
+    let role = seen.record.role()?;
+    if !seen.heal.restart.wellness.runs_pods() {
+        return Some(Lack::Pods);
+    }
+    if role == Role::Server || settings.role == WantedRole::Agent {
+        return None;
+    }
+
+    // Otherwise a refresh could replace every server by a machine that cannot be one.
+    if let Some(why) = give_up::unfit(seen) {
+        return Some(Lack::Fitness(why.detail.into_owned()));
+    }
+    let stays = |claim: &&Claim| claim.votes() && !claim.is_departing();
+    let is_vacant = seen.other_servers().filter(stays).count() < settings.servers;
+    (is_vacant && settings.healing.mode != HealingMode::Off).then_some(Lack::Vote)
+}
+
+pub(super) fn waits_in_warm_pool(seen: &Observed) -> bool {
+    seen.discovery.group.in_warm_pool && seen.record.data == Data::None
+}
+
+/// Keeps a new machine out of the cluster while it is in a warm pool, or may be.
+pub(super) fn hold_newcomer(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+    let requests = &seen.heal.requests;
+    // The warm pool also counts as a notice, which takes a member out of the cluster.
+    let has_other_request =
+        requests.leave.as_ref().is_some_and(|leave| Some(&leave.reason) != requests.notice.as_ref());
+    if seen.record.data != Data::None || has_other_request {
+        return None;
+    }
+
+    if waits_in_warm_pool(seen) {
+        let detail = "this machine is in its group's warm pool";
+        let why = Why::new(Rule::WarmPool, detail, "it joins when the group puts it in service");
+        return RuleResult::plan(waits(Phase::Preparing, why, STEADY_TICK));
+    }
+
+    if seen.discovery.group.awaits_metadata && seen.age(seen.watch.started) < METADATA_TIMEOUT {
+        let detail = "asking the cloud's metadata service about this machine";
+        let why = Why::new(Rule::PreparingHost, detail, "continues by itself");
+        return RuleResult::plan(waits(Phase::Preparing, why, WAITING_TICK));
+    }
+    None
+}
+
+/// Explains why the group still waits for a machine that serves. In other phases, the plan explains it.
+pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Why> {
+    if !seen.discovery.group.awaits_arrival || plan.phase != Phase::Serving {
+        return None;
+    }
+
+    let lack = find_lack(seen, settings, plan)?;
+    let next = match lack {
+        Lack::Fitness(_) => "fix the group's image or machine type. For workers, set role = \"agent\"",
+        Lack::Membership | Lack::Pods | Lack::Vote => "continues by itself",
+    };
+    Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
+}
+
+pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
+    let failure = seen.discovery.group.failure.as_ref()?;
+    let next = match failure {
+        GroupFailure::Denied { .. } => "add the permissions for hooks: docs/discovery.md#least-privilege",
+        GroupFailure::Request(_) => "Muster retries",
+    };
+    Some(Why::new(Rule::GroupUnanswered, format!("this machine cannot answer its group: {failure}"), next))
+}
+
+#[cfg(test)]
+mod tests;

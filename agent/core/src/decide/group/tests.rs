@@ -1,0 +1,112 @@
+use super::*;
+use crate::decide::heal::LeaveRequest;
+use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings, view};
+use crate::decide::{Act, Binary, Obstacle, UnitSeen, decide};
+use crate::founding::testing::id;
+use crate::types::Known;
+
+/// A Ready agent of a cluster with three servers.
+fn serving_agent(ours: &Settings) -> Observed {
+    let (mut seen, born) = certified(ours);
+    for number in [3, 4] {
+        hears(&mut seen, server(number, &born, ours), ours);
+    }
+    record(&mut seen).data = Data::member(Role::Agent, &born);
+    record(&mut seen).served = true;
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+    seen.k3s.agent_data = Known::Yes(());
+    seen.k3s.ready = Known::Yes(true);
+    seen.discovery.group.awaits_arrival = true;
+    seen
+}
+
+fn ask(seen: &Observed, ours: &Settings) -> Answers {
+    answer(seen, ours, &decide(seen, ours))
+}
+
+fn give_notice(seen: &mut Observed) {
+    heal_of(seen).requests.notice = Some("it ends".to_owned());
+    heal_of(seen).requests.leave = Some(LeaveRequest::unattended("it ends"));
+}
+
+#[test]
+fn a_spare_has_not_arrived_while_its_vote_is_needed() {
+    let ours = settings(&[]);
+    let mut seen = serving_agent(&ours);
+    assert!(ask(&seen, &ours).has_arrived);
+
+    view(&mut seen).peers.get_mut(&id(3)).unwrap().claim_mut().ending = true;
+    assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
+    assert!(decide(&seen, &ours).why.iter().any(|why| why.rule == Rule::GroupWaits));
+
+    let worker = Settings { role: WantedRole::Agent, ..ours };
+    assert!(ask(&seen, &worker).has_arrived);
+}
+
+#[test]
+fn only_a_worker_arrives_on_a_host_that_cannot_run_a_server() {
+    let ours = settings(&[]);
+    let mut seen = serving_agent(&ours);
+    seen.host.blocks_server.push(Obstacle::PodsOfOtherFamily { address: address(1), pods: String::new() });
+
+    assert_eq!(ask(&seen, &ours), Answers::default());
+    assert!(ask(&seen, &Settings { role: WantedRole::Agent, ..ours }).has_arrived);
+}
+
+#[test]
+fn a_late_server_asks_for_more_time_only_during_an_outage() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).data = Data::member(Role::Server, &born);
+    seen.k3s.server_data = Known::Yes(());
+    assert!(ask(&seen, &ours).needs_time);
+
+    seen.now += ARRIVAL_TIMEOUT;
+    assert_eq!(ask(&seen, &ours), Answers::default());
+
+    view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
+    assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
+}
+
+#[test]
+fn a_machine_may_go_only_after_it_has_left() {
+    let ours = settings(&[]);
+    assert!(!may_go(&certified(&ours).0), "it could still join");
+
+    let mut seen = serving_agent(&ours);
+    give_notice(&mut seen);
+    assert!(!may_go(&seen));
+
+    record(&mut seen).data = Data::None;
+    assert!(may_go(&seen));
+}
+
+#[test]
+fn a_machine_in_a_warm_pool_fetches_k3s_and_stays_out() {
+    let ours = settings(&[]);
+    let (mut seen, _) = certified(&ours);
+    seen.discovery.group.in_warm_pool = true;
+    give_notice(&mut seen);
+    assert!(ask(&seen, &ours).has_arrived);
+
+    seen.k3s.binary = Binary::Wanted;
+    let plan = decide(&seen, &ours);
+    assert_eq!(rule(&plan), "warm-pool");
+    assert_eq!(plan.acts, [Act::FetchK3s]);
+    assert!(!plan.eligible && plan.commit.is_none());
+    assert!(!ask(&seen, &ours).has_arrived);
+}
+
+#[test]
+fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
+    let ours = settings(&[]);
+    let phase_after = |mut seen: Observed, time: Duration| {
+        seen.discovery.group.awaits_metadata = true;
+        seen.now = seen.watch.started + time;
+        decide(&seen, &ours).phase
+    };
+
+    assert_eq!(phase_after(certified(&ours).0, Duration::ZERO), Phase::Preparing);
+    assert_eq!(phase_after(certified(&ours).0, METADATA_TIMEOUT), Phase::Joining);
+    assert_eq!(phase_after(serving_agent(&ours), Duration::ZERO), Phase::Serving);
+}

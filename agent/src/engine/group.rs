@@ -1,0 +1,173 @@
+//! Passes this machine's answers to its autoscaling group: through the cloud's API, and at `GET /arrived`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+
+use super::tasks::{Output, Probe, Sensor};
+use crate::config::Settings;
+use crate::decide::group::{self, Answers, GroupSeen};
+use crate::decide::{Observed, Plan};
+use crate::discovery::cloud::Cloud;
+use crate::edge::clock;
+use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use crate::edge::fs::{self, FsError};
+use crate::edge::http::serve::{Body, response};
+use crate::k3s::{Paths, provider_id};
+use crate::types::{Known, NodeId};
+
+/// The identity under which this machine has arrived.
+pub(super) const ARRIVED: StateFile<NodeId> = StateFile::json("arrived.json", LEARNED_AGAIN);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after the first failure to read the provider ID. It doubles up to [`POLL_INTERVAL`].
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+
+/// The probe for a group's updater. It never fails again once it has passed, because a group may replace a
+/// machine that fails it.
+#[derive(Clone)]
+pub(super) struct ArrivalProbe(Arc<AtomicBool>);
+
+impl ArrivalProbe {
+    /// `None` if the request is for something else.
+    pub(super) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+        if request.uri().path() != "/arrived" || !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
+        }
+        Some(if self.0.load(Ordering::Relaxed) {
+            response(StatusCode::OK, "arrived\n")
+        } else {
+            response(StatusCode::SERVICE_UNAVAILABLE, "not arrived\n")
+        })
+    }
+}
+
+pub(super) struct Group {
+    pub(super) probe: ArrivalProbe,
+    is_arrival_saved: bool,
+    has_cloud: bool,
+    answers: watch::Sender<Answers>,
+    link: Probe<CloudLink>,
+}
+
+impl Group {
+    pub(super) fn new(settings: &Settings, id: &NodeId, wake: &Arc<Notify>) -> Self {
+        let has_arrived = match ARRIVED.read(&settings.state_dir) {
+            Known::Yes(saved) => saved == *id,
+            Known::Absent => false,
+            // Only a machine that has arrived has the file.
+            Known::Unknown(_) => true,
+        };
+        Self {
+            probe: ArrivalProbe(Arc::new(has_arrived.into())),
+            is_arrival_saved: has_arrived,
+            has_cloud: !settings.discovery.clouds.is_empty(),
+            answers: watch::Sender::default(),
+            link: Probe::new(wake),
+        }
+    }
+
+    pub(super) fn read(&self, now: Duration) -> GroupSeen {
+        let seen = self.link.get(now).group;
+        seen.unwrap_or_else(|| GroupSeen { awaits_metadata: self.has_cloud, ..GroupSeen::default() })
+    }
+
+    /// Publishes the answers of this tick.
+    pub(super) fn answer(&mut self, seen: &Observed, settings: &Settings, plan: &Plan) {
+        let answers = group::answer(seen, settings, plan);
+        self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers);
+        self.link.run_if(self.has_cloud, || CloudLink {
+            clouds: Cloud::all(settings, settings.gossip_port),
+            provider_id: None,
+            retry: FIRST_RETRY,
+            answers: self.answers.subscribe(),
+        });
+
+        let has_arrived = answers.has_arrived && !seen.discovery.group.in_warm_pool;
+        // An older version has saved no arrival.
+        if has_arrived || (seen.record.served && group::is_server_in_outage(seen)) {
+            self.probe.0.store(true, Ordering::Relaxed);
+        }
+        if has_arrived && !self.is_arrival_saved {
+            self.is_arrival_saved = ARRIVED.try_write(&settings.state_dir, &seen.node.id);
+        }
+    }
+
+    pub(super) fn write_provider_id(&self, paths: &Paths, is_member: bool) -> Result<(), FsError> {
+        match self.link.get(clock::since_boot()).provider_id {
+            Some(id) => provider_id::write(paths, &id),
+            None if is_member => Ok(()),
+            // An image may contain the ID of the machine that it was made from.
+            None => fs::remove(&provider_id::path(paths)),
+        }
+    }
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct CloudReading {
+    provider_id: Option<String>,
+    /// `None` until the metadata service has answered.
+    group: Option<GroupSeen>,
+}
+
+struct CloudLink {
+    /// The configured clouds. Once the provider ID is known, the first is the one that runs this machine.
+    clouds: Vec<Cloud>,
+    provider_id: Option<String>,
+    retry: Duration,
+    answers: watch::Receiver<Answers>,
+}
+
+impl Sensor for CloudLink {
+    type Reading = CloudReading;
+
+    async fn read(&mut self, output: &Output<CloudReading>) -> Duration {
+        // Discovery reports a metadata service that fails.
+        let Some(cloud) = self.clouds.first_mut() else { return POLL_INTERVAL };
+        if self.provider_id.is_none() {
+            let Ok(id) = cloud.read_provider_id().await else {
+                self.clouds.rotate_left(1);
+                let longer = POLL_INTERVAL.min(self.retry * 2);
+                return std::mem::replace(&mut self.retry, longer);
+            };
+            output.amend(|reading| reading.provider_id = Some(id.clone()));
+            self.provider_id = Some(id);
+        }
+
+        let answers = *self.answers.borrow_and_update();
+        if let Ok(group) = cloud.answer_group(answers, Instant::now()).await {
+            output.publish(CloudReading { provider_id: self.provider_id.clone(), group: Some(group) });
+        }
+
+        match timeout(POLL_INTERVAL, self.answers.changed()).await {
+            Ok(Err(_closed)) => POLL_INTERVAL,
+            Ok(Ok(())) | Err(_) => Duration::ZERO,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::testing::id;
+
+    #[test]
+    fn the_probe_passes_after_a_restart_but_not_on_a_copy_of_the_disk() {
+        let state = tempfile::tempdir().unwrap();
+        let usual = crate::config::testing::settings(&[]);
+        let settings = Settings { state_dir: state.path().to_owned(), ..usual };
+        let ask = |machine: u8| {
+            let group = Group::new(&settings, &id(machine), &Arc::default());
+            group.probe.answer(&Request::get("/arrived").body(()).unwrap()).unwrap().status()
+        };
+        assert_eq!(ask(1), StatusCode::SERVICE_UNAVAILABLE);
+
+        ARRIVED.write(state.path(), &id(1)).unwrap();
+        assert_eq!(ask(1), StatusCode::OK);
+        assert_eq!(ask(2), StatusCode::SERVICE_UNAVAILABLE);
+    }
+}
