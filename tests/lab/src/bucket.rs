@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use muster::edge::http::sigv4::{self, RequestSigner, SignedRequest};
-use muster::types::Secret;
+use muster::types::{Secret, lock};
 
 use crate::net::{GATEWAY, Net};
 use crate::wire::on_switch;
@@ -86,7 +86,9 @@ impl Bucket {
         Ok(Self {
             url,
             state,
-            _worker: Worker::serve(listener, move |caller| drop(converse(caller, &shared)))?,
+            _worker: Worker::serve(listener, move |caller| {
+                drop(converse(caller, |request| said(request, &mut lock(&shared))))
+            })?,
         })
     }
 
@@ -137,30 +139,30 @@ impl Bucket {
     }
 }
 
-struct Request {
+pub(crate) struct Request {
     method: String,
-    path: String,
+    pub path: String,
     query: Vec<(String, String)>,
     headers: BTreeMap<String, String>,
-    body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
-struct Answer {
+pub(crate) struct Answer {
     status: u16,
     headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
 }
 
-fn answer(status: u16, body: impl Into<Vec<u8>>) -> Answer {
+pub(crate) fn answer(status: u16, body: impl Into<Vec<u8>>) -> Answer {
     Answer { status, headers: Vec::new(), body: body.into() }
 }
 
-fn error(status: u16, code: &str) -> Answer {
+pub(crate) fn error(status: u16, code: &str) -> Answer {
     answer(status, format!("<Error><Code>{code}</Code><Message>no</Message></Error>"))
 }
 
 /// Percent-decoded.
-fn plain(text: &str) -> String {
+pub(crate) fn plain(text: &str) -> String {
     let mut bytes = Vec::new();
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -198,15 +200,12 @@ fn read(lines: &mut impl BufRead) -> Result<Option<Request>> {
 }
 
 /// Serves one connection, which may carry several requests.
-fn converse(caller: &TcpStream, state: &Mutex<State>) -> Result<()> {
+pub(crate) fn converse(caller: &TcpStream, respond: impl Fn(&Request) -> Answer) -> Result<()> {
     caller.set_nonblocking(false)?;
     caller.set_read_timeout(Some(Duration::from_secs(30)))?;
     let mut lines = BufReader::new(caller);
     while let Some(request) = read(&mut lines)? {
-        let said = {
-            let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
-            said(&request, &mut state)
-        };
+        let said = respond(&request);
         let mut out = caller;
         let mut text = format!(
             "HTTP/1.1 {} x\r\nContent-Length: {}\r\nDate: {}\r\n",

@@ -261,6 +261,10 @@ impl Checker {
         lock(&self.hosts).push(host.clone());
     }
 
+    pub fn remove(&self, host: &Host) {
+        lock(&self.hosts).retain(|other| other.index != host.index);
+    }
+
     pub fn violations(&self) -> Vec<String> {
         lock(&self.found).values().flat_map(|found| found.violations.iter().cloned()).collect()
     }

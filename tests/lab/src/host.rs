@@ -383,6 +383,22 @@ impl Host {
         self.ended(running, SHUTDOWN_TIMEOUT)
     }
 
+    /// Begins a clean shutdown, and does not wait for it.
+    ///
+    /// # Errors
+    /// The host is down, or its logind refuses.
+    pub fn press_power_button(&self) -> Result<()> {
+        let pid = self.need_running()?.leader.pid;
+        if !self.real {
+            return Run::new("kill").args(["-38", &pid.to_string()]).ok().map(drop);
+        }
+
+        // logind handles a real button, and lets the kubelet end its pods first.
+        let bus = format!("--address=unix:path=/proc/{pid}/root/run/dbus/system_bus_socket");
+        let logind = ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
+        Run::new("busctl").args([&bus, "call"]).args(logind).args(["PowerOff", "b", "false"]).ok().map(drop)
+    }
+
     /// Shuts the host down cleanly and powers it on again.
     ///
     /// # Errors
@@ -485,6 +501,16 @@ impl Host {
             return Path::new("/proc").join(leader.to_string()).join("root").join(relative);
         }
         self.root().join(relative)
+    }
+
+    /// A file as the running host sees it, also below a mount that the host has made itself.
+    ///
+    /// # Errors
+    /// The host is down, or the file cannot be read.
+    pub fn read_as_mounted(&self, path: &str) -> Result<String> {
+        let pid = self.need_running()?.leader.pid;
+        fs::read_to_string(format!("/proc/{pid}/root{path}"))
+            .with_context(|| format!("{}: {path}", self.name))
     }
 
     /// The directories of this machine that hold what the host has written to its disk, and nothing of its

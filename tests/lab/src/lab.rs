@@ -215,6 +215,24 @@ impl Lab {
         Ok(host)
     }
 
+    /// Removes a host with its disk, so that its number can be used again.
+    ///
+    /// # Errors
+    /// Something of it cannot be removed.
+    pub fn remove_host(&mut self, host: &Host) -> Result<()> {
+        // Another thread may be reading one of its files.
+        host.remove().or_else(|_| {
+            std::thread::sleep(Duration::from_secs(2));
+            host.remove()
+        })?;
+        // The kernel deletes the cable of a namespace only some time after the namespace.
+        self.net().on_switch("ip").args(["link", "delete", &Net::port(host.index)]).ok()?;
+        self.net().remove_host(host.index)?;
+
+        self.hosts.retain(|other| other.index != host.index);
+        self.save()
+    }
+
     /// The host of that number or name.
     ///
     /// # Errors

@@ -10,6 +10,7 @@ pub mod bucket;
 pub mod cgroup;
 pub mod check;
 pub mod cli;
+pub mod cloud;
 pub mod conf;
 pub mod damage;
 pub mod database;

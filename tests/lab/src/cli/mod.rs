@@ -1,6 +1,7 @@
 //! The command line of `cargo lab`.
 
 mod bench;
+mod group;
 mod life;
 mod rehearse;
 mod scenario;
@@ -122,6 +123,8 @@ enum Command {
     Scenario(scenario::ScenarioArgs),
     /// Play a random schedule of what happens to a cluster over years, on a real k3s.
     Life(life::LifeArgs),
+    /// Play an autoscaling group against a mock of the cloud, without any command on its machines.
+    Group(group::GroupArgs),
     /// Measure how long a cluster takes to form, and what Muster costs.
     Bench(bench::BenchArgs),
     /// Carry connections to others, as the server with the floating address does: for `bench address`.
@@ -157,6 +160,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     match &cli.command {
         Command::Scenario(scenario) => return scenario.run(),
         Command::Life(life) => return life.run(),
+        Command::Group(group) => return group.run(),
         Command::Bench(bench) => return bench.run(),
         Command::Carry { listen, to } => {
             crate::bench::carry::carry(*listen, to)?;
@@ -173,6 +177,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Up(_)
         | Command::Scenario(_)
         | Command::Life(_)
+        | Command::Group(_)
         | Command::Bench(_)
         | Command::Carry { .. } => {}
         Command::Prepare => {

@@ -102,6 +102,19 @@ impl Context {
         Ok(())
     }
 
+    /// Removes a host from the lab.
+    ///
+    /// # Errors
+    /// Something of it cannot be removed.
+    pub fn remove_host(&mut self, lab: &mut Lab, host: &Host) -> Result<()> {
+        if let Some(checker) = &self.checker {
+            checker.remove(host);
+        }
+        lab.remove_host(host)?;
+        self.lab = Some(lab.clone());
+        Ok(())
+    }
+
     /// Notes something for the report.
     pub fn fact(&mut self, name: &str, value: impl Into<Value>) {
         self.facts.insert(name.to_owned(), value.into());

@@ -221,6 +221,7 @@ const FILES: &[&[Scenario]] = &[
     damage_live::SCENARIOS,
     pod_test::SCENARIOS,
     recover::SCENARIOS,
+    life::group::SCENARIOS,
     mixed::SCENARIOS,
     address::SCENARIOS,
     address_faults::SCENARIOS,

@@ -80,14 +80,14 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 impl Client {
     /// A client with the administrator's certificate of this server.
     pub fn new(net: Net, server: &Host) -> Result<Self> {
-        let file = |name: &str| server.shell(&format!("cat {TLS}/{name}"));
+        let file = |name: &str| server.read_as_mounted(&format!("{TLS}/{name}"));
         let certificate =
             ClientCertificate::new(&file("client-admin.crt")?, &Secret::new(file("client-admin.key")?));
         let trust = Trust::Only(file("server-ca.crt")?.into_bytes());
         Ok(Self { net, trust, certificate, acknowledged: Mutex::default() })
     }
 
-    fn request(&self, address: &str, path: &str, create: Option<&Value>) -> Result<HttpResponse> {
+    pub fn request(&self, address: &str, path: &str, create: Option<&Value>) -> Result<HttpResponse> {
         let url = format!("https://{address}:6443{path}");
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -5,6 +5,7 @@ mod advice;
 mod client;
 mod disk;
 mod fault;
+pub mod group;
 pub mod schedule;
 mod steps;
 mod verdict;

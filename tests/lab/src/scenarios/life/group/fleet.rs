@@ -1,0 +1,234 @@
+//! The machines of the groups. It keeps the lab's hosts in step with the instances of the cloud's mock.
+
+use std::collections::VecDeque;
+use std::os::unix::fs::symlink;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::bucket::{BUCKET, Bucket, KEY_ID, SECRET};
+use crate::cloud::{Cloud, HOOK_TIMEOUT, Instance, Lifecycle};
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::scenarios::{Context, quick};
+use crate::setup::layer;
+use crate::{conf, wire};
+
+const ZONES: [&str; 3] = ["eu-lab-1a", "eu-lab-1b", "eu-lab-1c"];
+/// The number of addresses in the subnet. They are given out in turn.
+const ADDRESSES: u8 = 200;
+/// How long a machine may take to shut down before its power is cut.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(270);
+const SPOT_NOTICE: Duration = Duration::from_secs(120);
+/// How many terminated hosts keep their disks, for the logs of a failure.
+const KEPT_DISKS: usize = 6;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Image {
+    #[default]
+    Usual,
+    /// The image of the second group, with `role = "agent"`.
+    Worker,
+    WrongToken,
+    WithoutK3s,
+    /// It joins as an agent, and could never replace a server.
+    TooSmall,
+}
+
+/// The request for one machine.
+#[derive(Debug, Default)]
+pub(super) struct Launch {
+    pub image: Image,
+    pub name: Option<String>,
+    /// The last octet of the address.
+    pub index: Option<u8>,
+    pub is_warm: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Machine {
+    /// The number of its instance.
+    pub number: usize,
+    pub host: Host,
+    image: Image,
+    is_shutting_down: bool,
+}
+
+pub(super) struct Fleet {
+    pub lab: Lab,
+    pub cloud: Cloud,
+    /// The machines that are not terminated, the oldest first.
+    pub machines: Vec<Machine>,
+    /// Whether new machines may create a cluster.
+    pub may_create: bool,
+    bucket: Bucket,
+    terminated: VecDeque<Host>,
+    last_index: u8,
+}
+
+impl Fleet {
+    /// Creates a lab with a cloud and a store, and without machines.
+    pub fn create(ctx: &mut Context, servers: u8) -> Result<Self> {
+        let plan = ctx.cluster().servers(servers).default_waits();
+        let mut lab = plan.configure(|conf| conf.seeds.clear()).off()?;
+        for host in lab.hosts.clone() {
+            ctx.remove_host(&mut lab, &host)?;
+        }
+
+        Ok(Self {
+            cloud: Cloud::open(&lab.net())?,
+            bucket: Bucket::open(&lab.net())?,
+            lab,
+            machines: Vec::new(),
+            may_create: true,
+            terminated: VecDeque::new(),
+            last_index: 0,
+        })
+    }
+
+    pub fn hosts(&self) -> Vec<Host> {
+        self.machines.iter().map(|machine| machine.host.clone()).collect()
+    }
+
+    pub fn instance(&self, machine: &Machine) -> Instance {
+        self.cloud.account().instances[machine.number].clone()
+    }
+
+    pub fn is_in(&self, machine: &Machine, state: Lifecycle) -> bool {
+        self.instance(machine).state == state
+    }
+
+    pub fn set_state(&self, machine: &Machine, state: Lifecycle) {
+        self.cloud.account().set_state(machine.number, state);
+    }
+
+    /// Whether the group counts a machine as working. Without hooks it asks the probe, as Google's and
+    /// Azure's updaters do.
+    pub fn has_arrived(&self, machine: &Machine) -> bool {
+        let has_hooks = self.cloud.account().has_hooks;
+        self.is_in(machine, Lifecycle::InService) && (has_hooks || self.passes_probe(machine))
+    }
+
+    pub fn passes_probe(&self, machine: &Machine) -> bool {
+        let url = format!("http://{}:{}/arrived", machine.host.address(), wire::GOSSIP);
+        wire::get(&self.lab.net(), None, &url, Duration::from_secs(10)).is_ok()
+    }
+
+    pub fn launch(&mut self, ctx: &mut Context, launch: Launch) -> Result<Machine> {
+        let index = launch.index.unwrap_or_else(|| self.take_address());
+        while self.terminated.len() > KEPT_DISKS || self.terminated.iter().any(|host| host.index == index) {
+            let oldest = self.terminated.pop_front().context("a terminated host")?;
+            ctx.remove_host(&mut self.lab, &oldest)?;
+        }
+
+        let name = launch.name.unwrap_or_else(|| format!("vm{}", self.cloud.account().instances.len() + 1));
+        let host = ctx.add_host(&mut self.lab, index, &name)?;
+        self.install(ctx, &host, launch.image)?;
+
+        let zone = self.find_emptiest_zone();
+        let group = if launch.image == Image::Worker { "workers" } else { "servers" };
+        let number = self.cloud.account().add_instance(host.address(), zone, group);
+        let machine = Machine { number, host, image: launch.image, is_shutting_down: false };
+        self.set_state(&machine, if launch.is_warm { Lifecycle::Warming } else { Lifecycle::Pending });
+
+        machine.host.start()?;
+        self.machines.push(machine.clone());
+        Ok(machine)
+    }
+
+    fn take_address(&mut self) -> u8 {
+        loop {
+            self.last_index = self.last_index % ADDRESSES + 1;
+            if self.machines.iter().all(|machine| machine.host.index != self.last_index) {
+                return self.last_index;
+            }
+        }
+    }
+
+    fn find_emptiest_zone(&self) -> &'static str {
+        let instances = Vec::from_iter(self.machines.iter().map(|machine| self.instance(machine)));
+        let stays = |one: &&Instance| matches!(one.state, Lifecycle::Pending | Lifecycle::InService);
+        let count = |zone: &&str| instances.iter().filter(stays).filter(|one| one.zone == *zone).count();
+        ZONES.into_iter().min_by_key(count).unwrap_or(ZONES[0])
+    }
+
+    /// Writes what the image and the user-data bring, before the first boot.
+    fn install(&self, ctx: &Context, host: &Host, image: Image) -> Result<()> {
+        let waits =
+            if host.real { "[healing]\ngrace-s = 30\n".to_owned() } else { quick(&ctx.conf().kubelet_args) };
+        host.write(conf::DROP_IN, waits)?;
+
+        let key = format!("aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n");
+        host.write_mode("/etc/muster/store-key", key, 0o600)?;
+        let settings = format!(
+            "founding = \"{}\"\n{}[backup]\nbucket = \"{BUCKET}/lab\"\nendpoint = \"{}\"\n\
+             credentials-file = \"/etc/muster/store-key\"\nrestore = \"latest\"\n",
+            if self.may_create { "auto" } else { "never" },
+            self.cloud.render_settings(),
+            self.bucket.url,
+        );
+        host.write("/etc/muster/conf.d/60-group.toml", settings)?;
+
+        let link = host.path("/etc/systemd/system/multi-user.target.wants/muster-leave.service");
+        symlink("/etc/systemd/system/muster-leave.service", link).context("enable muster-leave.service")?;
+
+        let configure = |text: &str| host.write("/etc/muster/conf.d/70-image.toml", text);
+        match image {
+            Image::Usual => Ok(()),
+            Image::Worker => configure("role = \"agent\"\n"),
+            Image::WrongToken => host.write_mode(conf::TOKEN_FILE, layer::token(), 0o600),
+            Image::WithoutK3s => configure("[k3s]\nsources = [\"/opt/nothing\"]\n"),
+            Image::TooSmall => configure("[host]\nmin-memory-mib = 1000000\n"),
+        }
+    }
+
+    pub fn give_spot_notice(&self, machine: &Machine) {
+        self.cloud.account().instances[machine.number].spot_notice = Some(Instant::now());
+    }
+
+    /// Terminates a machine at once.
+    pub fn destroy(&mut self, machine: &Machine) -> Result<()> {
+        // It may finish its own shutdown at this moment.
+        if let Err(error) = machine.host.power_cut()
+            && machine.host.running().is_some()
+        {
+            return Err(error);
+        }
+
+        self.set_state(machine, Lifecycle::Terminated);
+        self.machines.retain(|other| other.number != machine.number);
+        self.terminated.push_back(machine.host.clone());
+        Ok(())
+    }
+
+    /// Does what the cloud does by itself. Returns the machines whose shutdown it has begun.
+    pub fn advance(&mut self) -> Result<Vec<Machine>> {
+        let violations = self.cloud.account().violations.join("; ");
+        ensure!(violations.is_empty(), violations);
+
+        let mut released = Vec::new();
+        for machine in self.machines.clone() {
+            let Instance { state, since, spot_notice, .. } = self.instance(&machine);
+            let is_reclaimed = spot_notice.is_some_and(|notice| notice.elapsed() > SPOT_NOTICE);
+            let is_off = machine.is_shutting_down
+                && (machine.host.running().is_none() || since.elapsed() > SHUTDOWN_TIMEOUT);
+
+            if is_reclaimed || is_off {
+                self.destroy(&machine)?;
+            } else if state == Lifecycle::ShuttingDown && !machine.is_shutting_down {
+                machine.host.press_power_button()?;
+                released.push(machine);
+            } else if state.after_hook().is_some() && since.elapsed() > HOOK_TIMEOUT {
+                let is_broken = !matches!(machine.image, Image::Usual | Image::Worker);
+                let name = &machine.host.name;
+                ensure!(is_broken && state == Lifecycle::Pending, "the hook of {name} ran out ({state:?})");
+                self.set_state(&machine, Lifecycle::Held);
+            }
+        }
+
+        for machine in &mut self.machines {
+            machine.is_shutting_down |= released.iter().any(|other| other.number == machine.number);
+        }
+        Ok(released)
+    }
+}
