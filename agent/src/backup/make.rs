@@ -40,6 +40,7 @@ pub struct BackupMaker {
     secrets: Vec<Secret>,
     /// The external database that has the cluster.
     datastore: Option<DatastoreSettings>,
+    is_etcd_stopped: bool,
 }
 
 impl BackupMaker {
@@ -64,7 +65,13 @@ impl BackupMaker {
             passwords,
             secrets,
             datastore: settings.k3s.datastore.clone(),
+            is_etcd_stopped: false,
         })
+    }
+
+    /// A maker that copies etcd's database from the disk. k3s must be down.
+    pub fn for_stopped_etcd(&self) -> Self {
+        Self { is_etcd_stopped: true, ..self.clone() }
     }
 
     /// Makes a backup and saves it in the directory. After an error, nothing of it remains.
@@ -88,6 +95,11 @@ impl BackupMaker {
         let taken_unix = clock::wall_seconds();
         let file = match self.datastore {
             Some(_) => None,
+            None if self.is_etcd_stopped => {
+                let file = scratch.path().join("snapshot");
+                let copy = move || snapshot::copy_database(&database, &file).map(|()| file);
+                Some(tokio::task::spawn_blocking(copy).await??)
+            }
             None => Some(self.snapshot(http, scratch.path()).await?),
         };
         let chance: [u8; 19] = clock::random()?;

@@ -72,6 +72,14 @@ pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
     if sum == end { Ok(length) } else { Err(SnapshotError::Checksum) }
 }
 
+/// Makes a snapshot from the database of an etcd that has stopped.
+pub(super) fn copy_database(database: &Path, target: &Path) -> Result<(), SnapshotError> {
+    let mut source = HashingReader::new(File::open(database)?);
+    let mut snapshot = fs::create_new(target)?;
+    std::io::copy(&mut source, &mut snapshot)?;
+    Ok(snapshot.write_all(source.sum.finish().as_ref())?)
+}
+
 fn digest(file: &mut File, length: u64) -> std::io::Result<Vec<u8>> {
     let mut hashing = HashingReader::new(file.take(length));
     std::io::copy(&mut BufReader::with_capacity(1 << 20, &mut hashing), &mut std::io::sink())?;

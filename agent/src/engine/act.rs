@@ -127,6 +127,7 @@ impl Real {
                 self.backups.begin(step, certificate, self.k3s.version(), &self.wake);
                 Outcome::Begun
             }
+            Act::FinalBackup { step } => self.continue_final_backup(step).await?,
             Act::Restore { backup, ballot } => self.restore(backup, ballot)?,
             Act::Seal { backup } => self.seal(&backup).await,
             Act::Discard { number } => {

@@ -72,6 +72,7 @@ impl Whole {
                 | Act::HoldDatabase { .. }
                 | Act::FreeDatabase
                 | Act::Halt
+                | Act::FinalBackup { .. }
                 | Act::Repair { .. }
                 | Act::RaiseDatabase
                 | Act::Seal { .. } => {}

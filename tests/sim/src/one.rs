@@ -363,7 +363,7 @@ impl Door for One<'_> {
         self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
-            Act::Backup { .. } | Act::FreeSpace { .. } => Outcome::Begun,
+            Act::Backup { .. } | Act::FinalBackup { .. } | Act::FreeSpace { .. } => Outcome::Begun,
             Act::HoldAddress { may } => {
                 self.world.hold_address(number, may);
                 Outcome::Done

@@ -8,4 +8,4 @@ mod seen;
 pub use heartbeat::{Heartbeat, Roster};
 pub use name::{DAY, HOUR, made_at};
 pub use restorer::Restorer;
-pub use seen::{BackupCauses, BackupsSeen};
+pub use seen::{BackupCauses, BackupsSeen, FailedAttempt, FinalBackupSeen};

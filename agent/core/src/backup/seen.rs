@@ -30,6 +30,25 @@ pub struct BackupsSeen {
     pub began: Duration,
     /// The causes of the last attempts that failed. The fields above have their times.
     pub causes: BackupCauses,
+    /// None without a store.
+    pub final_backup: Option<FinalBackupSeen>,
+}
+
+/// The progress of the last server's final backup. A restart of Muster repeats it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FinalBackupSeen {
+    pub is_busy: bool,
+    /// Whether the store has a snapshot from after the machine began to end.
+    pub has_snapshot: bool,
+    /// Whether the store has the database from after k3s stopped.
+    pub has_database: bool,
+    pub failure: Option<FailedAttempt>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedAttempt {
+    pub at: Duration,
+    pub cause: String,
 }
 
 /// Why the last attempts failed to make or copy, to upload, and to test a backup.

@@ -49,6 +49,9 @@ struct Case<'a> {
 const STEPS: &[fn(&Case<'_>) -> Option<BackupStep>] = &[prune, make_or_copy, test, upload];
 
 pub(super) fn next_step(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<BackupStep> {
+    if super::final_backup::is_due(seen) {
+        return None;
+    }
     let here = seen.backups.as_ref().filter(|here| !here.busy)?;
     let others = seen.live_in(seen.record.certificate.as_ref()?).filter_map(|claim| {
         Some(Holder {

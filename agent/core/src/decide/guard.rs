@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::change::{RENEW_NOW, is_back, settings_are_back};
 use super::database::{Blocker, bar};
+use super::final_backup::{FinalStep, is_only_voter};
 use super::heal::guard::needed;
 use super::heal::quorum::{MemberChange, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
@@ -84,6 +85,8 @@ pub fn asks(act: &Act) -> Vec<Question> {
             vec![Question::Quorum]
         }
         Act::ResetEtcd { .. } | Act::Restore { .. } | Act::RaiseDatabase => vec![Question::ServerDown],
+        Act::FinalBackup { step: FinalStep::StoreSnapshot | FinalStep::StopK3s } => vec![Question::Quorum],
+        Act::FinalBackup { step: FinalStep::StoreDatabase } => vec![Question::ServerDown],
         Act::Heal { remedy, .. } => remedy::asks(remedy),
         Act::PrepareHost
         | Act::HoldAddress { .. }
@@ -156,6 +159,11 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         | Act::Seal { .. } => Ok(()),
         // Pruning deletes only expired backups, and never the newest.
         Act::Backup { .. } => Ok(()),
+        Act::FinalBackup { step: FinalStep::StoreDatabase } => is_down(facts),
+        Act::FinalBackup { step: FinalStep::StoreSnapshot | FinalStep::StopK3s } => {
+            let is_last = is_only_voter(&needed(&facts.quorum, "the members of etcd")?.members, &facts.name);
+            if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
+        }
         // It changes no current value.
         Act::FreeSpace { .. } => ledger(record.is_member_server()),
         // k3s's own gate checks the ledger at every start.

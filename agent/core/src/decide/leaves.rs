@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::admission::{Hazard, Refusal, admit_now, hazard, leave_operation};
+use super::final_backup;
 use super::hand_over;
 use super::heal::quorum;
 use super::heal::{self, Remedy};
@@ -22,6 +23,7 @@ const AGENT: &[Step] = &[is_not_admitted, waits_for_a_server, moves_its_pods, is
 /// check.
 const SERVER: &[Step] = &[
     has_left,
+    final_backup::finish,
     // Its own API gives no answer.
     has_another_address,
     starts_first,
@@ -30,6 +32,7 @@ const SERVER: &[Step] = &[
     // Its own API answers.
     is_not_listed,
     hand_over::waits_for_successor,
+    final_backup::begin,
     is_not_admitted,
     resigns_its_vote,
     is_removed,

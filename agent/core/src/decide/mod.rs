@@ -14,6 +14,7 @@ pub(crate) mod damage;
 mod database;
 mod drill;
 mod fault;
+pub mod final_backup;
 mod firewall;
 pub mod founding;
 pub mod gate;

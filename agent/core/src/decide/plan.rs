@@ -165,6 +165,8 @@ pub enum Act {
     },
     /// Ask etcd to give this server's member its vote. k3s does that only every 15 seconds.
     PromoteLearner { member: u64 },
+    /// A step of the last server's final backup.
+    FinalBackup { step: super::final_backup::FinalStep },
     /// Write this machine's identity on its Node.
     Mark,
     /// Write this machine's instance ID on its Node.

@@ -41,6 +41,11 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
         _ => {}
     }
 
+    if super::final_backup::is_stored(seen) {
+        let cause = "it is the last server, and the store has its final backup".to_owned();
+        return State::Refused(Blocker::new(Cause::Machine, cause));
+    }
+
     let has_failed =
         report.done.iter().any(|(_, outcome)| matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)));
     if plan.asks == Some(Ask::Leaving) && !has_failed {

@@ -23,7 +23,8 @@ pub fn reads_etcd_space(seen: &Observed) -> bool {
 
 /// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.
 pub fn writes_heartbeat(seen: &Observed) -> bool {
-    seen.record.role() == Some(Role::Server) && seen.k3s.serves()
+    // No machine may restore an older backup while the final one is on its way.
+    seen.record.role() == Some(Role::Server) && seen.k3s.serves() || super::final_backup::has_stopped(seen)
 }
 
 /// Whether it reads the newest backup and the heartbeat from the store: it knows no cluster, or may have lost it.

@@ -130,7 +130,7 @@ fn rule_of(act: &Act) -> Rule {
         }
         Act::ResetEtcd { .. } => Rule::RecoveryResetFailed,
         Act::Restore { .. } | Act::Seal { .. } => Rule::RestoreFailed,
-        Act::Backup { .. } => Rule::BackupFailed,
+        Act::Backup { .. } | Act::FinalBackup { .. } => Rule::BackupFailed,
         Act::Discard { .. } => Rule::DiscardFailed,
         Act::RemoveNode { .. } => Rule::NodeRemovalRefused,
         Act::Retire { .. } => Rule::ChangingRole,

@@ -150,6 +150,10 @@ pub trait Init: Send + Sync {
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
+    /// Like [`Init::stop`], but in a shutdown it does not wait for the services that would stop first.
+    async fn stop_out_of_turn(&self, service: &str, within: Duration) -> Result<(), InitError> {
+        self.stop(service, within).await
+    }
     /// Like [`Init::stop`], but kills a main process that does not end at once, where the init system can.
     async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
         self.stop(service, within).await
@@ -232,6 +236,10 @@ impl Init for Systemd {
 
     async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
         self.order("stop", &["stop", &unit(service)], within).await
+    }
+
+    async fn stop_out_of_turn(&self, service: &str, within: Duration) -> Result<(), InitError> {
+        self.order("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], within).await
     }
 
     async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {

@@ -1,5 +1,6 @@
 //! Reads this machine's backups, and starts the steps that `decide/backups.rs` plans.
 
+mod final_backup;
 mod probes;
 pub(super) mod restore;
 mod worker;
@@ -33,6 +34,7 @@ pub(super) struct Backups {
     /// Why there is no store although one is configured.
     unfit: Option<anyhow::Error>,
     job: Job<Finished>,
+    final_backup: final_backup::FinalBackup,
     search: Probe<Search>,
     heartbeat: Probe<HeartbeatWriter>,
     roster: watch::Sender<Option<Roster>>,
@@ -67,6 +69,7 @@ impl Backups {
             worker: worker.map(Arc::new),
             unfit,
             job: Job::default(),
+            final_backup: Default::default(),
             search: Probe::new(wake),
             heartbeat: Probe::new(wake),
             roster: watch::Sender::default(),
@@ -78,6 +81,7 @@ impl Backups {
     }
 
     pub(super) fn run_probes(&mut self, seen: &Observed) {
+        self.final_backup.discard_outdated_work(seen);
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
         let restores = worker.settings.backups.restores_automatically();
@@ -159,6 +163,7 @@ impl Backups {
         let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
         (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
+        seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.read());
         Some(seen.clone())
     }
 

@@ -124,11 +124,16 @@ impl Worker {
     }
 
     async fn upload(&self, id: &str, cluster: &ClusterId, keep: Option<&str>) -> anyhow::Result<()> {
+        self.store_backup(id).await?;
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        Ok(store.prune(cluster, clock::wall_seconds(), keep).await?)
+    }
+
+    pub(super) async fn store_backup(&self, id: &str) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no store")?;
         let path = self.finder.backup_dir.path(id).context("it has no name")?;
         store.keep(&pack::about(&path)?, &path).await?;
         self.finder.backup_dir.note_stored(id)?;
-        store.prune(cluster, clock::wall_seconds(), keep).await?;
         tracing::info!(id, "backup put into the store");
         Ok(())
     }

@@ -103,6 +103,12 @@ impl K3s {
         done([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
+    /// Stops the server even while `muster-leave.service`, which systemd stops first, waits for that.
+    pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
+        self.forget_run();
+        done([self.init.stop_out_of_turn(K3sRole::Server.service(), STOP_TIMEOUT).await])
+    }
+
     /// Stops a k3s whose data is given up. Without a quorum, a clean stop would take 10 s.
     pub(crate) async fn abort(&mut self, role: K3sRole) -> Outcome {
         self.forget_run();

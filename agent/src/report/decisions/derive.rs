@@ -372,6 +372,10 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             let (name, rule) = remedy.subject();
             step(name, rule, &format!("{}: {}", why.rule, why.detail))
         }
+        Act::FinalBackup { step: crate::decide::final_backup::FinalStep::StopK3s } => {
+            step("k3s server", "stop-last-server", "stop k3s, so that the final backup has every write")
+        }
+        Act::FinalBackup { .. } => None,
         Act::Halt => {
             let detail = "stop k3s: the database does not hold this machine's cluster as it was";
             step("k3s server", "halt-k3s", detail)

@@ -43,6 +43,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::HoldDatabase { .. }
         | Act::FreeDatabase
         | Act::Halt
+        | Act::FinalBackup { .. }
         | Act::RaiseDatabase => Vec::new(),
 
         // These interrupt nothing that runs.

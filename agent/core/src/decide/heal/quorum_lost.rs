@@ -46,7 +46,7 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
     }
     let next = format!(
         "start {} of them, or check the network. Only if they are destroyed: muster recover. \
-         Muster changes nothing by itself",
+         Muster changes nothing while they may exist",
         needed - there
     );
     Some(Why::new(Rule::QuorumLost, detail, next))

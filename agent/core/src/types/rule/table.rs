@@ -864,6 +864,14 @@ rules! {
             "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
+        FinalBackup "final-backup" Muster:
+            "this is the last server, and its machine ends"
+            | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the store"
+            | "";
+        FinalBackupStored "final-backup-stored" Muster:
+            "the last server has put its final backup into the store"
+            | "keeps k3s stopped until the machine boots again, or its notice is withdrawn"
+            | "";
         NoticesDoubted "notices-doubted" Either:
             "the cloud says that more than half of the machines, rounded up, will end, which may be a false alarm"
             | "agents stay; servers leave only if a machine without a notice can keep the cluster"

@@ -1,0 +1,167 @@
+//! The last server of a cluster stores a backup before its machine ends.
+//!
+//! The invariant: once the machine may go, the store has every acknowledged write. So k3s stops before the final
+//! copy is made. The server remains a member with its data, because the machine may be switched on again.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::heal::quorum::voters;
+use super::observed::Observed;
+use super::plan::{Act, FAST_TICK, WAITING_TICK, acts, waits};
+use super::rules::{Case, RuleResult};
+use crate::backup::FinalBackupSeen;
+use crate::gossip::Role;
+use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
+
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FinalStep {
+    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
+    /// works.
+    StoreSnapshot,
+    StopK3s,
+    /// Store the database that k3s has left on the disk.
+    StoreDatabase,
+}
+
+/// Whether the store has every write, so that this machine may go.
+pub fn is_stored(seen: &Observed) -> bool {
+    has_stopped(seen) && read_progress(seen).is_some_and(|progress| progress.has_database)
+}
+
+/// Whether this is the last server, its machine ends, and its k3s is down.
+pub fn has_stopped(seen: &Observed) -> bool {
+    is_due(seen) && seen.is_stopped(Role::Server)
+}
+
+/// Whether this is the last server of a cluster with a store, and its machine ends.
+pub fn is_due(seen: &Observed) -> bool {
+    read_progress(seen).is_some()
+}
+
+fn read_progress(seen: &Observed) -> Option<&FinalBackupSeen> {
+    let progress = seen.backups.as_ref()?.final_backup.as_ref()?;
+    let is_ending = seen.heal.requests.leave.as_ref()?.unattended;
+    let is_last = seen.record.is_member_server() && seen.record.voters.keys().eq([&seen.node.name]);
+
+    // Old data must not become the newest backup of a cluster that has continued elsewhere.
+    let is_outdated = seen.live().any(|claim| claim.era > seen.record.era);
+    (is_ending && is_last && !is_outdated && seen.datastore() == Datastore::Etcd).then_some(progress)
+}
+
+pub(super) fn is_only_voter(members: &[MemberSeen], name: &str) -> bool {
+    voters(members).map(|member| member.node.as_str()).eq([name])
+}
+
+/// The steps while k3s serves.
+pub(super) fn begin(case: &Case<'_>) -> Option<RuleResult> {
+    let seen = case.seen;
+    let progress = read_progress(seen)?;
+    if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
+        return None;
+    }
+
+    let step = if progress.has_snapshot { FinalStep::StopK3s } else { FinalStep::StoreSnapshot };
+    plan_step(seen, progress, step)
+}
+
+/// The steps once k3s is down. It stays down until the machine boots again, or its notice is withdrawn.
+pub(super) fn finish(case: &Case<'_>) -> Option<RuleResult> {
+    let seen = case.seen;
+    let progress = read_progress(seen)?;
+    if !has_stopped(seen) || seen.target(case.certificate).is_some() {
+        return None;
+    }
+    if !progress.has_database {
+        return plan_step(seen, progress, FinalStep::StoreDatabase);
+    }
+
+    let detail = "this is the last server; k3s is stopped, and the store has its final backup";
+    let next = "the machine may end. If it starts again, the cluster continues here";
+    RuleResult::plan(waits(Phase::Degraded, Why::new(Rule::FinalBackupStored, detail, next), WAITING_TICK))
+}
+
+fn plan_step(seen: &Observed, progress: &FinalBackupSeen, step: FinalStep) -> Option<RuleResult> {
+    let next = match &progress.failure {
+        Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
+        None => "it stops k3s, and puts a final backup into the store".to_owned(),
+    };
+    let why = Why::new(Rule::FinalBackup, "this is the last server, and its machine ends", next);
+
+    let backs_off = progress.failure.as_ref().is_some_and(|failure| seen.age(failure.at) < RETRY_DELAY);
+    let act = (!progress.is_busy && !backs_off).then_some(Act::FinalBackup { step });
+    RuleResult::plan(acts(Phase::Degraded, why, act, FAST_TICK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::BackupsSeen;
+    use crate::config::testing::restoring_store;
+    use crate::config::{HealingMode, Settings};
+    use crate::decide::heal::LeaveRequest;
+    use crate::decide::heal::tests::healer;
+    use crate::decide::tests::{address, etcd_voter, heal_of, record, settings, view};
+    use crate::decide::{UnitSeen, decide};
+    use crate::types::Known;
+
+    /// Without healing, no successor is awaited.
+    fn with_store() -> Settings {
+        let mut ours = settings(&[]);
+        ours.backups.store = Some(restoring_store());
+        ours.healing.mode = HealingMode::Off;
+        ours
+    }
+
+    fn last_server(request: LeaveRequest) -> Observed {
+        let (mut seen, _) = healer(&with_store());
+        view(&mut seen).peers.clear();
+        record(&mut seen).voters = [("node1".to_owned(), address(1))].into();
+        heal_of(&mut seen).requests.leave = Some(request);
+        seen.k3s.members = Known::Yes(vec![etcd_voter(1)]);
+        seen.backups = Some(BackupsSeen { final_backup: Some(Default::default()), ..Default::default() });
+        seen
+    }
+
+    fn progress(seen: &mut Observed) -> &mut FinalBackupSeen {
+        seen.backups.as_mut().unwrap().final_backup.as_mut().unwrap()
+    }
+
+    fn next_step(seen: &Observed) -> Option<FinalStep> {
+        let step_of = |act| if let Act::FinalBackup { step } = act { Some(step) } else { None };
+        decide(seen, &with_store()).acts.into_iter().find_map(step_of)
+    }
+
+    #[test]
+    fn the_machine_may_go_only_with_a_backup_from_after_the_stop() {
+        let mut seen = last_server(LeaveRequest::unattended("powered off"));
+        assert_eq!(next_step(&seen), Some(FinalStep::StoreSnapshot));
+
+        progress(&mut seen).has_snapshot = true;
+        assert_eq!(next_step(&seen), Some(FinalStep::StopK3s));
+
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
+        assert_eq!(next_step(&seen), Some(FinalStep::StoreDatabase));
+        assert!(!is_stored(&seen));
+
+        progress(&mut seen).has_database = true;
+        let plan = decide(&seen, &with_store());
+        assert!(is_stored(&seen) && plan.acts.is_empty() && plan.commit.is_none(), "{plan:?}");
+
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+        assert!(!is_stored(&seen), "k3s takes writes again");
+    }
+
+    #[test]
+    fn k3s_keeps_running_for_a_persons_request_and_next_to_another_voter() {
+        assert_eq!(next_step(&last_server(LeaveRequest::new("workshop"))), None);
+
+        let mut seen = last_server(LeaveRequest::unattended("powered off"));
+        seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(2)]);
+        assert_eq!(next_step(&seen), None);
+    }
+}
