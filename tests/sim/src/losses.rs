@@ -65,7 +65,7 @@ pub fn run(script: Script) -> History {
         world.outage = Duration::from_secs(5 + 100 * dice.below(2));
 
         world.say(0, || format!("loss: {loss:?}"));
-        world.lose(loss, &mut dice);
+        world.play_loss(loss, &mut dice);
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), World::has_healed);
 
         let has_survivor =
@@ -129,7 +129,7 @@ impl World {
         self.pass(LONG);
     }
 
-    fn lose(&mut self, loss: Loss, dice: &mut Dice) {
+    fn play_loss(&mut self, loss: Loss, dice: &mut Dice) {
         let voters = self.shuffled_voters(dice);
         let (minority, majority) = voters.split_at(voters.len() / 2);
         let all: Vec<u8> = self.machines.iter().map(|machine| machine.number).collect();

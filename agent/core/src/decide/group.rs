@@ -83,7 +83,8 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 
 /// Whether the cluster loses nothing when this machine ends.
 pub fn may_go(seen: &Observed) -> bool {
-    seen.heal.requests.leave.is_some() && seen.record.data == Data::None
+    (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
+        || super::final_backup::is_stored(seen)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.

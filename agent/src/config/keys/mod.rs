@@ -387,7 +387,7 @@ keys! {
     BackupCaFile "backup.ca-file" Cluster Servers Text None,
         "File with the authority that signed the service's certificate, where that is your own.";
     BackupRestore "backup.restore" ["ask", "latest"] Cluster Servers Text text("ask"),
-        "What new machines do when they find backups of a lost cluster: `ask` waits for `muster recover`, `latest` [restores the newest one](backups.md#after-the-loss-of-every-machine).";
+        "What happens after the loss of the servers: `ask` waits for `muster recover`, `latest` [restores the newest backup, or recovers a lost quorum](backups.md#without-a-person).";
 }
 
 impl Key {

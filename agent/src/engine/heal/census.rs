@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_core::config::discovery::Cidr;
+
 use super::survey::{Questions, node_seen};
-use crate::config::discovery::Cidr;
 use crate::decide::heal::{Census, NodeSeen};
 use crate::edge::clock;
 use crate::k3s::kube::{KubeApi, NodeInfo};

@@ -174,7 +174,7 @@ pub(super) fn living(ctx: &mut Context) -> Result<()> {
 
 /// Configures the store on a host, as an operator does: four lines and a key file. k3s also puts its own
 /// snapshots into S3.
-fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) -> Result<()> {
+pub(super) fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) -> Result<()> {
     let keys = format!("aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n");
     host.write_mode("/etc/muster/store-key", keys, 0o600)?;
     let text = format!(
@@ -201,7 +201,7 @@ fn stored(ctx: &mut Context, hosts: u8) -> Result<(Lab, Bucket, Host)> {
 }
 
 /// Waits until the store has a backup that was made now, and every machine knows it.
-fn kept(ctx: &mut Context, lab: &Lab, bucket: &Bucket, server: &Host) -> Result<String> {
+pub(super) fn kept(ctx: &mut Context, lab: &Lab, bucket: &Bucket, server: &Host) -> Result<String> {
     let id = taken(ctx, lab, server, 1)?;
     let began = Instant::now();
     ctx.until("it is in the store", 60, || {

@@ -26,6 +26,7 @@ mod firewall;
 mod first_boot;
 mod form;
 mod golden;
+mod gone;
 mod hand_over;
 mod heal;
 mod heal_long;
@@ -265,6 +266,7 @@ const FILES: &[&[Scenario]] = &[
     terraform::SCENARIOS,
     first_boot::SCENARIOS,
     golden::SCENARIOS,
+    gone::SCENARIOS,
     outside::SCENARIOS,
     form::SCENARIOS,
     hostile::SCENARIOS,

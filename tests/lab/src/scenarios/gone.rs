@@ -1,0 +1,292 @@
+//! Machines that are gone, with nobody at the keyboard: their Nodes, a lost quorum, a lost cluster, and a group that
+//! scales to zero.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use super::context::Context;
+use super::heal::role;
+use super::workload::attach_volume;
+use super::{Scenario, backups, upgrade, volumes};
+use crate::bucket::Bucket;
+use crate::cloud::{Cloud, Lifecycle};
+use crate::host::Host;
+use crate::lab::{Lab, all};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "gone-quorum",
+        "the cloud terminates two of three servers: the third recovers by itself, and deletes their Nodes",
+        lose_quorum,
+    ),
+    Scenario::new(
+        "gone-agents",
+        "a terminated agent and a silent one leave no Node and no warning; a silent Node with a volume stays",
+        lose_agents,
+    )
+    .long(),
+    Scenario::new(
+        "gone-cluster",
+        "an upgraded cluster loses its server, and returns from its first image, next to an agent and a silent balancer",
+        lose_cluster,
+    )
+    .long(),
+    Scenario::new(
+        "gone-to-zero",
+        "a cluster is switched off and on, and keeps its Nodes; then it scales to zero and back, and keeps every write",
+        scale_to_zero,
+    )
+    .long(),
+];
+
+/// Writes rising numbers until the host is off, and saves the last one that the API has acknowledged.
+const WRITER: &str = r#"cd /var/lib/rancher/k3s/server/tls
+n=0
+while sleep 0.02; do
+  n=$((n + 1))
+  curl -sf -m 2 -o /dev/null --cacert server-ca.crt --cert client-admin.crt --key client-admin.key -X PATCH \
+    -H 'Content-Type: application/merge-patch+json' --data "{\"metadata\":{\"labels\":{\"$1\":\"$n\"}}}" \
+    https://127.0.0.1:6443/api/v1/namespaces/default && echo $n >>/root/acknowledged || sleep 0.5
+done
+"#;
+
+/// Hosts in a mock of AWS, with a store and `backup.restore = "latest"`.
+struct Group {
+    lab: Lab,
+    cloud: Cloud,
+    bucket: Bucket,
+    servers: u8,
+}
+
+impl Group {
+    fn form(ctx: &mut Context, servers: u8, agents: u8, settings: &str) -> Result<Self> {
+        let founders: Vec<String> = (1..=servers).map(|index| format!("10.77.0.{index}")).collect();
+        let lab = ctx
+            .cluster()
+            .servers(servers)
+            .agents(agents)
+            .configure(|conf| {
+                conf.founders = None;
+                conf.listed.clone_from(&founders);
+            })
+            .off()?;
+
+        let group = Self { cloud: Cloud::open(&lab.net())?, bucket: Bucket::open(&lab.net())?, lab, servers };
+        group.launch(ctx, &group.lab.hosts, settings)?;
+        group.await_cluster(ctx)?;
+
+        ctx.until("the store has the servers' instance IDs", 60, || {
+            let key = group.bucket.keys().into_iter().find(|key| key.ends_with("/alive"));
+            let body = key.and_then(|key| group.bucket.object(&key)).unwrap_or_default();
+            let roster: Value = serde_json::from_slice(&body).unwrap_or_default();
+            Ok(roster["servers"].as_object().filter(|listed| listed.len() == usize::from(servers)).map(drop))
+        })?;
+        Ok(group)
+    }
+
+    fn await_cluster(&self, ctx: &Context) -> Result<()> {
+        ctx.formed(&self.lab, &self.lab.hosts, self.servers.into(), 300).map(drop)
+    }
+
+    fn launch(&self, ctx: &Context, hosts: &[Host], settings: &str) -> Result<()> {
+        let (sources_file, sources) = upgrade::sources(ctx);
+        for host in hosts {
+            self.cloud.account().add_instance(host.address(), "eu-west-1a", "servers");
+            backups::tells(ctx, host, &self.bucket, "latest")?;
+            host.write(
+                "/etc/muster/conf.d/80-cloud.toml",
+                format!("{settings}\n{}", self.cloud.render_settings()),
+            )?;
+            host.write(sources_file, &sources)?;
+        }
+        self.lab.start(hosts)?;
+        self.lab.booted(hosts, ctx.limit(60))
+    }
+
+    fn terminate(&self, hosts: &[Host]) -> Result<()> {
+        all(hosts, Host::wipe)?;
+        for instance in &mut self.cloud.account().instances {
+            if hosts.iter().any(|host| host.address() == instance.address) {
+                instance.state = Lifecycle::Terminated;
+            }
+        }
+        Ok(())
+    }
+
+    /// Skips the wait after the last heartbeat.
+    fn age_heartbeat(&self) {
+        self.bucket.ages(Duration::from_secs(100));
+    }
+}
+
+/// A restored cluster has another certificate, which the checker would take for a second cluster.
+fn stop_checker(ctx: &mut Context) -> Result<()> {
+    let (_, violations) = ctx.checker.take().context("nobody watches")?.finish();
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
+    Ok(())
+}
+
+/// The uid of each Node, by name.
+fn list_nodes(server: &Host) -> Result<BTreeMap<String, Value>> {
+    let nodes: Value = serde_json::from_str(&server.shell("kubectl get nodes -o json")?)?;
+    let entry =
+        |node: &Value| Some((node["metadata"]["name"].as_str()?.to_owned(), node["metadata"]["uid"].clone()));
+    Ok(nodes["items"].as_array().into_iter().flatten().filter_map(entry).collect())
+}
+
+fn read_label(server: &Host, key: &str) -> Result<String> {
+    let namespace: Value = serde_json::from_str(&server.shell("kubectl get namespace default -o json")?)?;
+    Ok(namespace["metadata"]["labels"][key]
+        .as_str()
+        .with_context(|| format!("the label {key} is lost"))?
+        .to_owned())
+}
+
+fn lose_quorum(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 3, 0, "")?;
+    let (survivor, others) = group.lab.hosts.split_first().context("no host")?;
+    ctx.until("the survivor knows the voters", 30, || {
+        Ok(survivor.status().filter(|now| now.k3s.voters.len() == 3))
+    })?;
+    survivor.shell("kubectl label namespace default written=before")?;
+
+    all(others, Host::power_cut)?;
+    ctx.says(survivor, "quorum-lost", 90)?;
+    group.age_heartbeat();
+    ctx.throughout(25, || {
+        ensure!(read_label(survivor, "written").is_err(), "it recovered although the others are only silent");
+        Ok(())
+    })?;
+    ctx.fact("while_silent", ctx.says(survivor, "quorum-lost", 10)?.next.to_string());
+
+    let began = Instant::now();
+    group.terminate(others)?;
+    ctx.until("the API serves the earlier write", 180, || Ok(read_label(survivor, "written").ok()))?;
+    ctx.fact_seconds("recovered_seconds", began);
+
+    ctx.until("only the survivor has a Node", 120, || {
+        Ok(list_nodes(survivor).ok().filter(|nodes| nodes.len() == 1))
+    })?;
+    Ok(())
+}
+
+fn lose_agents(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 1, 3, "[healing]\nforget-agents-s = 60")?;
+    let [server, terminated, silent, with_volume] = &group.lab.hosts[..] else {
+        anyhow::bail!("four hosts are needed")
+    };
+    attach_volume(ctx, server, with_volume)?;
+
+    // Its volume needs no attachment, so only the pod shows it.
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "nfs", "namespace": "default" },
+        "spec": {
+            "nodeName": terminated.name,
+            "containers": [{ "name": "main", "image": "lab.invalid/busybox:1" }],
+            "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "shared" } }],
+        },
+    });
+    volumes::post(server, "namespaces/default/pods", &pod)?;
+
+    let await_departure = |host: &Host| {
+        ctx.until(&format!("{} has no Node, and no report names it", host.name), 300, || {
+            let reports = server.shell("muster status; muster health --all; true")?;
+            Ok((!list_nodes(server)?.contains_key(&host.name) && !reports.contains(&host.name)).then_some(()))
+        })
+    };
+
+    all(&group.lab.hosts[1..], Host::power_cut)?;
+    await_departure(silent)?;
+    ctx.throughout(10, || {
+        ensure!(list_nodes(server)?.len() == 3, "silence has deleted a Node with a volume");
+        Ok(())
+    })?;
+
+    group.terminate(std::slice::from_ref(terminated))?;
+    await_departure(terminated)?;
+
+    group.lab.start(&[silent.clone(), with_volume.clone()])?;
+    ctx.formed(&group.lab, &[server.clone(), silent.clone(), with_volume.clone()], 1, 180).map(drop)
+}
+
+fn lose_cluster(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 1, 1, "")?;
+    let [server, agent] = &group.lab.hosts[..] else { anyhow::bail!("two hosts are needed") };
+
+    let release = upgrade::put_relabelled(agent, &ctx.binaries.version, true)?;
+    upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
+    server.inside(&["muster", "upgrade", "k3s", release], ctx.limit(300))?;
+    let runs_release = |host: &Host| host.status().is_some_and(|status| status.k3s.version == release);
+    ctx.until("the server runs the next release", 300, || Ok(runs_release(server).then_some(())))?;
+    group.await_cluster(ctx)?;
+
+    server.shell("kubectl label namespace default written=before")?;
+    backups::kept(ctx, &group.lab, &group.bucket, server)?;
+    stop_checker(ctx)?;
+
+    let replaced = std::slice::from_ref(server);
+    group.terminate(replaced)?;
+    group.launch(ctx, replaced, "founding = \"never\"\n[api]\naddresses = [\"https://10.77.0.99:6443\"]")?;
+    upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
+
+    let began = Instant::now();
+    group.age_heartbeat();
+    ctx.until("the API serves the earlier write", 240, || Ok(read_label(server, "written").ok()))?;
+    ctx.fact_seconds("restored_seconds", began);
+
+    group.await_cluster(ctx)?;
+    ensure!(runs_release(server), "the restored cluster runs another release");
+    ensure!(
+        role(agent) == "agent" && !agent.path("/var/lib/rancher/k3s-discarded-1").exists(),
+        "the agent lost its pods"
+    );
+    Ok(())
+}
+
+fn scale_to_zero(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 3, 0, "")?;
+    let hosts = &group.lab.hosts;
+    all(hosts, |host| host.shell("systemctl enable --now muster-leave.service").map(drop))?;
+
+    let nodes = list_nodes(&hosts[0])?;
+    all(hosts, Host::power_off)?;
+    group.lab.start(hosts)?;
+    group.await_cluster(ctx)?;
+    ensure!(list_nodes(&hosts[0])? == nodes, "a Node was replaced while the cluster was off");
+
+    for host in hosts {
+        host.write("/root/writer", WRITER)?;
+        host.shell(&format!("systemd-run --property=DefaultDependencies=no sh /root/writer {}", host.name))?;
+        ctx.until("the host writes", 30, || Ok(host.read("/root/acknowledged")))?;
+    }
+
+    let began = Instant::now();
+    all(hosts, Host::power_off)?;
+    ctx.fact_seconds("ended_seconds", began);
+    let acknowledged: Vec<u64> = hosts.iter().map(read_last_acknowledged).collect::<Result<_>>()?;
+    ctx.fact("acknowledged", acknowledged.clone());
+
+    stop_checker(ctx)?;
+    group.terminate(hosts)?;
+    group.age_heartbeat();
+    group.launch(ctx, hosts, "founding = \"never\"")?;
+    group.await_cluster(ctx)?;
+
+    for (host, last) in hosts.iter().zip(acknowledged) {
+        let restored: u64 = read_label(host, &host.name)?.parse()?;
+        ensure!(
+            restored >= last,
+            "write {last} of {} was acknowledged, and the cluster has {restored}",
+            host.name
+        );
+    }
+    Ok(())
+}
+
+fn read_last_acknowledged(host: &Host) -> Result<u64> {
+    let numbers = String::from_utf8(host.read("/root/acknowledged").context("the writer left no file")?)?;
+    Ok(numbers.lines().last().context("no write was acknowledged")?.parse()?)
+}
