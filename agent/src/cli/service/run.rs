@@ -73,7 +73,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
                     }
                     why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
                 }
-                let is_foreign_state = why.is_any(&[Rule::LedgerHeld, Rule::LedgerNewer]);
+                let is_foreign_state = why.is_any(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
                 if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
                     return Ok(());
                 }
