@@ -2,8 +2,8 @@
 //! Lease on its behalf.
 //!
 //! ```text
-//! balancer: Applicant --GET /address?of=ID&word=take&n=RANDOM, a proof of the token, signed by ID--> server: Desk --> the Lease
-//!                     <--signed by the directory key: who holds it, and for how much longer the balancer does--
+//! RelayClient --GET /address?of=ID&word=take&n=RANDOM, a proof of the token, signed by ID--> LeaseRelay --> the Lease
+//!             <--signed by the directory key: who holds it, and for how much longer the balancer does--
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
