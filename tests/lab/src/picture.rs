@@ -26,7 +26,7 @@ pub fn svg(command: &str, events: &[Event], table: &str) -> String {
     let height = TOP + lines.len() * LINE + LEFT;
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width:.0}\" height=\"{height}\" \
-         viewBox=\"0 0 {width:.0} {height}\" role=\"img\" aria-label=\"A cluster forms\">\n\
+         viewBox=\"0 0 {width:.0} {height}\" role=\"img\" aria-label=\"A run in the lab\">\n\
          <rect width=\"100%\" height=\"100%\" rx=\"8\" fill=\"#0d1117\"/>\n\
          <circle cx=\"22\" cy=\"20\" r=\"6\" fill=\"#ff5f56\"/><circle cx=\"42\" cy=\"20\" r=\"6\" fill=\"#ffbd2e\"/>\
          <circle cx=\"62\" cy=\"20\" r=\"6\" fill=\"#27c93f\"/>\n\

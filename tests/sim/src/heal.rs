@@ -90,6 +90,7 @@ impl One<'_> {
         machine.healer.keep(serves, (ask, names), now);
         (heal.survey, heal.drains) = (machine.healer.reading(seen.now), machine.healer.drains());
         heal.requests.leave.clone_from(&machine.healer.leave);
+        seen.discovery.group.hook_holds = machine.healer.has_notice;
         heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
         heal.requests.fold = machine.words.folding(now, &seen.record);

@@ -9,7 +9,8 @@ use super::context::Context;
 use super::heal::role;
 use super::heal_shape::kubectl;
 use crate::host::Host;
-use crate::{lab, probe};
+use crate::progress::Event;
+use crate::{lab, picture, probe, view};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -31,6 +32,40 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long(),
 ];
 
+/// What each machine does during the hand-over, for the README's picture.
+struct Timeline {
+    began: Instant,
+    events: Vec<Event>,
+}
+
+impl Timeline {
+    fn record_changes(&mut self, hosts: &[Host]) {
+        for host in hosts {
+            let status = host.status().unwrap_or_default();
+            let reports = |rule: &str| status.why.iter().any(|why| why.rule == rule);
+            let (phase, text) = match status.node.role.as_str() {
+                _ if host.running().is_none() => ("off", ""),
+                _ if reports("leaving") => ("leaving", "gives up its vote"),
+                _ if reports("leaving-waits") => ("ending", "waits for a successor"),
+                "server" if status.phase == "joining" => ("joining", "becomes a server"),
+                "server" if status.phase == "serving" => ("serving", "votes"),
+                "agent" => ("serving", "is a spare"),
+                _ => continue,
+            };
+
+            if !self.events.iter().any(|event| event.node == host.name && event.text == text) {
+                let at = self.began.elapsed().as_secs_f64();
+                self.events.push(Event {
+                    at,
+                    node: host.name.clone(),
+                    phase: phase.into(),
+                    text: text.into(),
+                });
+            }
+        }
+    }
+}
+
 fn power_off(hosts: &[Host]) -> Result<()> {
     lab::all(hosts, |host| host.shell("systemctl enable --now muster-leave.service").map(drop))?;
     lab::all(hosts, |host| host.shell("systemctl poweroff").map(drop))
@@ -49,17 +84,21 @@ fn hand_over(ctx: &mut Context, count: u8) -> Result<()> {
     let nodes_before = read_node_uids(&lab.hosts, &staying)?;
 
     let began = Instant::now();
+    let mut timeline = Timeline { began, events: Vec::new() };
     power_off(&ending)?;
     ctx.until("the old servers are off", 240, || {
         let lists = lab.hosts.iter().filter_map(|host| probe::members(host).ok());
         for members in lists.filter(|members| !members.voters.is_empty()) {
             ensure!(members.voters.len() >= 3, "a server left before its successor voted: {members:?}");
         }
+        timeline.record_changes(&lab.hosts);
         Ok(are_off(&ending).then_some(()))
     })?;
     ctx.fact_seconds("handed_over_seconds", began);
 
-    ctx.formed(&lab, &staying, 3, 90)?;
+    let rows = ctx.formed(&lab, &staying, 3, 90)?;
+    let command = format!("systemctl poweroff    # on {count} of 3 servers at once");
+    ctx.fact("picture", picture::svg(&command, &timeline.events, &view::to_table(&rows)));
     ensure!(read_node_uids(&staying, &staying)? == nodes_before, "the new servers have other data");
     Ok(())
 }
