@@ -64,7 +64,7 @@ fn read_metadata(caller: &Instance, path: &str) -> Option<String> {
     Some(match path {
         "api/token" => "a-token-for-the-metadata".to_owned(),
         "dynamic/instance-identity/document" => {
-            json!({ "instanceId": caller.id, "region": "eu-lab-1", "availabilityZone": caller.zone })
+            json!({ "accountId": "1", "instanceId": caller.id, "region": "eu-lab-1", "availabilityZone": caller.zone })
                 .to_string()
         }
         "meta-data/iam/security-credentials/" => "muster".to_owned(),
