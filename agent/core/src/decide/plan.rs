@@ -242,6 +242,8 @@ pub struct Plan {
     pub asks: Option<Ask>,
     /// Whether it joins, and k3s has met nothing but the usual waits. The next server may then start, too.
     pub starts_well: bool,
+    /// The rule that gives up this machine's data in this plan.
+    pub discarded_by: Option<Rule>,
     /// Whether this node may vote and create the cluster, as published in its claim.
     pub eligible: bool,
     /// The role it has, or is taking.
@@ -266,6 +268,7 @@ pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
         acts: Vec::new(),
         asks: None,
         starts_well: false,
+        discarded_by: None,
         eligible: false,
         role: Role::Undecided,
         wake,
@@ -287,7 +290,7 @@ pub(super) const MOVED_ASIDE: &str = "k3s is stopped and its data moved aside, n
 /// A plan that discards this machine's cluster data, under the given rule.
 pub(super) fn discards(record: &Record, rule: Rule, reason: String, then: &'static str) -> Plan {
     let next = record.with_data(Data::Discarding { reason: reason.clone() });
-    commits(Phase::Joining, Why::new(rule, reason, then), next)
+    Plan { discarded_by: Some(rule), ..commits(Phase::Joining, Why::new(rule, reason, then), next) }
 }
 
 /// Configures k3s for the certificate's cluster.

@@ -175,10 +175,11 @@ pub(super) fn report_tests(seen: &Observed) -> Vec<Why> {
     let others = seen.live_in_own().filter(|claim| claim.ready == Some(true)).filter_map(|claim| {
         let cause = claim.restart.pod_test.as_ref()?.failure.as_ref()?;
         let next = format!("run muster why on {}", claim.name);
-        Some(Why::new(Rule::PodsDoNotStart, describe_failure(&claim.name, cause), next))
+        Some(Why::new(Rule::PodsDoNotStart, describe_failure(&claim.name, cause), next).about(&claim.name))
     });
 
-    report_own_test(seen).into_iter().chain(others).take(MOST_REPORTED).collect()
+    let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
+    own.into_iter().chain(others).take(MOST_REPORTED).collect()
 }
 
 fn describe_failure(node: &str, cause: &str) -> String {

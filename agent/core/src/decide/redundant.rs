@@ -22,8 +22,8 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     }
 
     // The other side of a split does not list this server either. A tombstone comes from its own side.
-    let was_removed = seen.has_tombstone() && plan.why.iter().any(|why| why.rule == Rule::Rejoining);
-    let others_hold_it = was_removed || plan.why.iter().any(|why| why.is_any(&OTHERS_HOLD_IT));
+    let was_removed = seen.has_tombstone() && plan.discarded_by == Some(Rule::Rejoining);
+    let others_hold_it = was_removed || plan.discarded_by.is_some_and(|rule| OTHERS_HOLD_IT.contains(&rule));
     let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.strangers.is_empty();
     let another_serves = seen.other_servers().any(|other| other.serves());
 

@@ -35,7 +35,11 @@ fn state(status: &Status) -> String {
                 (Phase::Degraded, None) if !detail.is_empty() => format!("{name} lacks something: {detail}"),
                 _ => match status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
                     Some(why) => {
-                        format!("{}; {}", cluster.counts(), why.detail.split(':').next().unwrap_or_default())
+                        format!(
+                            "{}; {} fails its pod test",
+                            cluster.counts(),
+                            why.machine.as_deref().unwrap_or("a machine")
+                        )
                     }
                     None => cluster.counts(),
                 },

@@ -16,6 +16,9 @@ pub struct Why {
     pub detail: Cow<'static, str>,
     /// The next automatic step, or the action that an operator must take.
     pub next: Cow<'static, str>,
+    /// The machine that it is about, for the rules that are also reported of other machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Box<str>>,
 }
 
 impl Why {
@@ -29,7 +32,11 @@ impl Why {
         detail: impl Into<Cow<'static, str>>,
         next: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self { rule: rule.into(), detail: detail.into(), next: next.into() }
+        Self { rule: rule.into(), detail: detail.into(), next: next.into(), machine: None }
+    }
+
+    pub fn about(self, machine: &str) -> Self {
+        Self { machine: Some(machine.into()), ..self }
     }
 
     /// Whether its rule is one of these.

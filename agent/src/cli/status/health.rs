@@ -135,7 +135,7 @@ fn unwell(status: &str, name: &str) -> Option<(String, String)> {
     let status: serde_json::Value = serde_json::from_str(status).ok()?;
     status["why"].as_array()?.iter().find_map(|why| {
         let (rule, detail) = why["rule"].as_str().zip(why["detail"].as_str())?;
-        let is_own = rule == Rule::MachineUnwell.name() && detail.split(' ').next() == Some(name);
+        let is_own = rule == Rule::MachineUnwell.name() && why["machine"] == name;
         (is_own || rule == Rule::K3sSettingsFailed.name()).then(|| (rule.to_owned(), detail.to_owned()))
     })
 }
@@ -148,7 +148,7 @@ fn find_pod_test(status: &str, name: &str) -> Option<Why> {
     }
 
     let reasons: Reasons = serde_json::from_str(status).ok()?;
-    let is_own = |why: &Why| why.detail.split(' ').next() == Some(name);
+    let is_own = |why: &Why| why.machine.as_deref() == Some(name);
     reasons.why.into_iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
@@ -231,15 +231,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
         let serving = |unwell: &'static str| {
-            let why = vec![Why::new(Rule::Serving, "server", ""), Why::new(Rule::MachineUnwell, unwell, "")];
+            let why = vec![
+                Why::new(Rule::Serving, "server", ""),
+                Why::new(Rule::MachineUnwell, format!("{unwell} is not well"), "").about(unwell),
+            ];
             let mut status = stuck("lab", "node1", why, clock::wall_seconds());
             status.phase = Phase::Serving;
             fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
             judge(&read_status(&path), true)
         };
-        assert_eq!(serving("node10 is not well").line, "node1: serving");
+        assert_eq!(serving("node10").line, "node1: serving");
         let line = "node1: serving: machine-unwell: node1 is not well".into();
-        assert_eq!(serving("node1 is not well"), Health { code: DONE, line });
+        assert_eq!(serving("node1"), Health { code: DONE, line });
         assert_eq!(judge(&word(Phase::Parked, 0), true).line, "node1: parked: some-rule: detail");
     }
 
