@@ -160,6 +160,7 @@ impl Scene {
         Scene::Leaves,
         Scene::Resized,
         Scene::Unfit,
+        Scene::ScaledIn,
         Scene::Refreshed,
     ];
 
