@@ -409,6 +409,7 @@ mod tests {
                 "damage-each-overwritten",
                 "damage-live",
                 "pods-broken",
+                "sandbox-limits",
                 "pods-cluster",
                 "token-new-cas",
                 "budgets",

@@ -22,11 +22,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .real_only(NEEDS_PODS)
     .long(),
     Scenario::new(
+        "sandbox-limits",
+        "neither an unreachable webhook nor a lack of memory makes a backup fail its test",
+        limit_sandbox,
+    )
+    .after("pods-broken")
+    .real_only("the stand-in calls no webhooks")
+    .long(),
+    Scenario::new(
         "pods-cluster",
         "a missing address range and a webhook that is down are named; a quota and a taint are no failure",
         break_cluster,
     )
-    .after("pods-broken")
+    .after("sandbox-limits")
     .real_only(NEEDS_PODS)
     .long(),
 ];
@@ -165,4 +173,24 @@ fn break_cluster(ctx: &mut Context) -> Result<()> {
     agent.start()?;
     await_report(ctx, agent, "no_range", "CIDRNotAvailable", Instant::now())?;
     ctx.says(server, "pods-do-not-start", 10).map(drop)
+}
+
+fn limit_sandbox(ctx: &mut Context) -> Result<()> {
+    const SMALL: &str = "/etc/systemd/system/muster-drill.service.d/small.conf";
+    let [server, _] = start_cluster(ctx)?;
+
+    // The API must create this role at its start, as it creates those of a new release.
+    server.shell("kubectl delete clusterrole system:node-problem-detector")?;
+    pods::apply(
+        &server,
+        &[build_closed_webhook("roles", "rbac.authorization.k8s.io", "clusterroles", "CREATE")],
+    )?;
+    server.shell("muster backup now && kubectl delete validatingwebhookconfiguration roles")?;
+    server.shell("muster backup drill latest")?;
+
+    server.write(SMALL, "[Service]\nMemoryMax=40M\n")?;
+    let said = server.shell("! muster backup drill latest 2>&1")?;
+    server.unlink(SMALL);
+    ensure!(said.contains("memory"), "{said}");
+    server.shell("! grep failed /var/lib/muster/drill.json").map(drop)
 }
