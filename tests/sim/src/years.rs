@@ -22,8 +22,8 @@ const MAX_TRAFFIC_FACTOR: u64 = 3;
 const MACHINE_LIFE: Duration = Duration::from_secs(5);
 const MONTH: Duration = Duration::from_secs(60);
 /// Longer than gossip mentions a dead member.
-const SETTLE_PERIOD: Duration = Duration::from_secs(1_200);
-const MEASURE_PERIOD: Duration = Duration::from_secs(300);
+const SETTLE_PERIOD: Duration = Duration::from_secs(1_000);
+const MEASURE_PERIOD: Duration = Duration::from_secs(120);
 
 pub fn run(seed: u64, years: usize, machines: usize) -> ExitCode {
     match play(seed, years * 12, machines.div_ceil(years * 12)) {
@@ -38,11 +38,11 @@ pub fn run(seed: u64, years: usize, machines: usize) -> ExitCode {
 fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<()> {
     println!("{} machines, {} upgrades, {months} token changes", months * machines_a_month, months / 4);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build()?;
-    runtime.block_on(play_gossip(months, machines_a_month))?;
+    let gossip = std::thread::spawn(move || runtime.block_on(play_gossip(months, machines_a_month)));
 
     let sizes = decade::play(seed, months, machines_a_month)?;
     println!("largest ledger: {} bytes; largest claim: {} bytes", sizes.ledger_bytes, sizes.claim_bytes);
-    Ok(())
+    gossip.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 async fn start_machine(number: usize, rank: usize, network: &MemoryNetwork) -> Result<Gossip> {
@@ -53,7 +53,6 @@ async fn start_machine(number: usize, rank: usize, network: &MemoryNetwork) -> R
 
 /// The bytes that one idle server sends and receives in a second.
 async fn measure_traffic(servers: &[Gossip]) -> u64 {
-    sleep(SETTLE_PERIOD).await;
     let before = workers::bytes(servers);
     sleep(MEASURE_PERIOD).await;
     (workers::bytes(servers) - before) / MEASURE_PERIOD.as_secs() / servers.len() as u64
@@ -67,6 +66,7 @@ async fn play_gossip(months: usize, machines_a_month: usize) -> Result<()> {
         servers.push(start_machine(number, 0, &network).await?);
     }
     let view = servers[0].view();
+    sleep(2 * MONTH).await;
     let first_traffic = measure_traffic(&servers).await;
 
     for month in 0..months {
@@ -87,6 +87,7 @@ async fn play_gossip(months: usize, machines_a_month: usize) -> Result<()> {
         sleep(MONTH).await;
     }
 
+    sleep(SETTLE_PERIOD).await;
     let last_traffic = measure_traffic(&servers).await;
     let remembered = view.borrow().peers.len();
     println!(

@@ -22,10 +22,14 @@ const DATA: &str = "/var/lib/rancher/k3s";
 /// Signs a client certificate again, so that it ends now. k3s signs for whole days only.
 fn expire(server: &Host, host: &Host, name: &str) -> Result<()> {
     let path = format!("{DATA}/{name}.crt");
-    server.write("/run/old.crt", host.read(&path).with_context(|| format!("{path} is missing"))?)?;
+    let request = host.shell(&format!(
+        "openssl x509 -x509toreq -copy_extensions copy -ext keyUsage,extendedKeyUsage -in {path} -key {DATA}/{name}.key"
+    ))?;
+    server.write("/run/request.pem", request)?;
 
     let signed = server.shell(&format!(
-        "cd {DATA}/server/tls && openssl x509 -in /run/old.crt -CA client-ca.crt -CAkey client-ca.key -days 0 && cat client-ca.crt"
+        "cd {DATA}/server/tls && openssl x509 -req -in /run/request.pem -copy_extensions copy \
+         -CA client-ca.crt -CAkey client-ca.key -days 0 && cat client-ca.crt"
     ))?;
     host.write(&path, signed)
 }
