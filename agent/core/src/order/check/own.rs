@@ -196,7 +196,7 @@ impl Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::tests::settings;
+    use crate::config::testing::settings;
     use crate::founding::testing::certificate;
     use crate::status::testing::cluster;
 
