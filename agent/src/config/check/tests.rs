@@ -63,7 +63,7 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
         ("k3s.server-config = { etcd-s3 = true, etcd-s3-bucket = \"b\" }", None),
     ] {
         assert!(checked(text).is_ok(), "{text}");
-        let found: Vec<String> = remarks::all(&merged(text)).collect();
+        let found: Vec<String> = remarks::all(&merged(text)).map(|remark| remark.text).collect();
         assert_eq!(found.len(), usize::from(suggestion.is_some()), "{found:?}");
         assert!(suggestion.is_none_or(|suggestion| found[0].ends_with(suggestion)), "{found:?}");
     }
