@@ -3,10 +3,14 @@
 //!
 //! Time protects nothing here. The heartbeat always looks old, and no server shows that it votes.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::hash::{Hash, Hasher};
+use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use ahash::{AHashMap, RandomState};
 use muster_core::backup::{Heartbeat, Roster};
 use muster_core::config::{Settings, testing};
 use muster_core::decide::{Observed, decide};
@@ -70,10 +74,44 @@ pub const LOSSES: &[Loss] = &[
 
 type Machines = BTreeSet<usize>;
 
+/// A record that is hashed only once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Ledger {
+    digest: u64,
+    /// The digest of the part that other machines see.
+    published: u64,
+    record: Arc<Record>,
+}
+
+impl Ledger {
+    fn new(record: Record) -> Self {
+        let published = digest((&record.data, &record.recovery, &record.annulment));
+        Self { digest: digest(&record), published, record: Arc::new(record) }
+    }
+}
+
+impl Hash for Ledger {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.digest.hash(hasher);
+    }
+}
+
+impl Deref for Ledger {
+    type Target = Record;
+
+    fn deref(&self) -> &Record {
+        &self.record
+    }
+}
+
+fn digest(value: impl Hash) -> u64 {
+    RandomState::with_seeds(1, 2, 3, 4).hash_one(value)
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
     /// Each machine's ledger; none once it is terminated.
-    ledgers: Vec<Option<Arc<Record>>>,
+    ledgers: Vec<Option<Ledger>>,
     /// The true voters of the first cluster.
     voters: Machines,
     roster: Machines,
@@ -104,9 +142,9 @@ fn newcomer() -> Record {
     Record { certificate: Some(certificate(9)), ..Record::new(&SETTINGS.cluster) }
 }
 
-fn server_among(voters: &Machines) -> Option<Arc<Record>> {
+fn server_among(voters: &Machines) -> Option<Ledger> {
     let remembered = |n: usize| Remembered { name: name(n), address: (address(n), 7846).into(), voter: true };
-    Some(Arc::new(Record {
+    Some(Ledger::new(Record {
         data: Data::member(Role::Server, &certificate(9)),
         served: true,
         voters: voters.iter().map(|n| (name(*n), address(*n))).collect(),
@@ -147,7 +185,7 @@ impl State {
             flaw: None,
         };
         let mut seen = group.seen(n, 0);
-        seen.record = self.ledgers[n].clone()?;
+        seen.record = self.ledgers[n].clone()?.record;
 
         let heal = Arc::make_mut(&mut seen.heal);
         heal.instances.own = Some(instance(n));
@@ -191,15 +229,31 @@ impl Loss {
         Some(seen)
     }
 
+    /// Many states look the same to one machine, so each turn is computed once.
+    fn recall_turn(&self, state: &State, n: usize, view: u8) -> Option<Ledger> {
+        thread_local! {
+            static KNOWN: RefCell<AHashMap<u64, Option<Ledger>>> = RefCell::default();
+        }
+
+        let visible: [Option<u64>; MACHINES] = std::array::from_fn(|other| {
+            let published = state.ledgers[other].as_ref()?.published;
+            Some(if view & (1 << other) != 0 { published } else { 0 })
+        });
+        let key = digest((self.name, n, &state.ledgers[n], &state.roster, visible));
+        KNOWN.with_borrow_mut(|known| {
+            known.entry(key).or_insert_with(|| self.take_turn(state, n, view)).clone()
+        })
+    }
+
     /// The ledger after a tick. The model ends where a machine would join or vote.
-    fn take_turn(&self, state: &State, n: usize, view: u8) -> Option<Arc<Record>> {
+    fn take_turn(&self, state: &State, n: usize, view: u8) -> Option<Ledger> {
         let seen = self.observe(state, n, view)?;
         let mut next = *decide(&seen, &SETTINGS).commit?;
         next.peers.clone_from(&seen.record.peers);
         if self.defect == Some(Defect::SilenceEndsFence) {
             next.given_up = None;
         }
-        (!matches!(next.data, Data::Joining { .. })).then(|| Arc::new(next))
+        (!matches!(next.data, Data::Joining { .. })).then(|| Ledger::new(next))
     }
 }
 
@@ -210,7 +264,7 @@ impl Model for Loss {
     fn init_states(&self) -> Vec<State> {
         let voters: Machines = (0..3).collect();
         let mut ledgers = vec![server_among(&voters); voters.len()];
-        ledgers.resize(MACHINES, Some(Arc::new(newcomer())));
+        ledgers.resize(MACHINES, Some(Ledger::new(newcomer())));
         vec![State { ledgers, roster: voters.clone(), voters, member_changes: 0 }]
     }
 
@@ -226,14 +280,16 @@ impl Model for Loss {
         for (n, ledger) in state.ledgers.iter().enumerate() {
             let Some(record) = ledger else { continue };
             actions.push(Action::Terminate(n));
-            if may_change && **record == newcomer() {
+            if may_change && record.data == Data::None && record.era == 1 && record.recovery.is_none() {
                 actions.push(Action::Join(n));
             }
             if state.has_quorum() && state.voters.contains(&n) && state.is_server(n) {
                 actions.push(Action::SaveVoters(n));
             }
             if record.era == 1 && !is_reset(record) {
-                let views = (0..1_u8 << MACHINES).filter(|view| view & (1 << n) == 0);
+                let unheard = (0..MACHINES).filter(|other| *other == n || state.ledgers[*other].is_none());
+                let unheard: u8 = unheard.map(|other| 1_u8 << other).sum();
+                let views = (0..1_u8 << MACHINES).filter(|view| view & unheard == 0);
                 actions.extend(views.map(|view| Action::Turn(n, view)));
             }
         }
@@ -257,7 +313,7 @@ impl Model for Loss {
             Action::SaveVoters(n) => state.ledgers[n] = server_among(&state.voters),
             Action::WriteRoster => state.roster.clone_from(&last.voters),
             Action::Terminate(n) => state.ledgers[n] = None,
-            Action::Turn(n, view) => state.ledgers[n] = Some(self.take_turn(last, n, view)?),
+            Action::Turn(n, view) => state.ledgers[n] = Some(self.recall_turn(last, n, view)?),
         }
         (state != *last).then_some(state)
     }

@@ -29,9 +29,17 @@ pub fn writes_heartbeat(seen: &Observed) -> bool {
 
 /// Whether it reads the newest backup and the heartbeat from the store: it knows no cluster, or may have lost it.
 pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
+    if seen.record.certificate.is_none() {
+        return true;
+    }
+
     let may_act = settings.backups.restores_automatically() && settings.role != WantedRole::Agent;
-    seen.record.certificate.is_none()
-        || may_act && !seen.k3s.votes() && !seen.live().any(|claim| claim.serves())
+    if !may_act || seen.k3s.votes() || seen.live().any(|claim| claim.serves()) {
+        return false;
+    }
+
+    let is_agent = seen.record.is_member() && seen.record.role() == Some(Role::Agent);
+    !is_agent || super::loss::count_candidates_ahead(seen, settings) < settings.founders
 }
 
 /// Whether it inspects the external database: it is a server, or may become one.

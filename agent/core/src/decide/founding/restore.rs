@@ -8,7 +8,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::recover::ResetSeen;
 use crate::founding::NewestBackup;
-use crate::gossip::{Role, WantedRole};
+use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::types::{Rule, Why};
 
@@ -58,15 +58,10 @@ fn takes_part(seen: &Observed, settings: &Settings) -> bool {
 /// A group that has its size starts no new machine. So as many agents as the vote lacks give up their pods.
 fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
     let has_waited = seen.permission.heartbeat.as_ref().is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
-    let voters = seen.live().filter(|claim| {
-        claim.eligible && claim.wants != WantedRole::Agent && settings.gives_vote(claim.address)
-    });
-    let voters: Vec<_> = voters.collect();
-    let ahead = voters.iter().filter(|claim| claim.role != Role::Agent || claim.owner < seen.node.id).count();
 
     has_waited
-        && voters.len() + 1 >= settings.founders
-        && ahead < settings.founders
+        && loss::list_candidates(seen, settings).count() + 1 >= settings.founders
+        && loss::count_candidates_ahead(seen, settings) < settings.founders
         && settings.gives_vote(seen.node.address)
         && crate::decide::may_vote(seen, settings)
 }

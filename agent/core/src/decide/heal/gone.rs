@@ -14,6 +14,8 @@ use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, span};
 
+const MAX_ASKING_PEERS: usize = 20;
+
 /// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
 pub(in crate::decide) fn record_instance(seen: &Observed) -> Option<Act> {
     let own = seen.heal.instances.own.as_ref()?;
@@ -35,12 +37,13 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(nodes.filter_map(|node| node.instance.clone()));
     }
 
-    if !seen.serves() && !seen.live().any(Claim::serves) {
+    // Hundreds of agents that ask only for their advice would use up the rate limit of the cloud's API.
+    if !seen.serves() && seen.live().count() <= MAX_ASKING_PEERS && !seen.live().any(Claim::serves) {
         let silent = seen.claims().filter(|(claim, live)| !live && claim.role == Role::Server);
         wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
-        wanted.extend(loss::missing_servers(seen).into_keys().cloned());
     }
 
+    wanted.extend(loss::missing_servers(seen).into_keys().cloned());
     if matches!(seen.record.data, Data::Recovering { .. }) {
         wanted
             .extend(seen.record.last_given_up().into_iter().flat_map(|given| given.awaited.keys().cloned()));

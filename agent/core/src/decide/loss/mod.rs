@@ -115,6 +115,21 @@ pub(super) fn is_cluster_lost(seen: &Observed) -> bool {
     account_for_servers(seen).is_ok() && !seen.live().any(may_hold_data)
 }
 
+/// How many machines would take part in a restore before this agent: all new ones, and agents with a lower identity.
+pub(super) fn count_candidates_ahead(seen: &Observed, settings: &Settings) -> usize {
+    list_candidates(seen, settings)
+        .filter(|claim| claim.role != Role::Agent || claim.owner < seen.node.id)
+        .count()
+}
+
+/// The other machines that may vote for a restored cluster.
+pub(super) fn list_candidates<'a>(
+    seen: &'a Observed,
+    settings: &'a Settings,
+) -> impl Iterator<Item = &'a Claim> {
+    seen.live().filter(|claim| claim.eligible && settings.gives_vote(claim.address))
+}
+
 pub(super) fn is_view_stable(seen: &Observed) -> bool {
     seen.age(seen.watch.settled_since) >= STABLE_VIEW_PERIOD
 }
