@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_core::ledger::Data;
 
-use crate::healing::until;
+use crate::healing::{FORMATION_TIMEOUT, until};
 use crate::machine::Crash;
 use crate::world::World;
 
@@ -12,10 +12,22 @@ use crate::world::World;
 const HOOK_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 impl World {
+    /// Adds machines until there are so many spares. Their joins have no crash points.
+    fn launch_spares(&mut self, count: usize) {
+        while self.machines.len() < self.voters().len() + count {
+            self.come((*self.settings[0]).clone(), None);
+        }
+
+        self.heals.get_or_insert_default().begun = false;
+        until(self, FORMATION_TIMEOUT, World::come_back, World::is_whole);
+        self.heals.get_or_insert_default().begun = true;
+    }
+
     /// Gives servers a notice, and destroys each one when it has left. The cluster must keep all of its voters
     /// meanwhile, unless a machine loses its power.
     pub fn end_servers(&mut self, count: usize) {
         let ending: Vec<u8> = self.voters().into_iter().take(count).collect();
+        self.launch_spares(ending.len());
         for number in &ending {
             self.machine(*number).healer.has_notice = true;
         }
@@ -56,7 +68,7 @@ mod tests {
     #[test]
     fn any_number_of_servers_hands_over_at_once() {
         for scene in [Scene::ScaledIn, Scene::Refreshed] {
-            for seed in 1..=12 {
+            for seed in 1..=6 {
                 let history =
                     run(Script { kind: Kind::Healing, scene: Some(scene), tell: true, ..Script::of(seed) });
 

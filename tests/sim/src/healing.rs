@@ -31,7 +31,6 @@ pub fn run(script: Script) -> History {
     let spares = [0, 1, 1, 2][dice.below(4) as usize];
     let silent = script.control == Control::FreesSilent;
     let spares = if script.scene.is_some() || learner || silent { 2 } else { spares };
-    let spares = if script.scene == Some(Scene::Refreshed) { founders } else { spares };
     let machines = founders + spares;
     let group: Vec<Settings> = (0..machines).map(|at| one(at, founders, script, &mut dice)).collect();
     let mut world = World::new(script.seed, group, script.control, script.tell);
