@@ -84,11 +84,17 @@ pub fn command() -> clap::Command {
     command.mut_subcommands(|inner| with_settings(remote::add_flag(inner), &settings))
 }
 
-/// Every command takes the settings, and only muster up shows them: the help of the others would be three
+/// Every command takes the settings, and only muster up shows all: the help of the others would be three
 /// times as long.
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
     let shown = command.get_name() == "up";
-    let command = command.args(settings.iter().map(|arg| arg.clone().hide(!shown)));
+    let needed: &[&str] = match command.get_name() {
+        "user-data" => &["token-file", "servers", "founders", "machines", "founding"],
+        "kubeconfig" => &["token-file"],
+        _ => &[],
+    };
+    let is_shown = |arg: &clap::Arg| shown || arg.get_long().is_some_and(|name| needed.contains(&name));
+    let command = command.args(settings.iter().map(|arg| arg.clone().hide(!is_shown(arg))));
     if shown || command.has_subcommands() || command.get_after_long_help().is_some() {
         return command;
     }

@@ -64,7 +64,6 @@ pub(super) fn build_settings(
 
     if args.worker {
         settings = keep_for_workers(settings);
-        settings.retain(|setting| setting.key != "previous-token-file");
     }
     let mut files = vec![render_config(&settings)?];
     files.extend(read_named_files(args, &settings)?);
@@ -123,7 +122,7 @@ fn check_fit(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result<()> {
 }
 
 fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
-    let mut document = json!({});
+    let mut document = json!({ "token-file": TOKEN_FILE });
     for setting in settings {
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
     }
@@ -177,5 +176,11 @@ fn write_beneath(root: &Path, path: &Path, content: &str) -> anyhow::Result<()> 
 /// Replaces the paths in the temporary root by what the user has typed.
 fn name_sources(args: &UserDataArgs, errors: &str) -> anyhow::Error {
     let users_file = args.settings.as_deref().unwrap_or(Path::new(CONFIG_FILE));
-    anyhow!(errors.replace(CONFIG_FILE, &users_file.to_string_lossy()).replace(OPTIONS_FILE, "the options"))
+    let errors = errors.replace(CONFIG_FILE, &users_file.to_string_lossy());
+
+    // A line number in that file means nothing to the user.
+    let options_place = format!("{OPTIONS_FILE}:");
+    let parts =
+        errors.split(&options_place).map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));
+    anyhow!(parts.collect::<Vec<_>>().join("command line"))
 }

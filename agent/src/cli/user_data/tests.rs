@@ -125,6 +125,7 @@ fn a_mistake_is_named_and_leaves_no_token() {
         ("", "--servers 2", "odd"),
         ("", "--servers 1", "--founders"),
         ("", "--node-name a", "one machine"),
+        ("", "--floating-address 127.0.0.1", "(command line)"),
         ("", "--worker", "only join"),
         ("", "--from ./muster", "needs a URL"),
         ("", "--from s3://bucket/muster", "--cloud aws"),
