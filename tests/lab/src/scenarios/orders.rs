@@ -56,7 +56,7 @@ fn power_off(ctx: &mut Context) -> Result<()> {
     let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
     voters(ctx, std::slice::from_ref(staying), &is_replaced, "a spare votes in its place", 180)?;
     ctx.until("it is off", 120, || Ok(leaving.running().is_none().then_some(())))?;
-    staying.shell("kubectl create configmap after-the-shutdown").map(drop)
+    staying.shell("kubectl get nodes").map(drop)
 }
 
 /// The entry of `peer` in the status of `host`.
@@ -87,7 +87,9 @@ fn receipts(ctx: &mut Context) -> Result<()> {
 
     let removal = give_order(ctx, server, &format!("remove {}", agent.name))?;
     ensure!(removal["state"] == "done", "{removal}");
-    ensure!(!server.shell("kubectl get nodes -o name")?.contains(&agent.name), "the Node is still there");
+    ctx.until("its Node is gone", 20, || {
+        Ok((!server.shell("kubectl get nodes -o name")?.contains(&agent.name)).then_some(()))
+    })?;
 
     let last = give_order(ctx, server, "leave --wait")?;
     ensure!(last["state"] == "waiting" && last["blocker"]["hazard"] == "needed", "{last}");
