@@ -64,9 +64,10 @@ impl Sensor for SpaceSensor {
             return USUAL_INTERVAL;
         }
 
+        let is_urgent = reading.usage.is_none() || !reading.alarms.is_empty();
         self.quota_due = Duration::ZERO;
         output.publish(reading);
-        URGENT_INTERVAL
+        if is_urgent { URGENT_INTERVAL } else { USUAL_INTERVAL }
     }
 }
 
@@ -105,6 +106,9 @@ impl EtcdSpace {
         let Reading { usage, alarms } = self.probe.get(now);
         if usage.is_some_and(|usage| !usage.has_much_data()) {
             self.largest.clear();
+        }
+        if alarms.is_empty() && usage.is_some_and(|usage| !usage.is_nearly_full()) {
+            self.failure = None;
         }
         self.seen.record_reading(usage, alarms);
         self.seen.clone()

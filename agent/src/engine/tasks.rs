@@ -7,7 +7,7 @@
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
-//! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s near the quota | |
+//! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |

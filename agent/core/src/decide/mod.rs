@@ -119,7 +119,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
     let backup = backups::next_step(seen, settings, &plan);
     plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
-    if plan.commit.is_none() {
+    if plan.commit.as_deref().is_none_or(Record::is_member_server) {
         plan.acts.splice(0..0, change::etcd_space::next_step(seen).map(|step| Act::FreeSpace { step }));
     }
     plan

@@ -8,6 +8,7 @@ use super::heal::{add, role};
 use super::upgrade::{put_relabelled, sources};
 use crate::conf::K3S_SOURCE;
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::setup::layer::k3s_names;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -30,6 +31,14 @@ fn put_release(host: &Host) -> Result<&'static str> {
     Ok(release)
 }
 
+/// A second machine for a cluster of one, powered off. With the first one's file it would create its own cluster.
+pub(super) fn add_agent(ctx: &mut Context, lab: &mut Lab) -> Result<Host> {
+    let settings = format!("role = \"agent\"\nseeds = [\"{}\"]\n", lab.hosts[0].address());
+    let agent = add(ctx, lab, 2)?;
+    agent.write("/etc/muster/conf.d/60-agent.toml", settings)?;
+    Ok(agent)
+}
+
 fn old_image(ctx: &mut Context) -> Result<()> {
     const START: &str = "systemctl enable --now muster";
     let (drop_in, sources) = sources(ctx);
@@ -50,7 +59,7 @@ fn old_image(ctx: &mut Context) -> Result<()> {
     )?;
     ctx.until("the server has the new Muster", 240, || has_new_muster(&server))?;
 
-    let newcomer = add(ctx, &mut lab, 2)?;
+    let newcomer = add_agent(ctx, &mut lab)?;
     newcomer.write(drop_in, &sources)?;
     let record =
         format!("grep -sh images {IMAGES}/*; tail -qc 6 /usr/local/bin/muster /usr/local/bin/.muster-next");

@@ -83,8 +83,9 @@ fn burst(ctx: &mut Context, servers: u8) -> Result<()> {
     for round in ["first", "second"] {
         fill_until_alarm(&lab, "one")?;
         let began = Instant::now();
-        wait_for_writes(ctx, &lab)?;
+        ctx.until("etcd takes a write", 90, || Ok(write_objects(&lab.hosts[0], "one", 1).ok()))?;
         ctx.fact_seconds(&format!("{round}_burst_seconds"), began);
+        wait_for_writes(ctx, &lab)?;
     }
     Ok(())
 }

@@ -5,8 +5,9 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
+use super::ageing::add_agent;
 use super::context::Context;
-use super::heal::{add, role};
+use super::heal::role;
 use super::health_k3s::{gone, told};
 use crate::host::Host;
 
@@ -83,7 +84,7 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
     ))?;
     gone(ctx, &server, "ca-ends", 30)?;
 
-    let newcomer = add(ctx, &mut lab, 2)?;
+    let newcomer = add_agent(ctx, &mut lab)?;
     newcomer.start()?;
     newcomer.booted(ctx.limit(30))?;
     newcomer.shell("systemctl enable --now muster")?;

@@ -5,9 +5,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::due::{Due, Patience, outside_its_slot};
-use crate::decide::admission::Operation;
+use crate::decide::admission::{Operation, waits};
 use crate::decide::observed::Observed;
-use crate::decide::pause;
 use crate::decide::plan::{Act, Plan, WAITING_TICK, acts};
 use crate::gossip::{Claim, Role};
 use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase, Rule, Why};
@@ -67,7 +66,9 @@ pub(in crate::decide) fn fetches_muster(seen: &Observed, role: Role, plan: &mut 
 /// years older, and not know the cluster's settings. A failure ends the attempt, unless it `must_upgrade`.
 pub(in crate::decide) fn upgrade_newcomer(seen: &Observed, must_upgrade: bool) -> Option<Plan> {
     let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
-    if pause::holds(seen).is_some() || waits_for_others(seen, Role::Agent, release).is_some() {
+    if waits(seen, Operation::UpgradeMuster).is_some()
+        || waits_for_others(seen, Role::Agent, release).is_some()
+    {
         return None;
     }
 
