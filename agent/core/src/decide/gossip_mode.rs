@@ -31,6 +31,11 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if seen.record.role() != Some(Role::Agent) && !undecided {
         return true;
     }
+    // A restore needs this machine's vote, even with `founding = "never"`.
+    let restores = seen.record.certificate.is_none() && seen.record.restores.is_some();
+    if restores && settings.role != WantedRole::Agent && settings.gives_vote(seen.node.address) {
+        return true;
+    }
     let live = || seen.live();
     // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
     let waits = undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);

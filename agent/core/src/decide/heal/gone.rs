@@ -133,6 +133,7 @@ mod tests {
         let since = seen.now - Duration::from_secs(seconds);
 
         let heal = heal_of(&mut seen);
+        heal.instances.own = Some(Instance::new("aws", "i-1"));
         heal.instances.fates.insert(instance, fate);
         heal.since.freed.insert(node.uid.clone(), since);
         heal.since.abandoned.insert(node.uid.clone(), since);

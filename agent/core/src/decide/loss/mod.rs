@@ -22,7 +22,8 @@ use crate::types::{Datastore, Fate, Instance};
 
 /// Servers write a heartbeat every minute, so a server that the roster lacks would have replaced it by then.
 const HEARTBEAT_SILENCE: Duration = Duration::from_secs(90);
-/// AWS lists a terminated instance for about an hour. An empty answer soon after a heartbeat is no proof.
+/// AWS lists a terminated instance for about an hour. A group may return from zero much later, so after this
+/// silence an empty answer is enough for a restore. It is never enough for a recovery.
 const UNLISTED_SILENCE: Duration = Duration::from_secs(15 * 60);
 /// How long the same machines must have answered. The first claim of a machine may not show its data.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
@@ -84,18 +85,22 @@ fn heartbeat_age(seen: &Observed) -> Duration {
 pub(super) fn account_for_servers(seen: &Observed) -> Result<BTreeSet<String>, Doubt> {
     let roster = stored_roster(seen).ok_or(Doubt::NoRoster)?;
     let silence = heartbeat_age(seen);
+    let accepts_unlisted = silence >= UNLISTED_SILENCE && !seen.record.is_member_server();
 
     let mut terminated = BTreeSet::new();
     for (instance, name) in missing_servers(seen) {
-        let has_ended = match seen.heal.instances.fates.get(instance) {
+        let fate = seen.heal.instances.fates.get(instance);
+        let has_ended = match fate {
             Some(Fate::Terminated) => true,
-            Some(Fate::Unlisted) => silence >= UNLISTED_SILENCE || !roster.servers.contains_key(instance),
+            Some(Fate::Unlisted) => accepts_unlisted || !roster.servers.contains_key(instance),
             Some(Fate::Exists) | None => false,
         };
         if !has_ended {
             return Err(Doubt::MayExist(name.to_owned()));
         }
-        terminated.insert(name.to_owned());
+        if fate == Some(&Fate::Terminated) {
+            terminated.insert(name.to_owned());
+        }
     }
 
     if silence < HEARTBEAT_SILENCE {

@@ -4,7 +4,7 @@ use crate::config::testing::restoring_store;
 use crate::decide::tests::{
     address, alone, claim, etcd_voter, heal_of, hears, record, rule, server, settings, view,
 };
-use crate::decide::{UnitSeen, decide};
+use crate::decide::{UnitSeen, decide, should_gossip};
 use crate::founding::NewestBackup;
 use crate::founding::testing::{certificate, id};
 use crate::ledger::Data;
@@ -89,11 +89,30 @@ fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
 }
 
 #[test]
+fn a_machine_that_never_founds_gossips_for_a_restore() {
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 90);
+    view(&mut seen).asks = true;
+    assert!(!should_gossip(&seen, &restoring()));
+
+    seen.record = decide(&seen, &restoring()).commit.unwrap().into();
+    assert!(should_gossip(&seen, &restoring()));
+}
+
+#[test]
 fn a_survivor_recovers_by_itself_unless_it_is_paused() {
     let mut seen = survivor();
     assert_eq!(rule(&decide(&seen, &restoring())), "recovering");
 
     heal_of(&mut seen).pause = crate::decide::tests::pause();
+    assert_eq!(rule(&decide(&seen, &restoring())), "quorum-lost");
+}
+
+#[test]
+fn an_empty_answer_of_the_cloud_recovers_no_quorum() {
+    let mut seen = survivor();
+    seen.permission.heartbeat.as_mut().unwrap().age = Duration::from_secs(86_400);
+    heal_of(&mut seen).instances.fates.insert(instance(3), Fate::Unlisted);
+
     assert_eq!(rule(&decide(&seen, &restoring())), "quorum-lost");
 }
 
