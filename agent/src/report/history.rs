@@ -124,6 +124,8 @@ pub struct History {
     revision: Option<Option<StatusRevision>>,
     /// The number of the last recovery. `None` until this machine is a member.
     recoveries: Option<u64>,
+    /// The machine that has begun to restore a lost cluster.
+    restorer: Option<String>,
     lacks_quorum: bool,
     debt_ends: Duration,
 }
@@ -210,8 +212,19 @@ impl History {
                 describe_revision(revision),
             );
         }
+        let own = status.own();
+        if let Some(restorer) =
+            status.peers.iter().chain([&own]).find(|one| one.live && one.why == Rule::RestoringBackup)
+            && self.restorer.replace(restorer.name.clone()).as_ref() != Some(&restorer.name)
+        {
+            note(
+                "cluster",
+                "recovered",
+                format!("{} began to restore the lost cluster from a backup", restorer.name),
+            );
+        }
         // A machine that joins later learns of an old recovery.
-        let recoveries = status.own().runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
+        let recoveries = own.runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
         if let Some(recovery) = &status.recovery
             && self.recoveries.is_some_and(|known| known < recovery.number)
         {
@@ -369,7 +382,10 @@ mod tests {
             watcher.after(|status| status.peers[0].phase = Phase::Serving),
             ["node2 rejoined as a server"]
         );
-        Watcher::of(watcher.1);
+
+        let from_store =
+            Watcher::of(watcher.1).after(|status| status.peers[1].why = Rule::RestoringBackup.to_string());
+        assert_eq!(from_store, ["node3 began to restore the lost cluster from a backup"]);
     }
 
     #[test]

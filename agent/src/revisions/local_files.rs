@@ -37,7 +37,7 @@ fn find_files(place: &Path, levels: usize) -> Vec<PathBuf> {
         Some(about) if about.is_file() => vec![place.to_owned()],
         Some(_) if levels > 0 => {
             let names = fs::known_names(place).assume_absent("it only gives a warning").unwrap_or_default();
-            let visible = names.iter().filter(|name| !name.starts_with('.'));
+            let visible = names.iter().filter(|name| !name.starts_with('.') && !name.starts_with("muster"));
             visible.flat_map(|name| find_files(&place.join(name), levels - 1)).collect()
         }
         _ => Vec::new(),

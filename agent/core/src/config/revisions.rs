@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn the_ways_back_are_limited_in_number_and_size() {
         let many = (2..40).fold(set_servers(None, 1), |last, servers| set_servers(Some(&last), servers));
-        assert_eq!(undo_all(&many), Vec::from_iter((28..39).rev().map(Some)));
+        assert_eq!(undo_all(&many), Vec::from_iter((29..39).rev().map(Some)));
 
         let large = Revision { files: [("a".into(), "x".repeat(2 << 20))].into(), ..Revision::default() };
         assert_eq!(keep_newest(&[&large, &large]).len(), 1);

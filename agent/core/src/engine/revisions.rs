@@ -14,10 +14,13 @@ use crate::decide::change::revision::rollout::{self, Rollout};
 use crate::decide::change::revision::{self, RevisionSeen, RevisionTrial};
 use crate::ledger::Data;
 use crate::status::StatusRevision;
+use crate::types::Why;
 use crate::types::receipt::Blocker;
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Seven servers and their agents restart within this time.
+const STALLED_AFTER: Duration = Duration::from_secs(1_800);
 
 /// This machine's part in the last change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -59,6 +62,8 @@ pub struct RevisionKeeper {
     pub runs_failed: bool,
     /// The last request of a command, if this server has refused it.
     pub refused: Option<RefusedChange>,
+    /// Since when this machine has waited for a newer copy, or for the end of a change.
+    unsettled_since: Option<Duration>,
     rollout: Rollout,
     cure: Cure,
     stored: Option<Revisions>,
@@ -92,6 +97,13 @@ impl RevisionKeeper {
 
     pub fn stored(&self) -> Option<&Revisions> {
         self.stored.as_ref()
+    }
+
+    /// What the status says about the cluster's settings.
+    pub fn find_warning(&self, seen: &Observed) -> Option<Why> {
+        let warning = revision::warning(seen)?;
+        let is_stalled = self.unsettled_since.is_some_and(|since| seen.now >= since + STALLED_AFTER);
+        Some(if is_stalled { revision::describe_stall(&warning) } else { warning })
     }
 
     pub fn last_change(&self) -> Option<StatusRevision> {
@@ -184,6 +196,7 @@ impl RevisionKeeper {
             store.save(None)?;
             self.hold(None);
         }
+        self.unsettled_since = revision::is_unsettled(seen).then(|| self.unsettled_since.unwrap_or(seen.now));
         let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
         if since != self.applied.since {
             let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);

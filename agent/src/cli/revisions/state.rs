@@ -28,7 +28,9 @@ pub(super) fn find_highest_number(known: Option<&Revisions>, overview: &Overview
     let mut highest = 0;
     for machine in &overview.machines {
         let Some(stamp) = machine.revision.as_ref().and_then(|claim| claim.stamp.as_ref()) else { continue };
-        if machine.role == Role::Server && Some(stamp) > known.map(|known| &known.stamp) {
+        // The success of a change that this server has alters no setting.
+        let begun = if stamp.stage == Stage::Done { &stamp.at(Stage::Rolling) } else { stamp };
+        if machine.role == Role::Server && Some(begun) > known.map(|known| &known.stamp) {
             bail!("{} has newer settings than this server. Run the command there", machine.name);
         }
         if stamp.stage != Stage::Proposed {

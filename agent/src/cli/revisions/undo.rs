@@ -11,7 +11,7 @@ use crate::cli::status::current;
 use crate::cli::terminal::screen;
 use crate::cli::{FAILED, Invocation};
 use crate::config::Env;
-use crate::config::revisions::{Revision, Revisions};
+use crate::config::revisions::{Revision, Revisions, Stage};
 use crate::edge::clock;
 use crate::revisions::check::Checker;
 use crate::revisions::preview::{Effects, describe_differences};
@@ -33,6 +33,9 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
 
     let lines = describe_differences(known.in_force(), previous, None);
     let copy = known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
+    if known.stamp.stage == Stage::Undone {
+        println!("Revision {} was taken back already.", known.stamp.number);
+    }
     if known.is_on_trial() {
         println!("Revision {} is being rolled out. This takes it back:", known.stamp.number);
     } else {
@@ -40,7 +43,12 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     }
     lines.iter().for_each(|line| println!("  {line}"));
 
-    match find_effects(ctx, &known, previous).ok().zip(status.as_ref()) {
+    let paths = ctx.local_k3s().0;
+    let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
+    if let Err(cause) = checker.check_proposal(previous, &ctx.record()?) {
+        paragraph!("Warning: {cause:#}.");
+    }
+    match find_effects(&checker, &known, previous).ok().zip(status.as_ref()) {
         Some((effects, status)) => print_effects(&effects, status),
         None => println!("k3s restarts where its settings change."),
     }
@@ -62,8 +70,11 @@ pub(super) fn describe_target(number: u64) -> String {
     }
 }
 
-fn find_effects(ctx: &Invocation, known: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
-    let paths = ctx.local_k3s().0;
-    let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
-    Effects::of(&paths, &known.ca, &checker.load_with(known.in_force())?, &checker.load_with(previous)?)
+fn find_effects(checker: &Checker<'_>, known: &Revisions, previous: &Revision) -> anyhow::Result<Effects> {
+    Effects::of(
+        checker.paths,
+        &known.ca,
+        &checker.load_with(known.in_force())?,
+        &checker.load_with(previous)?,
+    )
 }

@@ -118,7 +118,7 @@ impl ClusterSettings {
     }
 
     pub(crate) fn why(&self, seen: &Observed) -> Option<Why> {
-        let warning = self.fault.as_ref().map(Fault::why).or_else(|| revision::warning(seen));
+        let warning = self.fault.as_ref().map(Fault::why).or_else(|| self.keeper.find_warning(seen));
         warning.or_else(|| Some(self.missing_file.as_ref()?.why())).or_else(|| self.report_lacking(seen))
     }
 
@@ -132,7 +132,13 @@ impl ClusterSettings {
     }
 
     fn list_lacking(&self, other: &Claim) -> Vec<String> {
-        let theirs = other.restart.revision.as_ref().and_then(|its| its.files.as_ref());
+        // Another copy may carry other files.
+        let theirs = other
+            .restart
+            .revision
+            .as_ref()
+            .filter(|its| its.stamp == self.keeper.claim.stamp)
+            .and_then(|its| its.files.as_ref());
         let may_be_server = other.eligible || other.role == Role::Server;
         theirs
             .map(|theirs| local_files::list_lacking(&self.local_files, theirs, may_be_server))
@@ -250,7 +256,10 @@ impl Real {
             own.job.begin(&self.wake, async move { exchange.fetch(&http, from).await });
         }
         own.keeper.advance(seen, disk)?;
-        if own.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
+
+        let read_for = own.loaded.as_ref().map(|loaded| loaded.revision.number);
+        let has_changed = own.keeper.stored().is_some_and(|copy| Some(copy.in_force().number) != read_for);
+        if has_changed || own.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
             own.read_files(&self.k3s.paths);
             own.compared_at = Some(seen.now);
         }

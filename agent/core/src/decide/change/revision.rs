@@ -155,6 +155,18 @@ pub fn differences(seen: &Observed, claim: &Claim) -> Vec<String> {
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
+/// Whether a change should be making progress.
+pub fn is_unsettled(seen: &Observed) -> bool {
+    let Some(own) = own(seen).filter(|own| own.refuses <= own.stamp) else { return false };
+    let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
+    is_rolling && !seen.is_paused() || lacks(seen).is_some()
+}
+
+pub fn describe_stall(warning: &Why) -> Why {
+    let next = "on a server, muster config diff names the machines that are behind. Run muster why there";
+    Why::new(Rule::SettingsStalled, format!("{}, and that has taken over 30 minutes", warning.detail), next)
+}
+
 /// What the status says about the cluster's settings.
 pub fn warning(seen: &Observed) -> Option<Why> {
     let stamp = own(seen)?.stamp.as_ref();

@@ -194,6 +194,10 @@ rules! {
             "a change of the cluster's settings is on its way"
             | "applies it one machine at a time, and takes it back if one is not well"
             | "nothing. To see how far it is: `muster config diff`";
+        SettingsStalled "settings-stalled" Person:
+            "a change of the cluster's settings has not ended after 30 minutes"
+            | "keeps waiting"
+            | "`muster config diff` names the machines that are behind. They need TCP to the servers' gossip port. To give up: `muster config undo`";
         SettingsRefused "settings-refused" Person:
             "this machine cannot use the cluster's settings"
             | "keeps the ones that it has, and checks again. A new machine does not join"

@@ -7,6 +7,7 @@ use crate::decide::pause::PauseSeen;
 use crate::decide::tests::{heal_of, hears, server, settings, view};
 use crate::engine::{Applied, RevisionKeeper, RevisionStore};
 use crate::gossip::Unwell;
+use crate::status::findings::{FixedBy, findings};
 use crate::types::{Known, Pause};
 
 fn rolling() -> Stamp {
@@ -258,4 +259,21 @@ fn a_former_worker_fetches_the_whole_copy_and_a_lost_file_is_written_again() {
     seen.now += Duration::from_secs(30);
     keeper.advance(&seen, &mut disk).unwrap();
     assert!(disk == Some(whole));
+}
+
+#[test]
+fn a_rollout_calls_for_a_person_only_when_it_stalls() {
+    let mut seen = member([at(Progress::Applied), at(Progress::Waiting)]);
+    let mut disk = Some(checked_by(&[]));
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+
+    let fixed_by = [0, 1_799, 1].map(|seconds| {
+        seen.now += Duration::from_secs(seconds);
+        keeper.advance(&seen, &mut disk).unwrap();
+
+        let mut status = crate::status::stuck("lab", "node1", Vec::new(), 0);
+        status.notes.extend(keeper.find_warning(&seen));
+        findings(&status, &Default::default())[0].fixed_by
+    });
+    assert_eq!(fixed_by, [FixedBy::Muster, FixedBy::Muster, FixedBy::You]);
 }
