@@ -11,14 +11,30 @@ use super::revisions::{MANIFEST, config, invite_host, wait_for};
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("config-undo", "undo works on parked machines, and a second one without the API; a worker's failure takes a change back", undo_late_failures).long(),
-    Scenario::new("config-harmful", "each key gets a harmful value: it is refused, taken back, or undone by one command", set_harmful_values).long(),
+    Scenario::new(
+        "config-worker",
+        "a worker's objection and a pause refuse a change, and a worker's failure takes one back",
+        await_worker,
+    )
+    .long(),
+    Scenario::new(
+        "config-undo",
+        "undo works on parked machines, and a second one without the API",
+        undo_late_failures,
+    )
+    .long(),
+    Scenario::new(
+        "config-harmful",
+        "each key gets a harmful value: it is refused, taken back, or undone by one command",
+        set_harmful_values,
+    )
+    .long(),
 ];
 
 const HARMFUL: &str = include_str!("../../../../agent/testdata/harmful-values.txt");
 const CAN_WRITE: &str = "kubectl label namespace default --overwrite lab/written=$(date +%s)";
 
-fn undo_late_failures(ctx: &mut Context) -> Result<()> {
+fn await_worker(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().default_waits().up()?;
     let server = lab.hosts[0].clone();
     let worker = invite_host(ctx, &mut lab, "--worker")?;
@@ -27,7 +43,13 @@ fn undo_late_failures(ctx: &mut Context) -> Result<()> {
     let said =
         config(ctx, &server, "worker_seconds", "set k3s.agent-config.kubelet-arg+ no-such-flag=1", false)?;
     ensure!(said.contains("was taken back. node2"), "{said}");
-    wait_for(ctx, &worker, "muster health --ready", 60)?;
+    wait_for(ctx, &worker, "muster health --ready", 60)
+}
+
+fn undo_late_failures(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().default_waits().up()?;
+    let server = lab.hosts[0].clone();
+    let agent = invite_host(ctx, &mut lab, "")?;
 
     config(ctx, &server, "flag_seconds", "set k3s.server-config.etcd-snapshot-name late-mistake", true)?;
     change_without_a_person(ctx, &server)?;
@@ -43,7 +65,7 @@ fn undo_late_failures(ctx: &mut Context) -> Result<()> {
     }
 
     config(ctx, &server, "parked_seconds", "undo --no-wait", true)?;
-    wait_for(ctx, &worker, "muster config get healing.mode | grep -x auto", 60)?;
+    wait_for(ctx, &agent, "muster config get healing.mode | grep -x auto", 60)?;
     ensure!(server.shell(CAN_WRITE).is_err(), "the API is up, so the second undo proves nothing");
     config(ctx, &server, "without_api_seconds", "undo", true)?;
     server.shell(CAN_WRITE)?;
@@ -85,7 +107,7 @@ fn change_without_a_person(ctx: &Context, server: &Host) -> Result<()> {
             .cloned())
     })?;
     ensure!(finding["fixed_by"] == "muster", "{finding}");
-    wait_for(ctx, server, "! grep settings-changing /run/muster/status.json", 150)
+    wait_for(ctx, server, r#"grep '"number":2,"stage":"done"' /var/lib/muster/revisions.json"#, 150)
 }
 
 fn set_harmful_values(ctx: &mut Context) -> Result<()> {

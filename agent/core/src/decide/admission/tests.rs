@@ -135,7 +135,10 @@ fn a_watched_machine_refuses_the_requests_that_would_stall() {
     assert_eq!(refused(&seen), [""; 0]);
     let claim = AdoptionClaim { order: 1, watched: true, switching: false, obstacle: None, failed: false };
     claim_of(&mut seen, 4).adoption = Some(Box::new(claim));
-    assert_eq!(refused(&seen), ["Recover", "RotateKey", "RotateToken", "UpgradeK3s", "UpgradeMuster"]);
+    assert_eq!(
+        refused(&seen),
+        ["ChangeSettings", "Recover", "RotateKey", "RotateToken", "UpgradeK3s", "UpgradeMuster"]
+    );
     claim_of(&mut seen, 4).role = Role::Agent;
     assert_eq!(refused(&seen), ["RotateToken"]);
     claim_of(&mut seen, 4).token.worker = true;
