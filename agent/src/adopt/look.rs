@@ -101,3 +101,26 @@ async fn etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool
         beside_sqlite,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expired_certificate_is_named_with_its_own_cure() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let tls = paths.data_dir.join("server/tls");
+        fs::create_directory(&tls, 0o700).unwrap();
+        assert!(explain_silent_api(&paths).starts_with("k3s must run"));
+
+        let mut expired = rcgen::CertificateParams::default();
+        expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        let pem = expired.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        for (file, cure) in [("client-admin.crt", "restart k3s"), ("client-ca.crt", "Replace it")] {
+            fs::write_volatile(&tls.join(file), pem.as_bytes(), 0o600).unwrap();
+            let said = explain_silent_api(&paths);
+            assert!(said.contains(file) && said.contains(cure), "{said}");
+        }
+    }
+}

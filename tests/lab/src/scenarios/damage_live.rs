@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::pod_test::NEEDS_PODS;
 use super::{Context, Scenario};
-use crate::conf::K3S_SOURCE;
+use crate::add_ons::WITH_IMAGES;
+use crate::conf::{Conf, K3S_SOURCE};
 use crate::damage::{self, Harm, KINDS, REMADE, REPAIRS};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -23,6 +24,8 @@ Scenario::new("damage-live", "files are damaged under a running PostgreSQL, and 
 
 const CONTAINERD_DATABASE: &str =
     "/var/lib/rancher/k3s/agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
+
+const HELPER_FAILS: &str = "/etc/systemd/system/muster-end-pods.service.d/fails.conf";
 
 /// Starts a script as user 999, in the cgroup that a kubelet would give a container.
 fn start_orphan(host: &Host, name: &str, pod_uid: &str, on_term: &str) -> Result<()> {
@@ -66,12 +69,20 @@ fn ends_pods(ctx: &mut Context) -> Result<()> {
     // The stand-in has no containerd that would fail.
     let fails = format!("[Service]\nExecStartPre=/bin/sh -c '! grep -qsx damaged {CONTAINERD_DATABASE}'\n");
     host.write("/etc/systemd/system/k3s.service.d/containerd.conf", fails)?;
+    host.write(HELPER_FAILS, "[Service]\nExecStartPre=/bin/false\n")?;
     host.write(CONTAINERD_DATABASE, "damaged")?;
     host.shell("systemctl daemon-reload && systemctl kill --kill-whom=main --signal=KILL k3s")?;
 
-    ctx.until("containerd's database has moved", 60, || {
-        Ok((host.read(CONTAINERD_DATABASE).as_deref() != Some(b"damaged")).then_some(()))
+    let is_in_place = || host.read(CONTAINERD_DATABASE).as_deref() == Some(b"damaged");
+    ctx.until("Muster names a process that it could not end", 60, || {
+        ensure!(is_in_place(), "containerd's files moved while containers ran");
+        Ok(host.status_text().filter(|status| status.contains("of a pod has not ended")))
     })?;
+    host.unlink(HELPER_FAILS);
+    host.shell("systemctl daemon-reload")?;
+    host.unlink(REPAIRS);
+
+    ctx.until("containerd's database has moved", 60, || Ok((!is_in_place()).then_some(())))?;
     let left = host.shell("grep -ls '^Uid:.999' /proc/[0-9]*/status; true")?;
     ensure!(left.is_empty(), "containerd's files moved while containers ran: {left}");
     ensure!(host.path("/tmp/stopped-in-order").exists(), "a container did not get its grace period");
@@ -80,7 +91,12 @@ fn ends_pods(ctx: &mut Context) -> Result<()> {
 }
 
 fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().with_add_ons().with_workloads().up()?;
+    let only_service_lb = |conf: &mut Conf| {
+        conf.disable.retain(|add_on| !WITH_IMAGES.contains(&add_on.as_str()));
+        conf.disable.extend(WITH_IMAGES.map(str::to_owned));
+    };
+    let plan = ctx.cluster().with_add_ons().with_workloads().configure(only_service_lb);
+    let lab = plan.losing_unsynced_data().up()?;
     let host = &lab.hosts[0];
     ctx.verify_workloads(host, &lab.hosts)?;
     Workloads::add_webhook(host)?;
@@ -106,6 +122,7 @@ fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
     }
 
     host.power_cut()?;
+    host.unlink(REPAIRS);
     damage::apply(host, REMADE, Harm::CutShort)?;
     host.start()?;
     await_repair(ctx, &lab, "boot")?;
