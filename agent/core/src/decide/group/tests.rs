@@ -1,5 +1,7 @@
 use super::*;
+use crate::decide::hand_over::DepartureTimer;
 use crate::decide::heal::LeaveRequest;
+use crate::decide::pod_test::PodResult;
 use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings, view};
 use crate::decide::{Act, Binary, Obstacle, UnitSeen, decide};
 use crate::founding::testing::id;
@@ -109,4 +111,34 @@ fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
     assert_eq!(phase_after(certified(&ours).0, Duration::ZERO), Phase::Preparing);
     assert_eq!(phase_after(certified(&ours).0, METADATA_TIMEOUT), Phase::Joining);
     assert_eq!(phase_after(serving_agent(&ours), Duration::ZERO), Phase::Serving);
+}
+
+#[test]
+fn a_ready_machine_has_not_arrived_before_it_has_run_a_pod() {
+    let ours = settings(&[]);
+    let mut seen = serving_agent(&ours);
+    heal_of(&mut seen).restart.wellness.pods.result = PodResult::Pending;
+
+    assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
+}
+
+#[test]
+fn a_hook_lifts_the_deadline_of_a_notice_but_not_of_a_shutdown() {
+    let mut seen = serving_agent(&settings(&[]));
+    let mut timer = DepartureTimer::default();
+    let mut read_time_left = |seen: &Observed| {
+        timer.update(seen, &seen.heal.requests);
+        timer.deadline.map(|at| (at - seen.now).as_secs())
+    };
+
+    heal_of(&mut seen).requests.notice = Some("it ends".to_owned());
+    seen.discovery.group.notice_period = Some(Duration::from_secs(120));
+    assert_eq!(read_time_left(&seen), Some(110));
+
+    seen.discovery.group.hook_holds = true;
+    assert_eq!(read_time_left(&seen), None);
+
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::unattended("powered off"));
+    seen.discovery.group.shutdown_period = Some(Duration::from_secs(90));
+    assert_eq!(read_time_left(&seen), Some(90));
 }
