@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use muster::types::lock;
+use rand::Rng;
 
 use self::fleet::{Fleet, Launch};
-use self::schedule::{Kind, Step};
+use self::schedule::{Hooks, Kind, Step};
 use super::EndOfLife;
 use super::client::{self, Client};
 use super::schedule::SERVERS;
@@ -22,14 +23,25 @@ use super::watch::{self, Shared};
 use crate::host::Host;
 use crate::scenarios::{Context, Scenario};
 
-pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "group-refresh",
-    "a group with hooks launches three machines, then ends all three servers: three vote at every moment",
-    |ctx| run(ctx, [Step { kind: Kind::LaunchFirst, has_hooks: true }], Duration::MAX, 0),
-)
-.long()];
+pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "group-refresh",
+        "a group with hooks launches three machines, then ends all three servers: three vote at every moment",
+        |ctx| run(ctx, [Step { kind: Kind::LaunchFirst, has_hooks: true }], Duration::MAX, 0),
+    ),
+    Scenario::new("group-steps", "every step of `cargo lab group`, once", |ctx| {
+        let steps = schedule::draw_rounds(ctx.dice.random(), &[], Hooks::Sometimes).take(1).flatten();
+        run(ctx, steps, Duration::MAX, 2)
+    })
+    .long(),
+    Scenario::new("group-agents", "300 agents come and go, and leave nothing behind", |ctx| {
+        run(ctx, [Step { kind: Kind::Workers, has_hooks: true }], Duration::MAX, 300)
+    })
+    .long()
+    .stand_in_only("it runs 13 hosts at once"),
+];
 
-const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Group<'a> {
     ctx: &'a mut Context,
