@@ -23,7 +23,11 @@ pub fn find_largest_kinds(database: &Path) -> Result<Vec<KindSize>, BoltError> {
 
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
     let counted = bolt.each(&changes, &mut |_, change| {
-        let kind = key_of(change).and_then(kind).unwrap_or_else(|| "other keys".to_owned());
+        let kind = match key_of(change).and_then(kind) {
+            Some(kind) if kind == "minions" => "nodes".to_owned(),
+            Some(kind) => kind,
+            None => "other keys".to_owned(),
+        };
         *sizes.entry(kind).or_default() += change.len() as u64;
         Ok(())
     });

@@ -110,7 +110,7 @@ impl EtcdSpace {
         if alarms.is_empty() && usage.is_some_and(|usage| !usage.is_nearly_full()) {
             self.failure = None;
         }
-        self.seen.record_reading(usage, alarms);
+        self.seen.record_reading(now, usage, alarms);
         self.seen.clone()
     }
 

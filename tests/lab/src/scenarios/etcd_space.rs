@@ -123,6 +123,9 @@ fn too_much_data(ctx: &mut Context) -> Result<()> {
 
     let advice = found["next"].as_str().and_then(|next| next.split_once(": "));
     let (_, command) = advice.context("the advice has no command")?;
-    server.shell(&format!("{command} --yes"))?;
-    wait_for_writes(ctx, &lab)
+    let done = server.inside(&["sh", "-c", &format!("{command} --yes")], ctx.limit(400))?;
+    ensure!(done.success(), "{command}: {} {}", done.stdout, done.stderr);
+
+    wait_for_writes(ctx, &lab)?;
+    write_objects(server, "more-$n", 6).context("more data than the old quota allows")
 }

@@ -26,6 +26,8 @@ const GROWTH: u64 = 5;
 const WORTH_FREEING: u64 = 10;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// All servers see the alarm at once, so each claim must reach the others before one of them begins.
+const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 /// etcd reuses free pages, so a busy cluster needs no more than one turn a day.
 const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How soon objects that were deleted under the alarm are freed.
@@ -103,6 +105,8 @@ pub struct SpaceSeen {
     defragmented: Option<Defragmented>,
     measured: Option<Duration>,
     failed: Option<Duration>,
+    /// Since when this server has waited to defragment under the alarm.
+    waiting: Option<Duration>,
 }
 
 impl SpaceSeen {
@@ -110,13 +114,32 @@ impl SpaceSeen {
         !self.alarms.is_empty()
     }
 
-    pub fn record_reading(&mut self, usage: Option<Usage>, alarms: Vec<Alarm>) {
+    pub fn record_reading(&mut self, now: Duration, usage: Option<Usage>, alarms: Vec<Alarm>) {
         self.usage = usage;
         self.alarms = alarms;
 
         if let Some(usage) = usage {
             self.compacted_to = self.compacted_to.map(|least| least.min(usage.in_use));
         }
+
+        let waits = self.is_idle(now) && usage.is_some_and(|usage| self.is_urgent(now, usage));
+        self.waiting = waits.then_some(self.waiting.unwrap_or(now));
+    }
+
+    fn is_idle(&self, now: Duration) -> bool {
+        self.running.is_none() && self.failed.is_none_or(|at| now >= at + RETRY_DELAY)
+    }
+
+    /// Whether the alarm is raised, and a defragmentation here may help.
+    fn is_urgent(&self, now: Duration, usage: Usage) -> bool {
+        if !self.has_alarm() || !usage.is_nearly_full() {
+            return false;
+        }
+        let Some(last) = self.defragmented else { return true };
+
+        let has_grown = usage.file >= last.to.file + usage.percent(GROWTH);
+        let has_changed = usage.revision != last.to.revision && now >= last.at + ALARM_INTERVAL;
+        has_grown || has_changed || usage.is_fragmented()
     }
 
     /// Ends the running step, with the usage that it has left.
@@ -150,8 +173,7 @@ pub fn is_enabled(seen: &Observed) -> bool {
 /// The usage, unless no step may begin now.
 fn usage_to_act_on(seen: &Observed) -> Option<Usage> {
     let space = &seen.heal.restart.space;
-    let backs_off = space.failed.is_some_and(|at| seen.age(at) < RETRY_DELAY);
-    if !is_enabled(seen) || space.running.is_some() || backs_off {
+    if !is_enabled(seen) || !space.is_idle(seen.now) {
         return None;
     }
     space.usage
@@ -162,13 +184,15 @@ pub(in crate::decide) fn next_step(seen: &Observed) -> Option<SpaceStep> {
     let space = &seen.heal.restart.space;
     let usage = usage_to_act_on(seen)?;
 
-    if is_urgent(seen, usage) {
+    if let Some(since) = space.waiting {
+        let is_announced = seen.age(since) >= ANNOUNCE_TIME;
         let goes_first = |other: &Claim| match other.restart.defragmentation {
             Some(Defragmentation::Waits) => other.owner < seen.node.id,
             Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
             None => false,
         };
-        return (!seen.other_servers().any(goes_first)).then_some(SpaceStep::Defragment);
+        let may_begin = seen.other_servers().all(|other| is_announced && !goes_first(other));
+        return may_begin.then_some(SpaceStep::Defragment);
     }
     if let Some(alarm) = find_alarm_to_clear(seen, usage) {
         return Some(SpaceStep::Disarm { member: alarm.member });
@@ -182,19 +206,6 @@ pub(in crate::decide) fn next_step(seen: &Observed) -> Option<SpaceStep> {
         return Some(SpaceStep::Compact);
     }
     space.measured.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
-}
-
-/// Whether the alarm is raised, and a defragmentation here may help.
-fn is_urgent(seen: &Observed, usage: Usage) -> bool {
-    let space = &seen.heal.restart.space;
-    if !space.has_alarm() || !usage.is_nearly_full() {
-        return false;
-    }
-    let Some(last) = space.defragmented else { return true };
-
-    let has_grown = usage.file >= last.to.file + usage.percent(GROWTH);
-    let has_changed = usage.revision != last.to.revision && seen.age(last.at) >= ALARM_INTERVAL;
-    has_grown || has_changed || usage.is_fragmented()
 }
 
 /// Each server clears its own alarm, and those of members that are away. A member that is still full raises its
@@ -212,10 +223,11 @@ fn find_alarm_to_clear(seen: &Observed, usage: Usage) -> Option<&Alarm> {
 }
 
 pub fn claim(seen: &Observed) -> Option<Defragmentation> {
-    if seen.heal.restart.space.running == Some(SpaceStep::Defragment) {
+    let space = &seen.heal.restart.space;
+    if space.running == Some(SpaceStep::Defragment) {
         return Some(Defragmentation::Runs);
     }
-    is_urgent(seen, usage_to_act_on(seen)?).then_some(Defragmentation::Waits)
+    (is_enabled(seen) && space.waiting.is_some()).then_some(Defragmentation::Waits)
 }
 
 /// k3s defragments at every start, and a restart moves the clients away first. With fewer than three voters the

@@ -19,7 +19,8 @@ fn space(seen: &mut Observed) -> &mut SpaceSeen {
 /// `alarms` has the numbers of the servers that have raised one.
 fn read(seen: &mut Observed, usage: Usage, alarms: &[u64]) {
     let alarm = |&member: &u64| Alarm { member, node: Some(format!("node{member}")) };
-    space(seen).record_reading(Some(usage), alarms.iter().map(alarm).collect());
+    let earlier = seen.now - ANNOUNCE_TIME;
+    space(seen).record_reading(earlier, Some(usage), alarms.iter().map(alarm).collect());
 }
 
 #[track_caller]
@@ -30,7 +31,8 @@ fn expect_step(seen: &mut Observed, step: SpaceStep, leaves: Usage) {
 
     let now = seen.now;
     space(seen).record_success(now, leaves);
-    space(seen).usage = Some(leaves);
+    let alarms = space(seen).alarms.clone();
+    space(seen).record_reading(now, Some(leaves), alarms);
 }
 
 #[test]
@@ -86,6 +88,7 @@ fn under_the_alarm_the_claims_give_the_order_and_k3s_need_not_serve() {
                 peer(seen, 3).restart.defragmentation = Some(Defragmentation::Runs)
             }),
             ("a lower identity waits", |seen| seen.node.id = id(9)),
+            ("the others may not know its claim", |seen| space(seen).waiting = Some(seen.now)),
             ("healing is off", |seen| seen.k3s.damage.only_reports = true),
             ("it has just failed", |seen| space(seen).failed = Some(seen.now)),
         ],
@@ -114,7 +117,8 @@ fn too_much_data_keeps_the_alarm_until_objects_are_deleted_or_the_quota_grows() 
     read(&mut seen, full, &[1]);
     expect_step(&mut seen, SpaceStep::Defragment, full);
     expect_step(&mut seen, SpaceStep::Measure, full);
-    seen.now += ALARM_INTERVAL;
+    seen.now += 2 * ALARM_INTERVAL;
+    read(&mut seen, full, &[1]);
     assert_eq!(next_step(&seen), None);
 
     read(&mut seen, Usage { revision: 2, ..full }, &[1]);
