@@ -39,9 +39,10 @@ pub fn enumerate(bases: usize, seed: u64, threads: usize) -> Points {
     Points { bases, effects, points: scripts.len(), totals, scripts }
 }
 
-/// Crashes the healer, or the machine being healed, at every point of one history per scene.
-pub fn enumerate_healing(seed: u64, threads: usize) -> Points {
-    let scenes = Scene::ENUMERATED.iter().map(|scene| (Some(*scene), None));
+/// Crashes the healer, or the machine being healed, at every point of one history per scene, for at most
+/// `most` scenes.
+pub fn enumerate_healing(most: usize, seed: u64, threads: usize) -> Points {
+    let scenes = Scene::ENUMERATED.iter().take(most).map(|scene| (Some(*scene), None));
     of_all(Kind::Healing, scenes, seed, threads)
 }
 

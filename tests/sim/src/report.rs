@@ -52,7 +52,9 @@ pub fn run(cli: &Cli, threads: usize) -> ExitCode {
 fn crash_points(cli: &Cli, threads: usize) -> Points {
     match cli.kind() {
         Kind::Founding | Kind::Restoring => crash::enumerate(cli.crash_points, cli.seed, threads),
-        Kind::Healing if cli.crash_points > 0 => crash::enumerate_healing(cli.seed, threads),
+        Kind::Healing if cli.crash_points > 0 => {
+            crash::enumerate_healing(cli.crash_points, cli.seed, threads)
+        }
         Kind::Recovery => crash::enumerate_recovery(cli.crash_points, cli.seed, threads),
         Kind::Healing | Kind::Losses | Kind::Upgrading | Kind::Adopting | Kind::Overlapping => {
             Points::default()
