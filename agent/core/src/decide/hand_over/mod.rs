@@ -107,7 +107,7 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
     // Shrinking to one server serves only the final backup. Without a store, every copy of the data counts.
     let holds_last_copies = list_staying_servers(seen).next().is_none()
         && seen.datastore() == Datastore::Etcd
-        && case.settings.backups.store.is_none();
+        && (case.settings.backups.store.is_none() || !case.settings.backups.on);
     if is_unattended(seen) && holds_last_copies {
         let detail = format!("asked to leave ({reason}), but no working server would remain");
         let next = "it remains a member and keeps its data. Start another machine to take the cluster over";
