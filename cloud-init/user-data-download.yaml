@@ -1,6 +1,6 @@
 #cloud-config
-# The same text for every machine of the group, for a plain image of a distribution: fetches one version of Muster, the one whose
-# checksum stands here, and installs it. The archive and its checksum are made by images/packages/build.
+# For a plain image. It downloads an archive that images/packages/build has made.
+# Generated. muster user-data writes this file with your own values.
 write_files:
   - path: /etc/muster/token
     permissions: "0600"
@@ -10,27 +10,114 @@ write_files:
     permissions: "0644"
     content: |
       servers = 3
-      founders = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
       token-file = "/etc/muster/token"
-  - path: /var/lib/cloud/scripts/per-instance/muster-was-not-installed
+      founders = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
+  - path: /var/lib/cloud/muster/10-user-data.env
+    permissions: "0600"
+    content: |
+      program_url='https://downloads.example.com/muster/muster-0.4.0-linux-amd64.tar.gz'
+      program_sha256='<sha256 of it>'
+      arm64_url='https://downloads.example.com/muster/muster-0.4.0-linux-arm64.tar.gz'
+      arm64_sha256='<sha256 of it>'
+      units='muster-metadata.service'
+  - path: /var/lib/cloud/muster/functions
+    permissions: "0644"
+    content: |
+      #!/bin/sh
+      PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin
+      for file in /var/lib/cloud/muster/*.env; do
+        # shellcheck source=/dev/null
+        . "$file"
+      done
+
+      has() { command -v "$1" >/dev/null; }
+      fail() { echo "muster: $*" >&2; exit 1; }
+      # Each script runs at every boot until it has finished, so a reboot loses nothing.
+      finish() { sync; rm -f "$0"; exit 0; }
+      get() { curl -fsSg --connect-timeout 10 --speed-time 60 "$@"; }
+      download() { if has curl; then get -L "$1"; else wget -q -T 60 -O - "$1"; fi; }
+      json_field() { sed -n "s/.*\"$1\" *: *\"\([^\"]*\)\".*/\1/p" | sed 's/\\[rn]//g'; }
+
+      # retry WHAT FILE COMMAND...: saves the command's output. New permissions take minutes to work.
+      retry() {
+        what=$1 file=$2 tries=0
+        shift 2
+        until "$@" >"$file.part" && [ -s "$file.part" ]; do
+          rm -f "$file.part"
+          tries=$((tries + 1))
+          [ "$tries" -lt "${MUSTER_TRIES:-240}" ] || fail "$what cannot be read. The next boot tries again"
+          echo "muster: $what cannot be read; trying again in 5 s" >&2
+          sleep "${MUSTER_PAUSE:-5}"
+        done
+        mv "$file.part" "$file"
+      }
+  - path: /var/lib/cloud/scripts/per-boot/muster-got-no-program
     permissions: "0755"
     content: |
       #!/bin/sh
+      # Downloads Muster, checks it, and installs it unless the image has a later version.
       set -eu
-      from=https://downloads.example.com/muster
-      case $(uname -m) in
-        x86_64) name=muster-0.4.0-linux-amd64.tar.gz sum="<sha256 of it>" ;;
-        aarch64) name=muster-0.4.0-linux-arm64.tar.gz sum="<sha256 of it>" ;;
-        *) echo "muster: there is no archive for $(uname -m)" >&2; exit 1 ;;
-      esac
-      work=$(mktemp -d)
+      # shellcheck source=/dev/null
+      . /var/lib/cloud/muster/functions
+      url=${program_url:-} sum=${program_sha256:-}
+      if [ "$(uname -m)" = aarch64 ] && [ -n "${arm64_url:-}" ]; then
+        url=$arm64_url sum=${arm64_sha256:-}
+      fi
+      [ -n "$url" ] || finish
+
+      # Not in /tmp, where programs may be forbidden to run.
+      work=/var/lib/muster-download
+      install -d -m 700 "$work"
       trap 'rm -rf "$work"' EXIT
-      curl --fail --silent --show-error --location --retry 30 --retry-delay 4 --retry-connrefused \
-        --output "$work/$name" "$from/$name"
-      echo "$sum  $work/$name" | sha256sum --check --quiet
-      tar -xzf "$work/$name" -C / --no-same-owner
-      systemctl daemon-reload
-      muster config check
-      # In a cloud the metadata service tells this text: pods are kept away from it.
-      systemctl enable --now --no-block muster-metadata.service
-      systemctl enable --now --no-block muster.service
+      retry "${url%%\?*}" "$work/download" "${download_with:-download}" "$url"
+      [ "$(sha256sum <"$work/download")" = "$sum  -" ] ||
+        fail "${url%%\?*} does not have the SHA-256 $sum. Nothing was installed"
+
+      program=$work/download
+      if gzip -t <"$program" 2>/dev/null; then
+        tar -xzf "$program" -C "$work"
+        program=$work/usr/local/bin/muster
+      fi
+      chmod 755 "$program"
+      new=$("$program" --version) || fail "the program does not run on this $(uname -m) machine"
+      old=$(muster --version 2>/dev/null) || old=
+      [ "$(printf '%s\n' "$old" "$new" | sort -V | tail -n 1)" = "$new" ] || finish
+
+      if [ -d "$work/usr" ]; then
+        tar -xzf "$work/download" -C / --no-same-owner
+      else
+        install -D -m 755 "$program" /usr/local/bin/muster
+      fi
+      if has systemctl; then
+        systemctl daemon-reload
+        systemctl try-restart --no-block muster.service 2>/dev/null || true
+      fi
+      finish
+  - path: /var/lib/cloud/scripts/per-boot/muster-refused-its-configuration
+    permissions: "0755"
+    content: |
+      #!/bin/sh
+      # Starts Muster, and reports a mistake in its settings.
+      set -eu
+      # shellcheck source=/dev/null
+      . /var/lib/cloud/muster/functions
+      [ ! -e "${0%/*}/muster-got-no-program" ] || exit 0
+      has muster || fail "this image has no Muster. Make the user-data with --from URL"
+
+      if systemctl cat muster.service >/dev/null 2>&1; then
+        systemctl enable --now --no-block muster.service
+      else
+        muster up --no-wait
+      fi
+
+      for unit in ${units:-}; do
+        if [ "$unit" = muster-metadata.service ] && ! has nft; then
+          { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
+            zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2
+        fi
+        systemctl enable --now --no-block "$unit" || echo "muster: $unit was not enabled" >&2
+      done
+
+      sync
+      rm -f "$0"
+      exec muster config check

@@ -55,6 +55,10 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get -qq update
           apt-get -qq -y --no-install-recommends install python3-venv
+      - uses: mamba-org/setup-micromamba@v2
+        if: contains(inputs.arguments, 'terraform')
+        with:
+          init-shell: none
       - uses: actions/cache@v5
         if: inputs.released
         with:

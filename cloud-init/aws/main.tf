@@ -1,118 +1,229 @@
-# A group of three machines from one launch template. Before the first `apply`, from a machine that has muster and the aws command:
-#
-#   muster token new | aws ssm put-parameter --name /muster/token --type SecureString --value file:///dev/stdin
-#
-# The token is in no variable, and so in no state of Terraform.
+# A cluster on AWS: a group of servers, and one of spot workers. The steps are in docs/clouds.md.
 terraform {
   required_version = ">= 1.5"
   required_providers {
     aws = {
       source  = "hashicorp/aws"
-      version = "~> 5.0"
+      version = "~> 5.40"
     }
   }
 }
 
-variable "image" {
-  description = "AMI that carries muster, its unit and the aws command"
-  type        = string
-}
-
-variable "subnets" {
-  type = list(string)
-}
-
-variable "security_groups" {
-  description = "Open among the machines: UDP 7846 and 8472, TCP 6443, 7846, 2379, 2380, 10250"
-  type        = list(string)
-}
-
-variable "founding" {
-  description = "auto for the first apply; never from then on"
-  type        = string
-  default     = "auto"
-  validation {
-    condition     = contains(["auto", "never"], var.founding)
-    error_message = "founding is auto or never."
+data "aws_ami" "this" {
+  most_recent        = true
+  include_deprecated = true
+  # Canonical's account.
+  owners = var.image == null ? ["099720109477"] : null
+  filter {
+    name   = var.image == null ? "name" : "image-id"
+    values = [coalesce(var.image, "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-amd64-server-*")]
   }
 }
 
-data "aws_caller_identity" "this" {}
-data "aws_region" "this" {}
-# `aws` in most regions; China and GovCloud have their own.
-data "aws_partition" "this" {}
-
-resource "aws_iam_role" "muster" {
-  name_prefix = "muster-"
-  assume_role_policy = jsonencode({
-    Version   = "2012-10-17"
-    Statement = [{ Effect = "Allow", Action = "sts:AssumeRole", Principal = { Service = "ec2.amazonaws.com" } }]
-  })
+# Keeps the first stock image. Otherwise an unrelated apply could replace all machines.
+resource "terraform_data" "stock_image" {
+  count = var.image == null ? 1 : 0
+  input = data.aws_ami.this.id
+  lifecycle {
+    ignore_changes = [input]
+  }
 }
 
-resource "aws_iam_role_policy" "token" {
-  role = aws_iam_role.muster.id
-  policy = jsonencode({
-    Version = "2012-10-17"
-    Statement = [{
-      Effect   = "Allow"
-      Action   = "ssm:GetParameter"
-      Resource = "arn:${data.aws_partition.this.partition}:ssm:${data.aws_region.this.name}:${data.aws_caller_identity.this.account_id}:parameter/muster/token"
-    }]
-  })
-}
-
-# To find the machines of the own group. EC2 and autoscaling know no narrower resource for these calls.
-resource "aws_iam_role_policy" "discovery" {
-  role = aws_iam_role.muster.id
-  policy = jsonencode({
-    Version = "2012-10-17"
-    Statement = [{
-      Effect   = "Allow"
-      Action   = ["ec2:DescribeInstances", "autoscaling:DescribeAutoScalingInstances", "autoscaling:DescribeAutoScalingGroups"]
-      Resource = "*"
-    }]
-  })
-}
-
-resource "aws_iam_instance_profile" "muster" {
-  name_prefix = "muster-"
-  role        = aws_iam_role.muster.name
+locals {
+  image_gb = [
+    for disk in data.aws_ami.this.block_device_mappings : disk.ebs.volume_size
+    if disk.device_name == data.aws_ami.this.root_device_name
+  ]
+  group_names = { server = aws_autoscaling_group.muster.name, worker = one(aws_autoscaling_group.workers[*].name) }
 }
 
 resource "aws_launch_template" "muster" {
+  for_each = local.roles
+
   name_prefix            = "muster-"
-  image_id               = var.image
-  instance_type          = "t3.medium"
-  vpc_security_group_ids = var.security_groups
-  user_data              = base64encode(replace(file("${path.module}/user-data.yaml"), "servers = 3", "servers = 3\n      founding = \"${var.founding}\""))
+  image_id               = coalesce(var.image, one(terraform_data.stock_image[*].output))
+  instance_type          = each.key == "server" ? var.server_type : var.worker_type
+  vpc_security_group_ids = concat([aws_security_group.machines.id], var.security_groups)
+  user_data              = base64encode(local.user_data[each.key])
+
   iam_instance_profile {
-    arn = aws_iam_instance_profile.muster.arn
+    arn = aws_iam_instance_profile.muster[each.key].arn
   }
-  # One hop: pods, which are one hop further, do not reach the metadata and with it the role.
+  block_device_mappings {
+    device_name = data.aws_ami.this.root_device_name
+    ebs {
+      volume_size           = max(var.disk_gb, local.image_gb...)
+      volume_type           = "gp3"
+      encrypted             = true
+      delete_on_termination = true
+    }
+  }
+  # Pods are a second hop, so they reach neither the metadata nor the role.
   metadata_options {
     http_endpoint               = "enabled"
     http_tokens                 = "required"
     http_put_response_hop_limit = 1
   }
+
+  lifecycle {
+    precondition {
+      condition     = var.program != null || var.image != null
+      error_message = "Set program to the path of Muster, or image to an image that contains it."
+    }
+    precondition {
+      condition     = length(local.user_data[each.key]) <= 16384
+      error_message = "AWS accepts 16384 bytes of user-data. Shorten settings."
+    }
+  }
 }
 
 resource "aws_autoscaling_group" "muster" {
   name_prefix         = "muster-"
-  min_size            = 3
-  max_size            = 3
-  desired_capacity    = 3
-  vpc_zone_identifier = var.subnets
-  # EC2's own check: it sees a dead machine. A machine that waits for the others is well.
+  min_size            = var.servers
+  max_size            = var.servers
+  desired_capacity    = var.servers
+  vpc_zone_identifier = local.subnets
+  target_group_arns   = [aws_lb_target_group.api.arn]
+  # An older Muster does not hand over to its successor.
+  suspended_processes = local.is_current ? [] : ["AZRebalance"]
+
+  launch_template {
+    id      = aws_launch_template.muster["server"].id
+    version = aws_launch_template.muster["server"].latest_version
+  }
+
+  # Only EC2's own check: an outage of the cluster must not cost a machine its disk.
   health_check_type         = "EC2"
   health_check_grace_period = 600
-  # A rebalancing starts the new machine and ends the old one by itself: a voter must not go like that.
-  suspended_processes = ["AZRebalance"]
-  launch_template {
-    id      = aws_launch_template.muster.id
-    version = aws_launch_template.muster.latest_version
+
+  dynamic "tag" {
+    for_each = { Name = "${var.name}-server", muster-cluster = var.name, muster-group = "${var.name}-server" }
+    content {
+      key                 = tag.key
+      value               = tag.value
+      propagate_at_launch = true
+    }
   }
-  # No lifecycle hook: nothing would complete it, and the machine would idle until its time is over. An instance that is ended is shut
-  # down, and muster-leave.service takes it out of the cluster then: docs/clouds.md.
-  # No instance_refresh here: it would begin by itself with each new template. It is started by hand, one machine at a time.
+
+  # A tenth of the group at a time, at least one machine. The new one arrives before the old one goes.
+  dynamic "instance_maintenance_policy" {
+    for_each = local.is_current ? [1] : []
+    content {
+      min_healthy_percentage = 100
+      max_healthy_percentage = 110
+    }
+  }
+  dynamic "instance_refresh" {
+    for_each = local.is_current ? [1] : []
+    content {
+      strategy = "Rolling"
+      preferences {
+        min_healthy_percentage = 100
+        max_healthy_percentage = 110
+        instance_warmup        = 300
+      }
+    }
+  }
+
+  # Machines need these from their first boot until they have left.
+  depends_on = [
+    aws_iam_role_policy.token,
+    aws_iam_role_policy.discovery,
+    aws_iam_role_policy.operation,
+    aws_iam_role_policy.backups,
+    aws_vpc_security_group_ingress_rule.among_machines,
+    aws_vpc_security_group_egress_rule.from_machines,
+  ]
+}
+
+resource "aws_autoscaling_group" "workers" {
+  count = var.workers > 0 ? 1 : 0
+
+  name_prefix         = "muster-workers-"
+  min_size            = var.workers
+  max_size            = max(var.workers, var.max_workers)
+  vpc_zone_identifier = local.subnets
+  capacity_rebalance  = true
+
+  mixed_instances_policy {
+    instances_distribution {
+      on_demand_percentage_above_base_capacity = 0
+      spot_allocation_strategy                 = "price-capacity-optimized"
+    }
+    launch_template {
+      launch_template_specification {
+        launch_template_id = aws_launch_template.muster["worker"].id
+        version            = aws_launch_template.muster["worker"].latest_version
+      }
+      dynamic "override" {
+        for_each = distinct(concat([var.worker_type], var.other_worker_types))
+        content {
+          instance_type = override.value
+        }
+      }
+    }
+  }
+
+  # Only EC2's own check: an outage of the cluster must not cost a machine its disk.
+  health_check_type         = "EC2"
+  health_check_grace_period = 600
+
+  dynamic "tag" {
+    for_each = { Name = "${var.name}-worker", muster-cluster = var.name, muster-group = "${var.name}-worker" }
+    content {
+      key                 = tag.key
+      value               = tag.value
+      propagate_at_launch = true
+    }
+  }
+
+  # A tenth of the group at a time, at least one machine. The new one arrives before the old one goes.
+  dynamic "instance_maintenance_policy" {
+    for_each = local.is_current ? [1] : []
+    content {
+      min_healthy_percentage = 100
+      max_healthy_percentage = 110
+    }
+  }
+  dynamic "instance_refresh" {
+    for_each = local.is_current ? [1] : []
+    content {
+      strategy = "Rolling"
+      preferences {
+        min_healthy_percentage = 100
+        max_healthy_percentage = 110
+        instance_warmup        = 60
+      }
+    }
+  }
+
+  # Machines need these from their first boot until they have left.
+  depends_on = [
+    aws_iam_role_policy.token,
+    aws_iam_role_policy.discovery,
+    aws_iam_role_policy.operation,
+    aws_vpc_security_group_ingress_rule.among_machines,
+    aws_vpc_security_group_egress_rule.from_machines,
+  ]
+}
+
+# Muster completes the hooks with these two names. As initial_lifecycle_hook, they would replace an existing group.
+resource "aws_autoscaling_lifecycle_hook" "launch" {
+  for_each = local.is_current ? local.roles : []
+
+  name                   = "muster-launch"
+  autoscaling_group_name = local.group_names[each.key]
+  lifecycle_transition   = "autoscaling:EC2_INSTANCE_LAUNCHING"
+  heartbeat_timeout      = 600
+  default_result         = "ABANDON"
+}
+
+resource "aws_autoscaling_lifecycle_hook" "terminate" {
+  for_each = local.is_current ? local.roles : []
+
+  name                   = "muster-terminate"
+  autoscaling_group_name = local.group_names[each.key]
+  lifecycle_transition   = "autoscaling:EC2_INSTANCE_TERMINATING"
+  heartbeat_timeout      = 300
+  default_result         = "CONTINUE"
 }

@@ -1,12 +1,10 @@
-# A scale set of three machines. Before the first `apply`, with a vault of yours whose name is also in user-data.yaml:
-#
-#   muster token new | tr -d '\n' >token && az keyvault secret set --vault-name muster-vault --name muster-token --file token && shred -u token
+# A cluster on Azure: a scale set of servers, and one of spot workers. The steps are in docs/clouds.md.
 terraform {
   required_version = ">= 1.5"
   required_providers {
     azurerm = {
       source  = "hashicorp/azurerm"
-      version = "~> 4.0"
+      version = "~> 4.9"
     }
   }
 }
@@ -23,116 +21,90 @@ provider "azurerm" {
   }
 }
 
-variable "image" {
-  description = "Id of an image that carries muster and its unit"
-  type        = string
-}
-
-variable "resource_group" {
-  type = string
-}
-
-variable "location" {
-  type = string
-}
-
-variable "subnet" {
-  description = "Id of a subnet with a way out (a NAT gateway): the machines reach the vault, Azure's API and k3s's release by it"
-  type        = string
-}
-
-variable "vault" {
-  description = "Id of the Key Vault; it must use role-based access"
-  type        = string
-}
-
-variable "ssh_key" {
-  type = string
-}
-
-variable "founding" {
-  description = "auto for the first apply; never from then on"
-  type        = string
-  default     = "auto"
-}
-
-resource "azurerm_user_assigned_identity" "muster" {
-  name                = "muster"
-  resource_group_name = var.resource_group
-  location            = var.location
-}
-
-resource "azurerm_role_assignment" "token" {
-  scope                = "${var.vault}/secrets/muster-token"
-  role_definition_name = "Key Vault Secrets User"
-  principal_id         = azurerm_user_assigned_identity.muster.principal_id
-}
-
-data "azurerm_resource_group" "this" {
-  name = var.resource_group
-}
-
-# To find the machines of the own scale set, and the largest size that an autoscale setting may give it.
-resource "azurerm_role_definition" "discovery" {
-  name              = "muster discovery"
-  scope             = data.azurerm_resource_group.this.id
-  assignable_scopes = [data.azurerm_resource_group.this.id]
-  permissions {
-    actions = [
-      "Microsoft.Compute/virtualMachineScaleSets/networkInterfaces/read",
-      "Microsoft.Compute/virtualMachineScaleSets/virtualMachines/read",
-      "Microsoft.Insights/autoscalesettings/read",
-    ]
-  }
-}
-
-resource "azurerm_role_assignment" "discovery" {
-  scope              = data.azurerm_resource_group.this.id
-  role_definition_id = azurerm_role_definition.discovery.role_definition_resource_id
-  principal_id       = azurerm_user_assigned_identity.muster.principal_id
+locals {
+  names = { server = "muster", worker = "muster-worker" }
 }
 
 resource "azurerm_linux_virtual_machine_scale_set" "muster" {
-  name                = "muster"
-  resource_group_name = var.resource_group
-  location            = var.location
-  sku                 = "Standard_B2s"
-  instances           = 3
-  admin_username      = "muster-admin"
-  source_image_id     = var.image
-  # Custom data is no place for secrets, as Azure itself says: the token is not in it.
-  custom_data = base64encode(replace(file("${path.module}/user-data.yaml"), "servers = 3", "servers = 3\n      founding = \"${var.founding}\""))
-  # With the provider's two switches above, a new model changes no machine by itself; `az vmss reimage --instance-ids` does, one by one.
-  upgrade_mode         = "Manual"
-  overprovision        = false
-  computer_name_prefix = "muster"
+  for_each = local.roles
 
+  name                 = local.names[each.key]
+  computer_name_prefix = local.names[each.key]
+  resource_group_name  = var.resource_group
+  location             = var.location
+  sku                  = each.key == "server" ? var.server_type : var.worker_type
+  instances            = each.key == "server" ? var.servers : var.workers
+  priority             = each.key == "server" ? "Regular" : "Spot"
+  eviction_policy      = each.key == "server" ? null : "Delete"
+  admin_username       = "muster-admin"
+  source_image_id      = var.image
+  custom_data          = base64encode(local.user_data[each.key])
+  tags                 = { muster-cluster = "muster" }
+  overprovision        = false
+  # A new model changes no machine by itself. To replace one, add a machine, then delete the old one.
+  # Do not reimage it: a reimage sends no notice, so a server could not hand over.
+  upgrade_mode = "Manual"
+
+  dynamic "source_image_reference" {
+    for_each = var.image == null ? [1] : []
+    content {
+      publisher = "Canonical"
+      offer     = "ubuntu-24_04-lts"
+      sku       = "server"
+      version   = "latest"
+    }
+  }
   admin_ssh_key {
     username   = "muster-admin"
     public_key = var.ssh_key
   }
   identity {
     type         = "UserAssigned"
-    identity_ids = [azurerm_user_assigned_identity.muster.id]
+    identity_ids = [azurerm_user_assigned_identity.muster[each.key].id]
   }
   os_disk {
     caching              = "ReadOnly"
     storage_account_type = "Premium_LRS"
+    disk_size_gb         = var.disk_gb
   }
   network_interface {
-    name    = "main"
-    primary = true
+    name                      = "main"
+    primary                   = true
+    network_security_group_id = azurerm_network_security_group.machines.id
     ip_configuration {
-      name      = "main"
-      primary   = true
-      subnet_id = var.subnet
+      name                                   = "main"
+      primary                                = true
+      subnet_id                              = var.subnet
+      load_balancer_backend_address_pool_ids = each.key == "server" ? [azurerm_lb_backend_address_pool.servers.id] : []
     }
   }
-  # The rights come first; they take effect some minutes later still.
-  depends_on = [azurerm_role_assignment.token, azurerm_role_assignment.discovery]
-  # The shortest: nobody acknowledges the notice, so it is the time that each ended machine stays on, to leave the cluster.
-  termination_notification {
-    enabled = true
-    timeout = "PT5M"
+  # A server approves the notice when it has handed over. An older Muster lets the time run out.
+  dynamic "termination_notification" {
+    for_each = each.key == "server" ? [1] : []
+    content {
+      enabled = true
+      timeout = local.is_current ? "PT15M" : "PT5M"
+    }
+  }
+  dynamic "spot_restore" {
+    for_each = each.key == "worker" ? [1] : []
+    content {
+      enabled = true
+    }
+  }
+
+  depends_on = [azurerm_role_assignment.token, azurerm_role_assignment.discovery, azurerm_role_assignment.program]
+
+  lifecycle {
+    # Adding or removing this block would replace the scale set with all its servers.
+    ignore_changes = [source_image_reference]
+    precondition {
+      condition     = local.is_current || var.workers == 0
+      error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."
+    }
+    precondition {
+      condition     = var.program != null || var.image != null
+      error_message = "Set program to the path of Muster, or image to an image that contains it."
+    }
   }
 }

@@ -1,46 +1,142 @@
 #cloud-config
-# Azure: the token comes from a Key Vault, by the identity of the scale set. Needs curl. Put the name of your vault in.
-# The same text for every machine of the group, for an image that carries muster and muster.service (docs/images.md).
+# For Azure. Unless program_url is set, the image must contain Muster.
+# Generated. muster user-data writes this file with your own values.
 write_files:
   - path: /etc/muster/muster.toml
     permissions: "0644"
     content: |
       servers = 3
       token-file = "/etc/muster/token"
-      # Where peers are looked for: in this machine's own scale set, whatever addresses it gives. The identity may list it: main.tf.
       [discovery.azure]
       find = "group"
-  - path: /var/lib/cloud/scripts/per-instance/muster-got-no-token
-    permissions: "0755"
+  - path: /var/lib/cloud/muster/10-user-data.env
+    permissions: "0600"
+    content: |
+      program_url=''
+      program_sha256=''
+      secret='https://muster-vault.vault.azure.net/secrets/muster-token'
+      units='muster-metadata.service muster-leave.service'
+  - path: /var/lib/cloud/muster/functions
+    permissions: "0644"
     content: |
       #!/bin/sh
-      set -u
-      umask 077
-      fetch() {
-        vault=https://muster-vault.vault.azure.net
-        metadata="http://169.254.169.254/metadata/identity/oauth2/token?api-version=2018-02-01"
-        access=$(curl -fsS -H "Metadata: true" "$metadata&resource=https%3A%2F%2Fvault.azure.net" |
-          sed -n 's/.*"access_token" *: *"\([^"]*\)".*/\1/p')
-        # By standard input: a command line can be read by everybody.
-        printf "Authorization: Bearer %s\n" "$access" | curl -fsS -H @- "$vault/secrets/muster-token?api-version=7.4" |
-          sed -n 's/.*"value" *: *"\([^"]*\)".*/\1/p' | sed 's/\\[rn]//g'
-      }
-      # A right that was just given takes effect after some minutes: looked for 20.
-      tries=0
-      until fetch >/etc/muster/token.part && [ -s /etc/muster/token.part ]; do
-        tries=$((tries + 1))
-        [ "$tries" -lt "${MUSTER_TRIES:-240}" ] || { rm -f /etc/muster/token.part; exit 1; }
-        echo "muster: the secret muster-token cannot be read; looked again in 5 s" >&2
-        sleep "${MUSTER_PAUSE:-5}"
+      PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin
+      for file in /var/lib/cloud/muster/*.env; do
+        # shellcheck source=/dev/null
+        . "$file"
       done
-      mv /etc/muster/token.part /etc/muster/token
-  - path: /var/lib/cloud/scripts/per-instance/muster-refused-its-configuration
+
+      has() { command -v "$1" >/dev/null; }
+      fail() { echo "muster: $*" >&2; exit 1; }
+      # Each script runs at every boot until it has finished, so a reboot loses nothing.
+      finish() { sync; rm -f "$0"; exit 0; }
+      get() { curl -fsSg --connect-timeout 10 --speed-time 60 "$@"; }
+      download() { if has curl; then get -L "$1"; else wget -q -T 60 -O - "$1"; fi; }
+      json_field() { sed -n "s/.*\"$1\" *: *\"\([^\"]*\)\".*/\1/p" | sed 's/\\[rn]//g'; }
+
+      # retry WHAT FILE COMMAND...: saves the command's output. New permissions take minutes to work.
+      retry() {
+        what=$1 file=$2 tries=0
+        shift 2
+        until "$@" >"$file.part" && [ -s "$file.part" ]; do
+          rm -f "$file.part"
+          tries=$((tries + 1))
+          [ "$tries" -lt "${MUSTER_TRIES:-240}" ] || fail "$what cannot be read. The next boot tries again"
+          echo "muster: $what cannot be read; trying again in 5 s" >&2
+          sleep "${MUSTER_PAUSE:-5}"
+        done
+        mv "$file.part" "$file"
+      }
+
+      # call_azure RESOURCE URL [OPTION...]. Secrets reach curl on standard input: every user can read a command line.
+      call_azure() {
+        identity="http://169.254.169.254/metadata/identity/oauth2/token?api-version=2018-02-01"
+        access=$(get --noproxy '*' -H 'Metadata: true' "$identity&resource=https%3A%2F%2F$1" | json_field access_token)
+        shift
+        [ -n "$access" ] && echo "Authorization: Bearer $access" | get -H @- "$@"
+      }
+
+      download_private() { call_azure storage.azure.com%2F "$1" -H 'x-ms-version: 2021-08-06'; }
+
+      fetch_token() { call_azure vault.azure.net "${secret:?}?api-version=7.4" | json_field value; }
+  - path: /var/lib/cloud/scripts/per-boot/muster-got-no-program
     permissions: "0755"
     content: |
       #!/bin/sh
+      # Downloads Muster, checks it, and installs it unless the image has a later version.
+      set -eu
+      # shellcheck source=/dev/null
+      . /var/lib/cloud/muster/functions
+      url=${program_url:-} sum=${program_sha256:-}
+      if [ "$(uname -m)" = aarch64 ] && [ -n "${arm64_url:-}" ]; then
+        url=$arm64_url sum=${arm64_sha256:-}
+      fi
+      [ -n "$url" ] || finish
+
+      # Not in /tmp, where programs may be forbidden to run.
+      work=/var/lib/muster-download
+      install -d -m 700 "$work"
+      trap 'rm -rf "$work"' EXIT
+      retry "${url%%\?*}" "$work/download" "${download_with:-download}" "$url"
+      [ "$(sha256sum <"$work/download")" = "$sum  -" ] ||
+        fail "${url%%\?*} does not have the SHA-256 $sum. Nothing was installed"
+
+      program=$work/download
+      if gzip -t <"$program" 2>/dev/null; then
+        tar -xzf "$program" -C "$work"
+        program=$work/usr/local/bin/muster
+      fi
+      chmod 755 "$program"
+      new=$("$program" --version) || fail "the program does not run on this $(uname -m) machine"
+      old=$(muster --version 2>/dev/null) || old=
+      [ "$(printf '%s\n' "$old" "$new" | sort -V | tail -n 1)" = "$new" ] || finish
+
+      if [ -d "$work/usr" ]; then
+        tar -xzf "$work/download" -C / --no-same-owner
+      else
+        install -D -m 755 "$program" /usr/local/bin/muster
+      fi
+      if has systemctl; then
+        systemctl daemon-reload
+        systemctl try-restart --no-block muster.service 2>/dev/null || true
+      fi
+      finish
+  - path: /var/lib/cloud/scripts/per-boot/muster-got-no-token
+    permissions: "0755"
+    content: |
+      #!/bin/sh
+      # Fetches the token from the cloud's secret store, with this machine's identity.
+      set -eu
+      # shellcheck source=/dev/null
+      . /var/lib/cloud/muster/functions
+      umask 077
+      retry "the secret ${secret:?}" /etc/muster/token fetch_token
+      finish
+  - path: /var/lib/cloud/scripts/per-boot/muster-refused-its-configuration
+    permissions: "0755"
+    content: |
+      #!/bin/sh
+      # Starts Muster, and reports a mistake in its settings.
+      set -eu
+      # shellcheck source=/dev/null
+      . /var/lib/cloud/muster/functions
+      [ ! -e "${0%/*}/muster-got-no-program" ] || exit 0
+      has muster || fail "this image has no Muster. Make the user-data with --from URL"
+
+      if systemctl cat muster.service >/dev/null 2>&1; then
+        systemctl enable --now --no-block muster.service
+      else
+        muster up --no-wait
+      fi
+
+      for unit in ${units:-}; do
+        if [ "$unit" = muster-metadata.service ] && ! has nft; then
+          { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
+            zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2
+        fi
+        systemctl enable --now --no-block "$unit" || echo "muster: $unit was not enabled" >&2
+      done
+
+      sync
+      rm -f "$0"
       exec muster config check
-runcmd:
-  # Pods are kept away from the metadata service, which gives out the identity that may read the token.
-  - [systemctl, enable, --now, --no-block, muster-metadata.service]
-  # The second one leaves the cluster when this machine is powered off: one of a group does not come back.
-  - [systemctl, enable, --now, --no-block, muster.service, muster-leave.service]

@@ -1,6 +1,4 @@
-# A managed group of three machines. Before the first `apply`:
-#
-#   muster token new | tr -d '\n' | gcloud secrets create muster-token --data-file=-
+# A cluster on Google Cloud: a managed group of servers, and one of spot workers. The steps are in docs/clouds.md.
 terraform {
   required_version = ">= 1.5"
   required_providers {
@@ -11,68 +9,42 @@ terraform {
   }
 }
 
-variable "image" {
-  description = "Image that carries muster and its unit"
-  type        = string
-}
-
-variable "zone" {
-  type = string
-}
-
-variable "subnetwork" {
-  description = "With a way to Google's APIs (Private Google Access) and to k3s's release (Cloud NAT), or machines with external addresses"
-  type        = string
-}
-
-variable "founding" {
-  description = "auto for the first apply; never from then on"
-  type        = string
-  default     = "auto"
-}
-
-resource "google_service_account" "muster" {
-  account_id = "muster"
-}
-
-resource "google_secret_manager_secret_iam_member" "token" {
-  secret_id = "muster-token"
-  role      = "roles/secretmanager.secretAccessor"
-  member    = "serviceAccount:${google_service_account.muster.email}"
-}
-
-# To find the machines of the own group, and the largest size that an autoscaler may give it.
-resource "google_project_iam_custom_role" "discovery" {
-  role_id     = "musterDiscovery"
-  title       = "Muster discovery"
-  permissions = ["compute.instances.list", "compute.instances.get", "compute.autoscalers.list"]
-}
-
-resource "google_project_iam_member" "discovery" {
-  project = google_project_iam_custom_role.discovery.project
-  role    = google_project_iam_custom_role.discovery.id
-  member  = "serviceAccount:${google_service_account.muster.email}"
-}
-
 resource "google_compute_instance_template" "muster" {
+  for_each = local.roles
+
   name_prefix  = "muster-"
-  machine_type = "e2-medium"
+  machine_type = each.key == "server" ? var.server_type : var.worker_type
+  labels       = { muster-cluster = "muster" }
+  metadata     = { user-data = local.user_data[each.key] }
+
   disk {
-    source_image = var.image
-    disk_size_gb = 20
+    source_image = coalesce(var.image, "ubuntu-os-cloud/ubuntu-2404-lts-amd64")
+    disk_size_gb = var.disk_gb
+    disk_type    = "pd-balanced"
   }
   network_interface {
-    subnetwork = var.subnetwork
-  }
-  metadata = {
-    user-data = replace(file("${path.module}/user-data.yaml"), "servers = 3", "servers = 3\n      founding = \"${var.founding}\"")
+    subnetwork = data.google_compute_subnetwork.this.self_link
   }
   service_account {
-    email  = google_service_account.muster.email
+    email  = google_service_account.muster[each.key].email
     scopes = ["cloud-platform"]
   }
+  dynamic "scheduling" {
+    for_each = each.key == "worker" ? [1] : []
+    content {
+      provisioning_model          = "SPOT"
+      preemptible                 = true
+      automatic_restart           = false
+      instance_termination_action = "STOP"
+    }
+  }
+
   lifecycle {
     create_before_destroy = true
+    precondition {
+      condition     = var.program != null || var.image != null
+      error_message = "Set program to the path of Muster, or image to an image that contains it."
+    }
   }
 }
 
@@ -80,14 +52,18 @@ resource "google_compute_instance_group_manager" "muster" {
   name               = "muster"
   base_instance_name = "muster"
   zone               = var.zone
-  target_size        = 3
-  # The rights come first; they take effect some minutes later still.
-  depends_on = [google_secret_manager_secret_iam_member.token, google_project_iam_member.discovery]
-  version {
-    instance_template = google_compute_instance_template.muster.id
+  target_size        = var.servers
+
+  # An older template names a program that is no longer in the bucket.
+  instance_lifecycle_policy {
+    force_update_on_repair = "YES"
   }
-  # A new template changes no machine by itself; `gcloud compute instance-groups managed recreate-instances` does, one by one.
-  # No auto-healing: a machine that waits for the others would be replaced, and would wait anew.
+  version {
+    instance_template = google_compute_instance_template.muster["server"].id
+  }
+  # A new template changes no server by itself. An update waits only for the check of auto-healing, and that
+  # would delete the disk of a server whose Muster is stopped.
+  # `recreate-instances` recreates all named machines at once: name only one.
   update_policy {
     type                  = "OPPORTUNISTIC"
     minimal_action        = "REPLACE"
@@ -95,4 +71,62 @@ resource "google_compute_instance_group_manager" "muster" {
     max_surge_fixed       = 0
     max_unavailable_fixed = 1
   }
+
+  depends_on = [
+    google_secret_manager_secret_iam_member.token,
+    google_project_iam_member.discovery,
+    google_storage_bucket_iam_member.program,
+    google_compute_firewall.among_machines,
+    google_compute_firewall.health_checks,
+  ]
+}
+
+resource "google_compute_health_check" "arrived" {
+  count = var.workers > 0 && local.is_current ? 1 : 0
+
+  name                = "muster-arrived"
+  check_interval_sec  = 30
+  unhealthy_threshold = 10
+  http_health_check {
+    port         = 7846
+    request_path = "/arrived"
+  }
+}
+
+resource "google_compute_instance_group_manager" "workers" {
+  count = var.workers > 0 ? 1 : 0
+
+  name               = "muster-workers"
+  base_instance_name = "muster-worker"
+  zone               = var.zone
+  target_size        = var.workers
+
+  # An older template names a program that is no longer in the bucket.
+  instance_lifecycle_policy {
+    force_update_on_repair = "YES"
+  }
+  version {
+    instance_template = google_compute_instance_template.muster["worker"].id
+  }
+  dynamic "auto_healing_policies" {
+    for_each = google_compute_health_check.arrived
+    content {
+      health_check      = auto_healing_policies.value.id
+      initial_delay_sec = 1800
+    }
+  }
+  update_policy {
+    type                  = local.is_current ? "PROACTIVE" : "OPPORTUNISTIC"
+    minimal_action        = "REPLACE"
+    max_surge_fixed       = 1
+    max_unavailable_fixed = 0
+  }
+
+  depends_on = [
+    google_secret_manager_secret_iam_member.token,
+    google_project_iam_member.discovery,
+    google_storage_bucket_iam_member.program,
+    google_compute_firewall.among_machines,
+    google_compute_firewall.health_checks,
+  ]
 }

@@ -1,7 +1,4 @@
-# Three servers on three hosts. The token goes through a variable, so it is also in Terraform's state: keep that as secret as the token.
-#
-#   (umask 077; muster token new >muster-token)       once; keep this file
-#   TF_VAR_token=$(cat muster-token) terraform apply
+# A cluster on Hetzner Cloud. The steps are in docs/clouds.md. The token is in Terraform's state: keep that secret.
 terraform {
   required_version = ">= 1.5"
   required_providers {
@@ -12,93 +9,70 @@ terraform {
   }
 }
 
-variable "token" {
-  description = "The output of muster token new"
-  type        = string
-  sensitive   = true
-  validation {
-    condition     = length(var.token) >= 16
-    error_message = "The token has at least 16 characters: muster token new."
-  }
-}
-
-variable "image" {
-  description = "Snapshot that carries muster and its unit"
-  type        = string
-}
-
-variable "server_type" {
-  description = "Two processors and 4 GB at least"
-  type        = string
-  default     = "cx23"
-}
-
-variable "founding" {
-  description = "auto for the first apply; never from then on"
-  type        = string
-  default     = "auto"
-}
-
-variable "allowed_cidrs" {
-  description = "Networks that may reach the API and SSH from outside, such as [\"203.0.113.7/32\"]"
-  type        = list(string)
-  default     = []
-}
-
-locals {
-  example = file("${path.module}/user-data.yaml")
-  founded = replace(local.example, "servers = 3", "servers = 3\n      founding = \"${var.founding}\"")
-}
-
-resource "hcloud_network" "muster" {
-  name     = "muster"
-  ip_range = "10.0.0.0/16"
-}
-
-resource "hcloud_network_subnet" "muster" {
-  network_id   = hcloud_network.muster.id
-  type         = "cloud"
-  network_zone = "eu-central"
-  ip_range     = "10.0.0.0/24"
-}
-
-# It filters only the public interface. Without a rule, nothing gets in there.
-resource "hcloud_firewall" "muster" {
-  name = "muster"
-  dynamic "rule" {
-    for_each = length(var.allowed_cidrs) > 0 ? ["22", "6443"] : []
-    content {
-      direction  = "in"
-      protocol   = "tcp"
-      port       = rule.value
-      source_ips = var.allowed_cidrs
-    }
-  }
-}
-
 resource "hcloud_placement_group" "muster" {
   name = "muster"
   type = "spread"
 }
 
 resource "hcloud_server" "muster" {
-  count              = 3
+  count = var.servers
+
   name               = "muster-${count.index + 1}"
   server_type        = var.server_type
-  location           = "nbg1"
-  image              = var.image
-  placement_group_id = hcloud_placement_group.muster.id
+  location           = var.location
+  image              = coalesce(var.image, "ubuntu-24.04")
+  ssh_keys           = var.ssh_keys
+  user_data          = local.user_data["server"]
   firewall_ids       = [hcloud_firewall.muster.id]
+  placement_group_id = hcloud_placement_group.muster.id
   delete_protection  = true
   rebuild_protection = true
-  user_data          = replace(local.founded, "<replace this line: the output of muster token new>", var.token)
+
   network {
     network_id = hcloud_network.muster.id
-    ip         = "10.0.0.1${count.index + 1}"
+    ip         = cidrhost(hcloud_network_subnet.muster.ip_range, 11 + count.index)
+    # Without this, the provider detaches the network at every apply.
+    alias_ips = []
   }
-  # The provider would replace all servers at once for each of these. They apply to new servers only.
+
   lifecycle {
+    # The provider would replace all machines at once for each of these. They apply to new machines only.
     ignore_changes = [user_data, image, location, ssh_keys]
+    precondition {
+      condition     = var.program != null || var.image != null
+      error_message = "Set program to the path of Muster, or image to an image that contains it."
+    }
+    precondition {
+      condition     = (var.program == null) == (var.program_url == "")
+      error_message = "Set program and program_url together: the machines check the download against your file."
+    }
   }
-  depends_on = [hcloud_network_subnet.muster]
+}
+
+resource "hcloud_server" "workers" {
+  count = var.workers
+
+  name         = "muster-worker-${count.index + 1}"
+  server_type  = var.worker_type
+  location     = var.location
+  image        = coalesce(var.image, "ubuntu-24.04")
+  ssh_keys     = var.ssh_keys
+  user_data    = local.user_data["worker"]
+  firewall_ids = [hcloud_firewall.muster.id]
+
+  network {
+    network_id = hcloud_network.muster.id
+    ip         = cidrhost(hcloud_network_subnet.muster.ip_range, 21 + count.index)
+    # Without this, the provider detaches the network at every apply.
+    alias_ips = []
+  }
+
+  lifecycle {
+    # The provider would replace all machines at once for each of these. They apply to new machines only.
+    ignore_changes = [user_data, image, location, ssh_keys]
+    precondition {
+      condition     = startswith(var.worker_token, "muster-worker.")
+      error_message = "Set worker_token to the output of: muster token worker --token-file token."
+    }
+  }
 }

@@ -1,0 +1,32 @@
+# Adds this deployment's values to user-data.yaml, which is generated.
+locals {
+  roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
+  is_current     = var.program != null || var.image_is_current
+  program_sha256 = var.program == null ? "" : filesha256(var.program)
+
+  settings = { for role in local.roles : role => concat(
+    [
+      "servers = ${var.servers}",
+      "founding = \"${var.founding}\"",
+      "k3s.tls-san = [\"${local.api_host}\"]",
+    ],
+    role == "worker" ? ["role = \"agent\""] : [],
+    local.is_current ? ["healing.forget-agents-s = 3600"] : [],
+    local.is_current ? ["discovery.azure.find = \"tag:muster-cluster=muster\""] : [],
+  ) }
+
+  script_variables = { for role in local.roles : role => [
+    "program_sha256='${local.program_sha256}'",
+    "program_url='${join("", azurerm_storage_blob.program[*].url)}'",
+    "download_with=download_private",
+    "secret='https://${basename(var.vault)}.vault.azure.net/secrets/${local.token_secrets[role]}'",
+  ] }
+
+  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
+    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, [
+      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
+      { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },
+    ])
+  })]) }
+}

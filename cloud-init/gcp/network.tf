@@ -1,0 +1,94 @@
+locals {
+  region   = regex("^(.*)-[a-z]$", var.zone)[0]
+  scheme   = var.public ? "EXTERNAL" : "INTERNAL"
+  accounts = [for account in google_service_account.muster : account.email]
+  api_host = google_compute_address.api.address
+}
+
+data "google_compute_subnetwork" "this" {
+  name    = basename(var.subnetwork)
+  region  = local.region
+  project = try(regex("projects/([^/]+)/", var.subnetwork)[0], null)
+}
+
+resource "google_compute_firewall" "among_machines" {
+  name                    = "muster-among-machines"
+  project                 = data.google_compute_subnetwork.this.project
+  network                 = data.google_compute_subnetwork.this.network
+  source_service_accounts = local.accounts
+  target_service_accounts = local.accounts
+  allow {
+    protocol = "all"
+  }
+}
+
+resource "google_compute_firewall" "health_checks" {
+  name                    = "muster-health-checks"
+  project                 = data.google_compute_subnetwork.this.project
+  network                 = data.google_compute_subnetwork.this.network
+  source_ranges           = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"]
+  target_service_accounts = local.accounts
+  allow {
+    protocol = "tcp"
+    ports    = ["7846"]
+  }
+}
+
+resource "google_compute_firewall" "api" {
+  name                    = "muster-api"
+  project                 = data.google_compute_subnetwork.this.project
+  network                 = data.google_compute_subnetwork.this.network
+  source_ranges           = concat([data.google_compute_subnetwork.this.ip_cidr_range], var.allowed_cidrs)
+  target_service_accounts = local.accounts
+  allow {
+    protocol = "tcp"
+    ports    = ["6443"]
+  }
+}
+
+resource "google_compute_address" "api" {
+  name         = "muster-api-${lower(local.scheme)}"
+  region       = local.region
+  address_type = local.scheme
+  subnetwork   = var.public ? null : data.google_compute_subnetwork.this.self_link
+
+  lifecycle {
+    precondition {
+      condition     = !var.public || length(var.allowed_cidrs) > 0
+      error_message = "Nobody could reach the public address. Add your own to allowed_cidrs."
+    }
+  }
+}
+
+resource "google_compute_region_health_check" "ready" {
+  name               = "muster-ready"
+  region             = local.region
+  check_interval_sec = 5
+  timeout_sec        = 3
+  http_health_check {
+    port         = 7846
+    request_path = "/ready"
+  }
+}
+
+resource "google_compute_region_backend_service" "api" {
+  name                  = "muster-api"
+  region                = local.region
+  protocol              = "TCP"
+  load_balancing_scheme = local.scheme
+  health_checks         = [google_compute_region_health_check.ready.id]
+  backend {
+    group          = google_compute_instance_group_manager.muster.instance_group
+    balancing_mode = "CONNECTION"
+  }
+}
+
+resource "google_compute_forwarding_rule" "api" {
+  name                  = "muster-api"
+  region                = local.region
+  load_balancing_scheme = local.scheme
+  ip_address            = google_compute_address.api.address
+  ports                 = ["6443"]
+  backend_service       = google_compute_region_backend_service.api.id
+  subnetwork            = var.public ? null : data.google_compute_subnetwork.this.self_link
+}

@@ -1,0 +1,32 @@
+# One service account for servers, and one for workers. Workers cannot read the cluster token.
+locals {
+  token_secrets = { server = "muster-token", worker = "muster-worker-token" }
+}
+
+resource "google_service_account" "muster" {
+  for_each   = local.roles
+  account_id = each.key == "server" ? "muster" : "muster-worker"
+}
+
+resource "google_secret_manager_secret_iam_member" "token" {
+  for_each = local.roles
+
+  secret_id = local.token_secrets[each.key]
+  role      = "roles/secretmanager.secretAccessor"
+  member    = "serviceAccount:${google_service_account.muster[each.key].email}"
+}
+
+# To find the machines of the own group, and the largest size that an autoscaler may give it.
+resource "google_project_iam_custom_role" "discovery" {
+  role_id     = "musterDiscovery"
+  title       = "Muster discovery"
+  permissions = ["compute.instances.list", "compute.instances.get", "compute.autoscalers.list"]
+}
+
+resource "google_project_iam_member" "discovery" {
+  for_each = local.roles
+
+  project = google_project_iam_custom_role.discovery.project
+  role    = google_project_iam_custom_role.discovery.id
+  member  = "serviceAccount:${google_service_account.muster[each.key].email}"
+}

@@ -1,0 +1,93 @@
+variable "program" {
+  description = "Path of Muster's static program on this machine. Leave it out if the image contains Muster"
+  type        = string
+  default     = null
+}
+
+variable "image" {
+  description = "Image with cloud-init and curl. Default: Ubuntu 24.04 for amd64"
+  type        = string
+  default     = null
+}
+
+variable "image_is_current" {
+  description = "Without program: whether the image has Muster 0.4.0 or later. An older one would reject the newer settings"
+  type        = bool
+  default     = false
+}
+
+variable "servers" {
+  description = "Number of servers"
+  type        = number
+  default     = 3
+  validation {
+    condition     = contains([3, 5], var.servers)
+    error_message = "servers is 3 or 5."
+  }
+}
+
+variable "server_type" {
+  description = "Machine type of the servers: at least two processors and 4 GB"
+  type        = string
+  default     = "e2-medium"
+}
+
+variable "workers" {
+  description = "Number of spot workers. They need the worker token"
+  type        = number
+  default     = 0
+}
+
+variable "worker_type" {
+  description = "Machine type of the workers"
+  type        = string
+  default     = "e2-medium"
+}
+
+variable "disk_gb" {
+  description = "Size of each new machine's disk"
+  type        = number
+  default     = 20
+}
+
+variable "public" {
+  description = "Give the load balancer a public address. Only allowed_cidrs reach it"
+  type        = bool
+  default     = false
+}
+
+variable "allowed_cidrs" {
+  description = "IPv4 networks that may reach the API from outside, such as 203.0.113.7/32"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = alltrue([for cidr in var.allowed_cidrs : can(cidrnetmask(cidr))])
+    error_message = "Write each network with its length, such as 203.0.113.7/32."
+  }
+}
+
+variable "settings" {
+  description = "More settings for all new machines, written as in muster.toml. Put no secret here"
+  type        = string
+  default     = ""
+}
+
+variable "founding" {
+  description = "never keeps new machines from creating a cluster. A token of muster token new does that after three days"
+  type        = string
+  default     = "auto"
+  validation {
+    condition     = contains(["auto", "never"], var.founding)
+    error_message = "founding is auto or never."
+  }
+}
+
+variable "zone" {
+  description = "Zone of the machines"
+  type        = string
+}
+
+variable "subnetwork" {
+  description = "Subnetwork with Private Google Access, and with Cloud NAT to download k3s"
+  type        = string
+}

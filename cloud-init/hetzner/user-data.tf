@@ -1,0 +1,43 @@
+# Adds this deployment's values to user-data.yaml, which is generated.
+locals {
+  roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
+  is_current     = var.program != null || var.image_is_current
+  program_sha256 = var.program == null ? "" : filesha256(var.program)
+
+  settings = { for role in local.roles : role => concat(
+    [
+      "servers = ${var.servers}",
+      "founding = \"${var.founding}\"",
+    ],
+    role == "worker" ? ["role = \"agent\""] : [],
+    local.is_current ? ["healing.forget-agents-s = 3600"] : [],
+  ) }
+
+  script_variables = { for role in local.roles : role => [
+    "program_sha256='${local.program_sha256}'",
+    "program_url='${var.program_url}'",
+  ] }
+
+  tokens = { server = var.token, worker = var.worker_token }
+  generated_files = [
+    for entry in yamldecode(file("${path.module}/user-data.yaml")).write_files : entry
+    if entry.path != "/etc/muster/token"
+  ]
+
+  # Puts the server's public address on the API's certificate. It is known only once the server exists.
+  name_addresses = <<-SCRIPT
+    own=$(ip -4 route get 192.0.2.1 | sed -n 's/.* src \([0-9.]*\).*/"\1"/p')
+    mkdir -p /etc/muster/conf.d
+    echo 'k3s.tls-san = ["${var.public ? hcloud_load_balancer.api.ipv4 : local.balancer_ip}",' "$own]" >/etc/muster/conf.d/10-addresses.toml
+  SCRIPT
+
+  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
+    bootcmd = [local.name_addresses]
+    write_files = concat(local.generated_files, [
+      { path = "/etc/muster/token", content = local.tokens[role], permissions = "0600" },
+      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
+      { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },
+    ])
+  })]) }
+}

@@ -1,0 +1,112 @@
+variable "program" {
+  description = "Path of Muster's static program on this machine. Leave it out if the image contains Muster"
+  type        = string
+  default     = null
+}
+
+variable "image" {
+  description = "Image of new machines, with cloud-init. Default: Ubuntu 24.04 for amd64"
+  type        = string
+  default     = null
+}
+
+variable "image_is_current" {
+  description = "Without program: whether the image has Muster 0.4.0 or later. An older one would reject the newer settings"
+  type        = bool
+  default     = false
+}
+
+variable "servers" {
+  description = "Number of servers"
+  type        = number
+  default     = 3
+  validation {
+    condition     = contains([3, 5], var.servers)
+    error_message = "servers is 3 or 5."
+  }
+}
+
+variable "server_type" {
+  description = "Machine type of the servers: at least two processors and 4 GB"
+  type        = string
+  default     = "cx23"
+}
+
+variable "workers" {
+  description = "Number of workers. They need the worker token"
+  type        = number
+  default     = 0
+}
+
+variable "worker_type" {
+  description = "Machine type of the workers"
+  type        = string
+  default     = "cx23"
+}
+
+variable "public" {
+  description = "Give the load balancer a public address. Hetzner cannot filter it, so everybody reaches the API's port"
+  type        = bool
+  default     = false
+}
+
+variable "allowed_cidrs" {
+  description = "IPv4 networks that may reach the API and SSH of each machine from outside, such as 203.0.113.7/32"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = alltrue([for cidr in var.allowed_cidrs : can(cidrnetmask(cidr))])
+    error_message = "Write each network with its length, such as 203.0.113.7/32."
+  }
+}
+
+variable "settings" {
+  description = "More settings for all new machines, written as in muster.toml. Put no secret here"
+  type        = string
+  default     = ""
+}
+
+variable "founding" {
+  description = "never keeps new machines from creating a cluster. A token of muster token new does that after three days"
+  type        = string
+  default     = "auto"
+  validation {
+    condition     = contains(["auto", "never"], var.founding)
+    error_message = "founding is auto or never."
+  }
+}
+
+variable "token" {
+  description = "The output of muster token new"
+  type        = string
+  sensitive   = true
+  validation {
+    condition     = length(var.token) >= 16
+    error_message = "The token has at least 16 characters: muster token new."
+  }
+}
+
+variable "worker_token" {
+  description = "The output of muster token worker, if there are workers"
+  type        = string
+  default     = ""
+  sensitive   = true
+}
+
+variable "program_url" {
+  description = "Where the machines download the same file as program"
+  type        = string
+  default     = ""
+}
+
+variable "location" {
+  description = "Location of new machines, in the network zone eu-central"
+  type        = string
+  default     = "nbg1"
+}
+
+variable "ssh_keys" {
+  description = "Names of SSH keys for new machines. Without one, Hetzner mails a root password"
+  type        = list(string)
+  default     = []
+}
