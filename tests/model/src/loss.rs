@@ -27,7 +27,7 @@ use crate::whole::{self, Machine, address, id};
 
 /// Three servers, and a machine that may join them or restore the cluster.
 const MACHINES: usize = 4;
-const MAX_MEMBER_CHANGES: u8 = 3;
+const MAX_MEMBER_CHANGES: u8 = 4;
 
 static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
     let mut settings = testing::settings(&[]);

@@ -116,7 +116,8 @@ fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
 }
 
 fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    if restore::is_proven(seen, settings) {
+    let is_ordered = seen.opened().is_some() && restore::backup(seen, settings).is_some();
+    if is_ordered || restore::is_proven(seen, settings) {
         return None;
     }
     let next = "joins as soon as a machine of a cluster answers. Only if there is no cluster, set founding = \

@@ -61,7 +61,7 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
         return None;
     } else if why.rule == Rule::QuorumLost {
         "On a remaining server, muster why names the command that recovers the cluster".to_owned()
-    } else if seen.other_servers().next().is_none() {
+    } else if seen.record.certificate.is_some() && seen.other_servers().next().is_none() {
         "To restore the cluster, run this on a new machine: muster recover --from latest".to_owned()
     } else {
         return None;
