@@ -13,6 +13,7 @@ use crate::decide::heal::quorum::{self, MemberChange};
 use crate::decide::observed::Observed;
 use crate::decide::pause;
 use crate::gossip::{Ask, Claim, Role};
+use crate::ledger::Data;
 use crate::types::{Known, MusterProgress, MusterStage, Rule, Why, brief};
 
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
@@ -82,11 +83,15 @@ pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> 
 /// hazard lets a request in, and holds its act.
 pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
     use Operation::{ChangeSettings, Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
+    if !seen.record.is_member_server() && !matches!(seen.record.data, Data::Recovering { .. }) {
+        return BTreeMap::new();
+    }
+
     let find = |one| found(hazard(seen, one).yes().cloned());
     let refused =
         |one: Operation| Some((one.name().to_owned(), admit(one, Moment::Request, find).err()?.why));
     let requests = [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover].into_iter();
-    requests.filter(|_| seen.record.is_member_server()).filter_map(refused).collect()
+    requests.filter_map(refused).collect()
 }
 
 fn first_watched<'a>(mut machines: impl Iterator<Item = &'a Claim>) -> Option<Why> {

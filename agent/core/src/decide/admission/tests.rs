@@ -12,10 +12,11 @@ use crate::decide::change::{KeysSeen, RebootHeld};
 use crate::decide::heal::tests::{healer, node};
 use crate::decide::heal::{LeaveRequest, NodeSeen, Remedy};
 use crate::decide::tests::{address, decide, heal_of, hears, server, settings, view};
-use crate::decide::{Act, Observed};
+use crate::decide::{Act, Observed, Report, issue_receipts};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Role, Unwell};
 use crate::ledger::{Data, RecoveryStep};
+use crate::order::State;
 use crate::types::{Adoption, AdoptionClaim, AdoptionStep, KeyState, Switch};
 
 #[test]
@@ -126,6 +127,45 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     assert_eq!(hazard(&seen, Hazard::Budget), Known::Absent, "the drain is tried again");
     seen.k3s.ready = Known::unknown("the Node", "no answer");
     assert!(hazard(&seen, Hazard::Budget).yes().is_some(), "an agent would leave without a drain");
+}
+
+fn answer_leave(seen: &Observed) -> State {
+    let ours = settings(&[]);
+    let report = Report { plan: decide(seen, &ours), done: Vec::new() };
+    issue_receipts(seen, &ours, &report, &[]).remove(0).state
+}
+
+#[test]
+fn a_leave_that_the_table_holds_is_waiting_and_names_the_hazard() {
+    let mut seen = leaving(3);
+    assert_eq!(answer_leave(&seen), State::Running);
+
+    let held = RebootHeld { cause: "db-0 stays".into(), at: seen.now, earlier: 0 };
+    heal_of(&mut seen).held.insert("node1".into(), held);
+    let State::Waiting(blocker) = answer_leave(&seen) else { panic!("the order must stay in force") };
+    assert_eq!((blocker.hazard, blocker.needs_person), (Some(Hazard::Budget), true));
+}
+
+#[test]
+fn only_a_machine_that_ends_has_left_before_its_data_is_moved() {
+    let mut seen = leaving(3);
+    seen.k3s.server_data = Known::Yes(());
+    crate::decide::tests::record(&mut seen).data = Data::Discarding { reason: String::new() };
+    assert_eq!(answer_leave(&seen), State::Running);
+
+    heal_of(&mut seen).requests.leave = Some(LeaveRequest::unattended("powered off"));
+    assert_eq!(answer_leave(&seen), State::Done);
+}
+
+#[test]
+fn a_server_announces_that_it_leaves_whatever_it_displays() {
+    let ours = settings(&[]);
+    let seen = leaving(3);
+    let mut plan = decide(&seen, &ours);
+    plan.why.clear();
+
+    let claim = crate::engine::build_claim(&seen, &ours, &plan, &seen.record, Default::default());
+    assert_eq!(claim.asks(), Some(crate::gossip::Ask::Leaving));
 }
 
 #[test]
