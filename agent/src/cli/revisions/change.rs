@@ -9,7 +9,6 @@ use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
 use crate::backup::rehearsal::Rehearsal;
 use crate::cli::order::reserve_stdout;
-use crate::cli::rollout::ask_agent;
 use crate::cli::status::current;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation, backup, print_json, require_root};
@@ -21,6 +20,7 @@ use crate::edge::clock;
 use crate::gossip::Role;
 use crate::k3s::Paths;
 use crate::k3s::config::file_kinds::{FileKind, is_known_to_0_3, path_of};
+use crate::order::check::admit_by_status;
 use crate::order::check::machines::refuse_revision;
 use crate::order::{OrderId, OrderKind, Receipt, State};
 use crate::report::{Status, counted, listed};
@@ -29,7 +29,7 @@ use crate::revisions::exchange::MAX_BYTES;
 use crate::revisions::named_files::list_named;
 use crate::revisions::preview::{Effects, describe_differences};
 use crate::revisions::{Machine, Overview};
-use crate::types::Phase;
+use crate::types::{Phase, Rule, Why};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct ChangeArgs {
@@ -76,7 +76,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
         current(&status).is_some_and(|status| status.certificate.is_some()),
         "Muster does not run here, or cannot start. Nothing was changed. If the last change is the cause: muster config undo"
     );
-    ask_agent(&status, Operation::ChangeSettings)?;
+    admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
 
     let overview = read_overview(ctx)?;
     let Some(proposal) = make_proposal(ctx, &status, &overview, edit).map_err(add_unchanged)? else {
@@ -103,6 +103,19 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     }
     back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
     roll_out(ctx, &proposal.copy.begin(lines, clock::wall_seconds()), args.no_wait)
+}
+
+/// The advice of some hazards is for requests that wait. A revision does not, because its checks would be outdated.
+fn describe_refusal(why: &Why) -> anyhow::Error {
+    let passing = [Rule::Removing, Rule::MusterUpgrade, Rule::SecretsKeyChanging, Rule::K3sPasswordsChanging];
+    let next = if why.rule == Rule::Paused {
+        "run muster resume, and then this command again"
+    } else if why.is_any(&passing) {
+        "run this command again when that is over"
+    } else {
+        &why.next
+    };
+    anyhow!("{}. Nothing was changed. Next: {next}", why.detail)
 }
 
 fn report_no_change(ctx: &Invocation) -> anyhow::Result<u8> {
