@@ -36,8 +36,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long(),
     Scenario::new(
         "gone-to-zero",
+        "the only server powers off while a client writes, and a new machine restores every acknowledged write",
+        |ctx| { let group = Group::form(ctx, 1, 0, "")?; scale_to_zero(ctx, &group) },
+    ).long(),
+    Scenario::new(
+        "gone-switched-off",
         "a cluster is switched off and on, and keeps its Nodes; then it scales to zero and back, and keeps every write",
-        scale_to_zero,
+switch_off,
     )
     .long(),
 ];
@@ -193,7 +198,7 @@ fn lose_agents(ctx: &mut Context) -> Result<()> {
 
     let await_departure = |host: &Host| {
         ctx.until(&format!("{} has no Node, and no report names it", host.name), 300, || {
-            let reports = server.shell("muster status; muster health --all; true")?;
+            let reports = server.shell("muster why; muster health --all; true")?;
             Ok((!list_nodes(server)?.contains_key(&host.name) && !reports.contains(&host.name)).then_some(()))
         })
     };
@@ -246,16 +251,27 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-fn scale_to_zero(ctx: &mut Context) -> Result<()> {
+fn switch_off(ctx: &mut Context) -> Result<()> {
     let group = Group::form(ctx, 3, 0, "")?;
     let hosts = &group.lab.hosts;
-    all(hosts, |host| host.shell("systemctl enable --now muster-leave.service").map(drop))?;
+    all(hosts, enable_leaving)?;
 
     let nodes = list_nodes(&hosts[0])?;
     all(hosts, Host::power_off)?;
     group.lab.start(hosts)?;
     group.await_cluster(ctx)?;
     ensure!(list_nodes(&hosts[0])? == nodes, "a Node was replaced while the cluster was off");
+
+    scale_to_zero(ctx, &group)
+}
+
+fn enable_leaving(host: &Host) -> Result<()> {
+    host.shell("systemctl enable --now muster-leave.service").map(drop)
+}
+
+fn scale_to_zero(ctx: &mut Context, group: &Group) -> Result<()> {
+    let hosts = &group.lab.hosts;
+    all(hosts, enable_leaving)?;
 
     for host in hosts {
         host.write("/root/writer", WRITER)?;
