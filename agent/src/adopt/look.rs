@@ -6,6 +6,7 @@ use super::flags::K3sFlags;
 use super::{Etcd, Found, Machine, Storage, running, service};
 use crate::edge::fs;
 use crate::edge::http::Http;
+use crate::host::CertificateSeen;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::{K3sRole, Paths};
@@ -41,11 +42,11 @@ fn explain_silent_api(paths: &Paths) -> String {
     let certificates = crate::host::certificates(&paths.data_dir);
     let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
 
-    match expired.map(|certificate| &certificate.path).max_by_key(|path| path.ends_with("-ca.crt")) {
-        Some(path) if path.ends_with("-ca.crt") => {
+    match expired.max_by_key(|certificate| certificate.is_ca()) {
+        Some(certificate @ CertificateSeen { path, .. }) if certificate.is_ca() => {
             format!("the CA {path} has expired. Replace it (https://docs.k3s.io/cli/certificate)")
         }
-        Some(path) => format!(
+        Some(CertificateSeen { path, .. }) => format!(
             "the certificate {path} has expired. To renew it, restart k3s on one machine after the other, \
              servers first. Kubernetes cannot be read until then"
         ),

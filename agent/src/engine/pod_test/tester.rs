@@ -99,6 +99,7 @@ impl Tester {
             if let Some(cause) = failure.filter(|cause| reported.as_ref() != Some(cause))
                 && self.send_answer(PodResult::Failed(cause.clone())).await
             {
+                tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
                 reported = Some(cause);
             }
             if lasted >= ATTEMPT_TIMEOUT {
