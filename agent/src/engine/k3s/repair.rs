@@ -136,12 +136,17 @@ impl K3s {
         let role = record.role().and_then(K3sRole::of).filter(|_| record.adopting().is_none());
         let unit = role.and_then(|role| facts.unit(role).yes());
         let has_crashed = unit.is_some_and(|unit| unit.restarts > 0 || unit.sub == "auto-restart");
+        let cannot_run = facts.binary.yes().is_some_and(|binary| binary.version.is_unknown());
         let is_left_alone = self.last_run.is_stopped_by_hand() || self.missing_mount.is_some();
         let checks = role.is_some() && !is_left_alone && !self.runtime_repair.is_running();
         self.fetch.has_replaced_broken.fetch_and(checks && !is_ready, Ordering::Relaxed);
         let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
         let (since, before) = same_state.unwrap_or((now, Scope::default()));
         let crashed = before.crashed || has_crashed && !is_ready;
+        // Otherwise the program's checksum is compared only when Muster starts.
+        if checks && cannot_run && crashed && !before.crashed {
+            self.fetch.gone();
+        }
         let start_time = START_TIME + damage::time_to_load(damage::etcd_bytes(&self.paths));
         let large = before.large || crashed || now.saturating_sub(since) >= start_time;
         let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };

@@ -14,12 +14,26 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::workloads::Workloads;
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "damage-ends-pods",
-    "containerd's files move only after containers of another user, without a shim, have had their grace period and ended; k3s then starts without its source",
-    ends_pods,
-).stand_in_only("a real kubelet ends the containers of pods that it does not know"),
-Scenario::new("damage-live", "files are damaged under a running PostgreSQL, and then before a boot: one writer, no lost row, no leaked address", repair_under_workloads).real_only(NEEDS_PODS).long(),
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "damage-ends-pods",
+        "containerd's files move only after another user's containers have ended; k3s needs no source",
+        ends_pods,
+    )
+    .stand_in_only("a real kubelet ends the containers of pods that it does not know"),
+    Scenario::new(
+        "damage-program",
+        "k3s is overwritten while Muster runs, and is fetched again",
+        replace_program,
+    )
+    .long(),
+    Scenario::new(
+        "damage-live",
+        "files are damaged under a running PostgreSQL: one writer, no lost row, no leaked address",
+        repair_under_workloads,
+    )
+    .real_only(NEEDS_PODS)
+    .long(),
 ];
 
 const CONTAINERD_DATABASE: &str =
@@ -87,6 +101,17 @@ fn ends_pods(ctx: &mut Context) -> Result<()> {
     ensure!(left.is_empty(), "containerd's files moved while containers ran: {left}");
     ensure!(host.path("/tmp/stopped-in-order").exists(), "a container did not get its grace period");
 
+    ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn replace_program(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let host = &lab.hosts[0];
+
+    damage::apply(host, &[damage::K3S], Harm::Overwritten)?;
+    host.shell("systemctl kill --kill-whom=main --signal=KILL k3s")?;
+
+    ctx.until("the program runs again", 40, || Ok(host.shell("k3s --version").ok()))?;
     ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
 }
 
