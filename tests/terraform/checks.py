@@ -17,6 +17,7 @@ import boto3
 from moto import settings as moto_settings
 from moto.ec2.models import ec2_backends
 from moto.server import ThreadedMotoServer
+from moto.ssm.responses import SimpleSystemManagerResponse
 
 REGION = "eu-central-1"
 CANONICAL = "099720109477"
@@ -28,6 +29,11 @@ WRONG_IN_MOTO = {
     "aws_autoscaling_group": {"instance_maintenance_policy", "capacity_reservation_specification"},
     "aws_autoscaling_lifecycle_hook": {"notification_target_arn", "role_arn"},
 }
+
+# moto does not know which parameter a call is about, and would refuse every policy that names one.
+SimpleSystemManagerResponse._determine_resource = lambda call: (
+    f"arn:aws:ssm:{call.region}:{call.current_account}:parameter{json.loads(call.body).get('Name')}"
+)
 
 
 def run(*command, cwd=None, env=None):

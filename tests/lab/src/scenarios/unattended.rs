@@ -30,6 +30,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const HOME: &str = "/home/user";
+const KUBECTL: &str = "KUBECONFIG=admin.yaml /opt/muster/k3s/k3s kubectl";
 const KUBECONFIG: &str = "muster kubeconfig --server https://10.77.0.100:6443";
 
 /// A host with the program, but without a configuration.
@@ -76,7 +77,7 @@ impl<'a> Workstation<'a> {
     }
 
     fn kubectl(&self, ctx: &mut Context, arguments: &str) -> Result<String> {
-        self.run(ctx, &format!("KUBECONFIG=admin.yaml /opt/muster/k3s/k3s kubectl {arguments}"))
+        self.run(ctx, &format!("{KUBECTL} {arguments}"))
     }
 
     fn write_user_data(&self, ctx: &mut Context, mirror: &Mirror, options: &str) -> Result<String> {
@@ -223,8 +224,8 @@ fn check_orders(ctx: &mut Context, user: &Workstation<'_>, worker: &Host) -> Res
     worker.shell("test ! -e /run/before-the-reboot").context("the worker has not rebooted")?;
 
     user.run(ctx, &format!("muster remove --kubeconfig admin.yaml {} --yes", worker.name))?;
-    let nodes = user.kubectl(ctx, "get nodes --no-headers")?;
-    ensure!(!nodes.contains(&worker.name), "the worker's Node is left: {nodes}");
+    // k3s's finalizer keeps a deleted Node for a moment.
+    user.wait_for(ctx, &format!("{KUBECTL} get node {}", worker.name), "not found")?;
     worker.shell("! systemctl is-active k3s-agent").context("k3s still runs on the worker").map(drop)
 }
 
@@ -279,7 +280,7 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
 }
 
 fn invitation(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().agents(1).default_waits().off()?;
+    let lab = ctx.cluster().agents(1).default_waits().configure(|conf| conf.seeds.clear()).off()?;
     let [server, new] = &lab.hosts[..] else { bail!("two hosts") };
     let mirror = Mirror::open(ctx, &lab)?;
     server.write("/etc/muster/conf.d/60-mirror.toml", &mirror.settings)?;
