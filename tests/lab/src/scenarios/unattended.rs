@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::Scenario;
 use super::context::Context;
 use super::first_boot::{blank, done, seed};
+use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::run::Done;
@@ -280,7 +281,11 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
 }
 
 fn invitation(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().agents(1).default_waits().configure(|conf| conf.seeds.clear()).off()?;
+    let start_alone = |conf: &mut Conf| {
+        conf.seeds.clear();
+        conf.founders = None;
+    };
+    let lab = ctx.cluster().agents(1).default_waits().configure(start_alone).off()?;
     let [server, new] = &lab.hosts[..] else { bail!("two hosts") };
     let mirror = Mirror::open(ctx, &lab)?;
     server.write("/etc/muster/conf.d/60-mirror.toml", &mirror.settings)?;
