@@ -76,7 +76,8 @@ impl Offer {
 
         let served = self.k3s_data_dir.join("server/static");
         let link = served.join(DIRECTORY);
-        if fs::known_link(&link).yes() != Some(&self.directory) {
+        let target = fs::known_link(&link).assume_absent("the link is then made again");
+        if target.as_ref() != Some(&self.directory) {
             fs::create_directory(&served, 0o700)?;
             fs::link_atomic(&self.directory, &link)?;
         }

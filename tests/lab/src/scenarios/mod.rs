@@ -413,7 +413,8 @@ mod tests {
                 "pods-cluster",
                 "token-new-cas",
                 "budgets",
-                "cuts-image"
+                "cuts-image",
+                "terraform-aws"
             ]
         );
         let real = Binaries { real: true, ..stand_in };
