@@ -99,8 +99,9 @@ pub fn run(
     let fleet = create_cluster(ctx)?;
     let server = fleet.machines[0].host.clone();
     let client = Client::new(fleet.lab.net(), &server)?;
+    let cluster = ctx.until("the API answers", 60, || Ok(client.cluster(&server).ok()))?;
     if server.real {
-        start_workload(&client, &server)?;
+        start_workload(ctx, &client, &server)?;
     }
 
     let shared = Shared::default();
@@ -111,7 +112,7 @@ pub fn run(
         client: &client,
         shared: &shared,
         is_writing: &is_writing,
-        cluster: client.cluster(&server)?,
+        cluster,
         agents,
         min_voters: 0,
         voters: Vec::new(),
@@ -154,14 +155,18 @@ fn create_cluster(ctx: &mut Context) -> Result<Fleet> {
     Ok(fleet)
 }
 
-fn start_workload(client: &Client, server: &Host) -> Result<()> {
+fn start_workload(ctx: &Context, client: &Client, server: &Host) -> Result<()> {
     for object in client::workload() {
         let version = object["apiVersion"].as_str().context("an object without a version")?;
         let kind = object["kind"].as_str().context("an object without a kind")?;
         let path = format!("/apis/{version}/namespaces/default/{}s", kind.to_lowercase());
 
-        let answer = client.request(&server.address(), &path, Some(&object))?;
-        ensure!(answer.status == 201, "create the {kind}: {}", answer.excerpt());
+        let answer = ctx.until("the API answers", 60, || {
+            let answer = client.request(&server.address(), &path, Some(&object));
+            Ok(answer.ok().filter(|answer| answer.status < 500))
+        })?;
+        // A request that timed out may have created it.
+        ensure!(matches!(answer.status, 201 | 409), "create the {kind}: {}", answer.excerpt());
     }
     Ok(())
 }
