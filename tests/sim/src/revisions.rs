@@ -196,7 +196,10 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
             machine.name
         );
     }
-    if is_good {
+
+    let mut points: Vec<usize> = world.machines.iter().map(|machine| files(machine).disk.points).collect();
+    let has_crashed = crash.is_some_and(|(on, at, _)| at <= points[usize::from(on) - 1]);
+    if is_good && !has_crashed {
         let done = world.revisions(server).disk.stored.clone().unwrap();
         world.revisions(server).request = done.undo("a server", 0, Vec::new(), 0);
         world.wait_for_stage(2, Stage::Done, &what);
@@ -207,8 +210,10 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
                 machine.name
             );
         }
+        // For the other machines, an undo has the same writes as a change.
+        points[usize::from(server) - 1] = world.revisions(server).disk.points;
     }
-    world.machines.iter().map(|machine| files(machine).disk.points).collect()
+    points
 }
 
 fn crashes_at_every_step(key: &str) {
