@@ -76,7 +76,7 @@ jobs:
           # The lab downloads Muster's default release itself, and checks it against the built-in checksum.
           echo "MUSTER_LAB_K3S=$RELEASES" >>"$GITHUB_ENV"
           # Upgrades go to the next minor release. Its channel redirects to the newest patch.
-          minor=$(sed -n 's/^| .k3s\.version. | ."v1\.\([0-9]*\)\..*/\1/p' docs/configuration.md)
+          minor=$(sed -n 's/^| .k3s\.version. | ."v1\.\([0-9]*\)\..*/\1/p' docs/settings.md)
           channel=v1.$((${minor:?} + 1))
           page=$(curl -sSL --retry 3 -o /dev/null -w '%{url_effective}' "$CHANNELS/$channel")
           next=${page##*/}

@@ -42,7 +42,7 @@ fn the_page_holds_the_generated_tables() {
                 let _ = writeln!(text, "| `{rule}` | {happened} | {advice} |");
             }
         }
-        stands("troubleshooting.md", title, &text);
+        stands("rules.md", title, &text);
     }
 }
 
@@ -81,7 +81,7 @@ fn the_page_holds_what_may_happen_together() {
         let _ =
             writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
     }
-    stands("maintenance.md", "What may happen together", &text);
+    stands("overlaps.md", "What may happen together", &text);
 }
 
 pub(crate) fn sources(directory: &Path, into: &mut Vec<PathBuf>) {

@@ -1,4 +1,4 @@
-//! Describes the settings. The command-line help, the manual pages and the tables of `docs/configuration.md`
+//! Describes the settings. The command-line help, the manual pages and the tables of `docs/settings.md`
 //! are generated from the table of keys.
 
 use std::fmt::Write;
@@ -85,7 +85,7 @@ mod tests {
         assert!(Key::ALL.iter().all(|key| SECTIONS.contains(&section(*key))));
         for section in SECTIONS {
             let name = format!("keys {section}");
-            manual::stands("configuration.md", name.trim_end(), &table(section));
+            manual::stands("settings.md", name.trim_end(), &table(section));
         }
     }
 
