@@ -2,7 +2,7 @@
 
 use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
-use crate::ledger::Record;
+use crate::ledger::{Data, Record, RecoveryStep};
 use crate::status::{Status, StatusPeer};
 use crate::types::recovery::number;
 use crate::types::{Phase, Rule, listed};
@@ -22,6 +22,16 @@ fn describe_work(status: &Status) -> &str {
         Some(why) if status.phase != Phase::Serving => &why.detail,
         _ => "",
     }
+}
+
+/// Why the survivor does not serve after its reset.
+fn describe_start(status: &Status) -> Blocker {
+    let blocker = match status.why.iter().find(|why| why.rule != Rule::Recovering) {
+        Some(why) => Blocker::from_reason(Cause::Machine, why),
+        None => Blocker::new(Cause::Machine, "k3s is not ready yet")
+            .with_advice("if this lasts, see journalctl -u k3s"),
+    };
+    blocker.on(&status.node.name)
 }
 
 /// The recovery that follows the one with the number `after`. `record` is the survivor's ledger, if it can be read.
@@ -49,12 +59,10 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     if !record.is_member_server() || status.phase != Phase::Serving {
         let unfenced = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
         let steps = Step::sequence(&STEPS, usize::from(unfenced.is_none()), describe_work(status));
-        let other = find_own_blocker(
-            status,
-            Cause::Machine,
-            &[Rule::RecoveryNotAlone, Rule::QuorumLost, Rule::NoProgress],
-        );
-        return Receipt::from_steps(id, steps, refusal.or(unfenced).or(other));
+        let is_resetting =
+            matches!(record.data, Data::Recovering { ref step, .. } if *step != RecoveryStep::Starting);
+        let start = (!is_resetting).then(|| describe_start(status));
+        return Receipt::from_steps(id, steps, refusal.or(unfenced).or(start));
     }
 
     let is_late = |one: &StatusPeer| one.live && !one.serves() && one.phase != Phase::Parked;

@@ -13,9 +13,10 @@ use crate::host::Host;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "orders-power-off",
-        "a server powers off while the quorum needs it: it keeps trying, and leaves when another server is back",
+        "a server powers off while the quorum needs it: it keeps trying, and leaves when a spare votes",
         power_off,
-    ),
+    )
+    .long(),
     Scenario::new(
         "orders-receipts",
         "leave, reboot and remove print a receipt that names the blocker or the result",
@@ -48,13 +49,17 @@ fn power_off(ctx: &mut Context) -> Result<()> {
     })?;
     ctx.fact("receipt", read_peer(staying, leaving)?["receipts"][0].to_string());
 
-    absent.start()?;
-    ctx.until("the absent server is back", 90, || {
-        Ok((read_peer(staying, absent)?["live"] == true).then_some(()))
-    })?;
     staying.shell("muster resume")?;
-    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
-    voters(ctx, std::slice::from_ref(staying), &is_replaced, "a spare votes in its place", 180)?;
+    let is_replaced = |names: &[String]| {
+        names.len() == 2 && !names.contains(&absent.name) && !names.contains(&leaving.name)
+    };
+    voters(
+        ctx,
+        std::slice::from_ref(staying),
+        &is_replaced,
+        "the spare votes, and the server has left",
+        180,
+    )?;
     ctx.until("it is off", 120, || Ok(leaving.running().is_none().then_some(())))?;
     staying.shell("kubectl get nodes").map(drop)
 }
