@@ -411,6 +411,7 @@ mod tests {
                 "pods-broken",
                 "sandbox-limits",
                 "pods-cluster",
+                "ca-ends",
                 "token-new-cas",
                 "budgets",
                 "cuts-image",
