@@ -90,7 +90,12 @@ fn boot_deployment(ctx: &mut Context) -> Result<()> {
     }
     let worker_token = hosts[3].read(conf::TOKEN_FILE).unwrap_or_default();
     ensure!(worker_token.starts_with(b"muster-worker."), "the worker has no worker token");
-    super::invite::run(&hosts[0], "muster backup now").map(drop)
+
+    super::invite::run(&hosts[0], "muster backup now")?;
+    ctx.until("a backup is in the bucket", 60, || {
+        let list = hosts[0].shell("muster backup list")?;
+        Ok((list.contains("In the store:") && !list.contains("In the store: none")).then_some(()))
+    })
 }
 
 fn serve_metadata(lab: &Lab, machine: &Machine, directory: &Path) -> Result<Shelf> {
