@@ -436,7 +436,7 @@ pub fn etcd_bytes(paths: &Paths) -> u64 {
 /// Deletes the layers in one of containerd's directories. They are useless without its databases, and the
 /// images need their space again.
 fn delete_layers(part: &Path, mounts: &Mounts) -> anyhow::Result<()> {
-    for name in ["blobs", "ingest", "snapshots"] {
+    for name in ["blobs", "ingest", "snapshots", "snapshotter/snapshots"] {
         let Some(layers) = discard::resolved(&part.join(name))? else { continue };
         anyhow::ensure!(!mounts.beneath(&layers), "something is mounted in {}", layers.display());
         fs::remove_tree(&part.join(name))?;
