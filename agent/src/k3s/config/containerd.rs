@@ -45,7 +45,8 @@ pub fn read_runtime(paths: &Paths) -> Option<Runtime> {
     names.sort();
 
     let mut last_first = names.iter().rev().map(|name| directory.join(name)).chain([main]);
-    let pause_image = last_first.find_map(|file| find_pause_image(fs::known_text(&file).yes()?))?;
+    let pause_image =
+        last_first.find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
     Some(Runtime { start, pause_image })
 }
 
