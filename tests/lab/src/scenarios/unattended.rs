@@ -46,10 +46,12 @@ impl<'a> Workstation<'a> {
         Ok(Self(host))
     }
 
-    /// The report keeps what the user has seen.
+    /// The report keeps each status that the user has seen.
     fn attempt(&self, ctx: &mut Context, line: &str) -> Result<Done> {
         let done = self.0.inside(&["runuser", "--login", "user", "--command", line], ctx.limit(300))?;
-        ctx.fact(line, [&*done.stderr, &*done.stdout].concat());
+        if line.starts_with("muster status") {
+            ctx.fact(line, [&*done.stderr, &*done.stdout].concat());
+        }
         Ok(done)
     }
 
