@@ -43,6 +43,13 @@ pub fn is_due(seen: &Observed) -> bool {
     read_progress(seen).is_some()
 }
 
+/// Whether etcd has removed this ending server, and no server is left to confirm that. The machine may go, and
+/// keeps its data.
+pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
+    let is_ending = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+    is_ending && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
+}
+
 fn read_progress(seen: &Observed) -> Option<&FinalBackupSeen> {
     let progress = seen.backups.as_ref()?.final_backup.as_ref()?;
     let is_ending = seen.heal.requests.leave.as_ref()?.unattended;
@@ -154,6 +161,15 @@ mod tests {
 
         seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
         assert!(!is_stored(&seen), "k3s takes writes again");
+    }
+
+    #[test]
+    fn a_removed_server_may_go_after_the_last_one_has_stopped() {
+        let mut seen = last_server(LeaveRequest::unattended("powered off"));
+        assert!(!crate::decide::group::may_go(&seen));
+
+        heal_of(&mut seen).own.tombstone = Known::Yes(());
+        assert!(crate::decide::group::may_go(&seen));
     }
 
     #[test]

@@ -85,6 +85,7 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 pub fn may_go(seen: &Observed) -> bool {
     (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
         || super::final_backup::is_stored(seen)
+        || super::final_backup::is_removed_without_witness(seen)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.

@@ -41,6 +41,9 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
         _ => {}
     }
 
+    if super::final_backup::is_removed_without_witness(seen) {
+        return State::Done;
+    }
     if super::final_backup::is_stored(seen) {
         let cause = "it is the last server, and the store has its final backup".to_owned();
         return State::Refused(Blocker::new(Cause::Machine, cause));

@@ -223,7 +223,7 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
 
     let release = upgrade::put_relabelled(agent, &ctx.binaries.version, true)?;
     upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
-    server.inside(&["muster", "upgrade", "k3s", release], ctx.limit(300))?;
+    server.shell(&format!("muster upgrade k3s {release} --yes --no-rehearsal"))?;
     let runs_release = |host: &Host| host.status().is_some_and(|status| status.k3s.version == release);
     ctx.until("the server runs the next release", 300, || Ok(runs_release(server).then_some(())))?;
     group.await_cluster(ctx)?;
