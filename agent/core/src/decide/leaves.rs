@@ -51,6 +51,23 @@ pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     rules.iter().find_map(|rule| rule(case))
 }
 
+/// k3s exits when its member is removed, and systemd restarts nothing in a shutdown. That looks like a stop by
+/// hand, so only another server can tell whether this one is out.
+pub(super) fn confirms_removal_in_shutdown(case: &Case<'_>) -> Option<RuleResult> {
+    let Case { seen, certificate, .. } = *case;
+    if !case.is_server() || !seen.k3s.stopped_by_hand || !seen.heal.requests.leave.as_ref()?.unattended {
+        return None;
+    }
+
+    let server = seen.target(certificate)?;
+    has_left(case).or_else(|| {
+        let detail = format!("this server leaves ({}), and its k3s has stopped", reason(case));
+        let why =
+            Why::new(Rule::LeavingWaits, detail, "another server must confirm that its member is removed");
+        RuleResult::plan(acts(Phase::Degraded, why, [ask_members(server, certificate)], WAITING_TICK))
+    })
+}
+
 fn reason<'a>(case: &Case<'a>) -> &'a str {
     case.seen.heal.requests.leave.as_ref().map_or("", |request| &request.reason)
 }

@@ -22,6 +22,7 @@ use crate::types::{Datastore, Phase, Rule, Why};
 /// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
 /// coming back.
 const MEMBER: &[Step] = &[
+    leaves::confirms_removal_in_shutdown,
     by_hand::stays_stopped,
     // k3s itself may be one of the files.
     damage::replaces_files,

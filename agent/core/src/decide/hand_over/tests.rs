@@ -139,3 +139,16 @@ fn a_removed_server_keeps_no_place_from_a_spare() {
 
     assert_eq!(cluster.plan_after(5), [Remedy::Promote { name: "node4".into() }]);
 }
+
+#[test]
+fn a_server_whose_k3s_has_ended_in_the_shutdown_learns_that_it_has_left() {
+    let Cluster { mut seen, settings } = Cluster::powering_off();
+    seen.k3s.stopped_by_hand = true;
+    assert!(matches!(decide(&seen, &settings).acts[..], [Act::AskMembers { .. }]));
+
+    seen.members = Known::Yes(seen.own_members()[1..].to_vec());
+    seen.members_are_fresh = true;
+
+    let record = decide(&seen, &settings).commit.unwrap();
+    assert!(matches!(record.data, crate::ledger::Data::Discarding { .. }));
+}
