@@ -16,8 +16,8 @@ use crate::decide::release::upcoming;
 use crate::edge::systemd::InitKind;
 use crate::edge::systemd::inhibitor;
 use crate::edge::{clock, exec, fs};
-use crate::engine::Outcome;
-use crate::gossip::{PeerView, Role};
+use crate::engine::{Outcome, World};
+use crate::gossip::{Claim, PeerView, Role};
 use crate::k3s::K3sRole;
 use crate::ledger::Record;
 
@@ -82,6 +82,13 @@ impl Real {
         }
         self.floating.stop().await;
         self.ready.stopped();
+
+        // The next observation may outlast the Lease. The next server must not count on this one's vote meanwhile.
+        if role == K3sRole::Server
+            && let Some(last) = self.claim.clone()
+        {
+            self.publish(Claim { voter: None, api: None, ready: None, ..last }).await;
+        }
         self.k3s.restart(role, next).await
     }
 
