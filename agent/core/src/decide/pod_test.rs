@@ -198,7 +198,7 @@ fn report_own_test(seen: &Observed) -> Option<Why> {
         PodResult::Failed(cause) => describe_failure(name, cause),
     };
     if let Some(line) = &pods.repeated_error {
-        detail.push_str(&format!(". k3s keeps logging: {line}"));
+        detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
     }
 
     let next = if detail.contains("failed calling webhook") {
