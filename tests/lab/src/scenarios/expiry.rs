@@ -83,6 +83,9 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
          && rm -r {DATA}/server/rotate-ca && systemctl restart k3s"
     ))?;
     gone(ctx, &server, "ca-ends", 30)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    server.shell("kubectl -n kube-system delete secret k3s-serving")?;
+    server.shell(&format!("rm {DATA}/server/tls/dynamic-cert.json && systemctl restart k3s"))?;
 
     let newcomer = add_agent(ctx, &mut lab)?;
     newcomer.start()?;
