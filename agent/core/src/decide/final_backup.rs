@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-
 use super::heal::quorum::voters;
 use super::observed::Observed;
+pub use super::plan::FinalStep;
 use super::plan::{Act, FAST_TICK, WAITING_TICK, acts, waits};
 use super::rules::{Case, RuleResult};
 use crate::backup::FinalBackupSeen;
@@ -16,17 +15,6 @@ use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum FinalStep {
-    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
-    /// works.
-    StoreSnapshot,
-    StopK3s,
-    /// Store the database that k3s has left on the disk.
-    StoreDatabase,
-}
 
 /// Whether the store has every write, so that this machine may go.
 pub fn is_stored(seen: &Observed) -> bool {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::join::give_up;
 use super::observed::Observed;
+pub use super::observed::{GroupFailure, GroupSeen};
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::ready::{lacks_binary, lacks_host};
 use super::rules::RuleResult;
@@ -16,33 +17,6 @@ use crate::types::{Phase, Rule, Why};
 const METADATA_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a machine that has not arrived asks its group for more time.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-
-/// This machine's state in its cloud's group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupSeen {
-    /// Whether a cloud is configured whose metadata service has not answered yet.
-    pub awaits_metadata: bool,
-    pub in_warm_pool: bool,
-    /// Whether Muster's launch hook keeps this machine out of service.
-    pub awaits_arrival: bool,
-    /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
-    /// notice.
-    pub hook_holds: bool,
-    /// The least time between this machine's notice and its end, if the cloud promises one.
-    pub notice_period: Option<Duration>,
-    /// How long the cloud lets a shutdown take, if it has a fixed limit.
-    pub shutdown_period: Option<Duration>,
-    pub failure: Option<GroupFailure>,
-}
-
-/// Why the group gets no answer.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum GroupFailure {
-    #[error("its role lacks the permission {permission}")]
-    Denied { permission: String },
-    #[error("{0}")]
-    Request(String),
-}
 
 /// What a machine lacks before it has arrived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -70,11 +70,38 @@ impl Observed {
     }
 }
 
+/// This machine's state in its cloud's group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupSeen {
+    /// Whether a cloud is configured whose metadata service has not answered yet.
+    pub awaits_metadata: bool,
+    pub in_warm_pool: bool,
+    /// Whether Muster's launch hook keeps this machine out of service.
+    pub awaits_arrival: bool,
+    /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
+    /// notice.
+    pub hook_holds: bool,
+    /// The least time between this machine's notice and its end, if the cloud promises one.
+    pub notice_period: Option<Duration>,
+    /// How long the cloud lets a shutdown take, if it has a fixed limit.
+    pub shutdown_period: Option<Duration>,
+    pub failure: Option<GroupFailure>,
+}
+
+/// Why the group gets no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GroupFailure {
+    #[error("its role lacks the permission {permission}")]
+    Denied { permission: String },
+    #[error("{0}")]
+    Request(String),
+}
+
 /// Discovery results other than addresses: facts from an authority (a cloud's API or metadata service), and
 /// the state of every source. Nothing is concluded from a failed look-up: the field stays empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiscoverySeen {
-    pub group: super::group::GroupSeen,
+    pub group: GroupSeen,
     /// The zone this machine runs in.
     pub zone: Option<String>,
     /// The most machines that this machine's group may have.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::change::etcd_space::SpaceStep;
 use super::heal::Remedy;
 use super::observed::Observed;
 use crate::config::Stage;
@@ -60,6 +59,31 @@ pub enum TokenStep {
     AddPassword,
     /// Delete k3s's keys under the old server passwords.
     RemoveOldPasswords,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FinalStep {
+    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
+    /// works.
+    StoreSnapshot,
+    StopK3s,
+    /// Store the database that k3s has left on the disk.
+    StoreDatabase,
+}
+
+/// It runs in the background, and never fails a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SpaceStep {
+    Compact,
+    /// Compact, then defragment the local member.
+    Defragment,
+    Disarm {
+        member: u64,
+    },
+    /// Find the largest kinds of object.
+    Measure,
 }
 
 /// One piece of work on backups. It runs in the background, and never fails a plan.
@@ -166,7 +190,7 @@ pub enum Act {
     /// Ask etcd to give this server's member its vote. k3s does that only every 15 seconds.
     PromoteLearner { member: u64 },
     /// A step of the last server's final backup.
-    FinalBackup { step: super::final_backup::FinalStep },
+    FinalBackup { step: FinalStep },
     /// Write this machine's identity on its Node.
     Mark,
     /// Write this machine's instance ID on its Node.

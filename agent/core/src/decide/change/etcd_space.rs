@@ -6,13 +6,12 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-
 use super::due::{Due, Patience, restarted_within};
 use crate::decide::admission::Operation;
 use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
+pub use crate::decide::plan::SpaceStep;
 use crate::gossip::{Claim, Defragmentation, Role};
 use crate::types::{Rule, mebibytes};
 
@@ -72,20 +71,6 @@ pub struct Alarm {
     pub member: u64,
     /// `None` if the member was removed.
     pub node: Option<String>,
-}
-
-/// It runs in the background, and never fails a plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum SpaceStep {
-    Compact,
-    /// Compact, then defragment the local member.
-    Defragment,
-    Disarm {
-        member: u64,
-    },
-    /// Find the largest kinds of object.
-    Measure,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
