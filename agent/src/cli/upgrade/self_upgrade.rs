@@ -116,7 +116,8 @@ fn can_run(program: &str, version: &str, server: &ServingServer<'_>) -> anyhow::
 
     let shown = ask(program, &["--output", "json", "config", "show"]);
     let shown = shown.context("it refuses the configuration of this machine, or the cluster's settings")?;
-    let theirs: Vec<Value> = serde_json::from_str(&shown.stdout).context("it does not show its settings")?;
+    // Only programs before 0.3.0 are compared, and a setting that they do not show counts as lost.
+    let theirs: Vec<Value> = serde_json::from_str(&shown.stdout).unwrap_or_default();
 
     let lost =
         list_lost_settings(&load(Path::new("/"), &Env::of_command(), &Flags::default())?, &theirs, version);
