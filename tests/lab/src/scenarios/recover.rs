@@ -159,11 +159,13 @@ pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
         host.start()?;
     }
     let began = Instant::now();
-    let named = ctx.until("a server names the newest data", 150, || {
-        let status = lab.hosts[0].status().unwrap_or_default();
-        let why = status.why.iter().find(|why| why.rule == "servers-renumbered");
-        let command = why.and_then(|why| why.next.split("muster recover --survivor ").nth(1));
-        Ok(command.and_then(|rest| rest.strip_suffix(" --yes")).map(str::to_owned))
+    let read_survivor = |host: &Host| {
+        let why = host.status()?.why.into_iter().find(|why| why.rule == "servers-renumbered")?;
+        Some(why.next.split("muster recover --survivor ").nth(1)?.strip_suffix(" --yes")?.to_owned())
+    };
+    let named = ctx.until("a server names the newest data, and that server agrees", 150, || {
+        let Some(named) = read_survivor(&lab.hosts[0]) else { return Ok(None) };
+        Ok(read_survivor(lab.host(&named)?).filter(|own| *own == named))
     })?;
     ctx.fact_seconds("named_seconds", began);
     let survivor = lab.host(&named)?;
