@@ -12,8 +12,8 @@ use crate::decide::rules::RuleResult;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::GivenUp;
-use crate::types::Instance;
 use crate::types::recovery::number;
+use crate::types::{Instance, Rule, Why};
 
 pub(super) fn recover_on_proof(
     seen: &Observed,
@@ -68,6 +68,30 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
         && roster.recovery == recovery
         && heard::highest(seen, certificate) == recovery
         && seen.heard().all(|claim| claim.era <= certificate.era)
+}
+
+/// Why the survivor must not reset etcd. Until the other servers had moved their data aside, they could write a
+/// roster without it. Machines that do not reach it would then restore a backup next to its cluster.
+pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
+    if seen.record.last_given_up()?.awaited.is_empty() {
+        return None;
+    }
+
+    let Some((roster, own)) = loss::stored_roster(seen).zip(seen.heal.instances.own.as_ref()) else {
+        let detail = "Muster cannot tell whether the store still lists this server";
+        return Some(Why::new(
+            Rule::RecoveryWaitsForFence,
+            detail,
+            "continues when the store and the cloud answer",
+        ));
+    };
+    if roster.servers.contains_key(own) {
+        return None;
+    }
+
+    let detail = "the store shows that this server was removed from the cluster, so its data is out of date";
+    let next = "terminate this machine; the others then restore the newest backup";
+    Some(Why::new(Rule::RecoveryRefused, detail, next))
 }
 
 /// A server that was live at the decision, and may still have its data. No person has ruled out that it continues

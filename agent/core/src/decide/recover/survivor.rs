@@ -71,6 +71,11 @@ fn survive(
         let next = "continues when it answers, or when its cloud reports it as terminated";
         return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
     }
+    if step == RecoveryStep::Fencing
+        && let Some(why) = super::automatic::find_roster_doubt(seen)
+    {
+        return waits(Phase::Degraded, why, WAITING_TICK);
+    }
     if !begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
         let why = at(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);
