@@ -279,7 +279,7 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
     let status = user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
     let reporter = servers.iter().find(|host| status.contains(&format!("As seen by {},", host.name)));
     reporter.context("the status names no server")?.power_cut()?;
-    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "2 of 3").map(drop)
+    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "has not answered").map(drop)
 }
 
 fn invitation(ctx: &mut Context) -> Result<()> {
