@@ -159,8 +159,14 @@ pub fn read_take_over(status: &Status, order: u64) -> Receipt {
 
     let is_switching =
         |one: &StatusPeer| one.live && one.adoption.as_ref().is_some_and(|claim| claim.switching);
-    let blocker = if machines.iter().any(is_switching) {
-        None
+    let blocker = if let Some(machine) = machines.iter().find(|one| is_switching(one)) {
+        let name = &machine.name;
+        let detail = format!("k3s restarts on {name}, and must pass its checks");
+        Some(
+            Blocker::new(Cause::Turn, detail)
+                .on(name)
+                .with_advice(format!("if this lasts, run muster why on {name}")),
+        )
     } else {
         explain_standstill(status, &machines, &steps, &[Rule::Adopting])
     };
