@@ -32,7 +32,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long(),
 ];
 
-/// What each machine does during the hand-over, for the README's picture.
+/// What each machine does during the hand-over, for the picture in the JSON report.
 struct Timeline {
     began: Instant,
     events: Vec<Event>,
@@ -47,8 +47,8 @@ impl Timeline {
                 _ if host.running().is_none() => ("off", ""),
                 _ if reports("leaving") => ("leaving", "gives up its vote"),
                 _ if reports("leaving-waits") => ("ending", "waits for a successor"),
+                "server" if status.k3s.voter == Some(true) => ("serving", "votes"),
                 "server" if status.phase == "joining" => ("joining", "becomes a server"),
-                "server" if status.phase == "serving" => ("serving", "votes"),
                 "agent" => ("serving", "is a spare"),
                 _ => continue,
             };
