@@ -426,11 +426,6 @@ proptest! {
                 Laid::File(content) => file(&image, path, content),
                 Laid::Link(target) => {
                     aims.push(target.clone());
-                    if *path == "/var/log" {
-                        // Every file in the directory that this link leads to is a log.
-                        let logs = UNSPOKEN.iter().filter(|file| Path::new(file).starts_with(target));
-                        aims.extend(logs.map(ToString::to_string));
-                    }
                     link(&image, path, &target.replace("OUTSIDE", outside.to_str().unwrap()));
                 }
             }
