@@ -34,7 +34,7 @@ fn build_daemon_set(name: &str, script: &str, port: &Value) -> Value {
 }
 
 /// PostgreSQL on a local volume in a directory of this host, behind a LoadBalancer Service.
-pub(super) fn build_database(name: &str, host: &Host, directory: &str) -> Result<[Value; 4]> {
+pub(crate) fn build_database(name: &str, host: &Host, directory: &str) -> Result<[Value; 4]> {
     let script = format!(
         "cd /data\n\
          if [ ! -d db ]; then\n\
@@ -74,14 +74,14 @@ pub(super) fn build_database(name: &str, host: &Host, directory: &str) -> Result
 }
 
 /// A pod on each machine that needs 20 seconds to stop. It serves the log of its starts and stops at a host port.
-pub(super) fn build_slow_pods() -> Value {
+pub(crate) fn build_slow_pods() -> Value {
     let script = "exec 3>> /data/log; trap 'sleep 20; echo stopped >&3; exit' TERM; echo started >&3\n\
                   httpd -f -p 8080 -h /data & wait";
     build_daemon_set("slow", script, &json!({ "containerPort": 8080, "hostPort": HOST_PORT }))
 }
 
 /// A webhook that admits every pod. While none of its own pods answers, no other pod can be created.
-pub(super) fn build_webhook() -> Result<[Value; 3]> {
+pub(crate) fn build_webhook() -> Result<[Value; 3]> {
     const CONFIG: &str = r#"global
   maxconn 100
 frontend admit

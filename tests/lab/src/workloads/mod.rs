@@ -106,13 +106,17 @@ impl Workloads {
         let mut objects = manifests::build_database(&name, server, &directory)?.to_vec();
         objects.push(manifests::build_slow_pods());
         pods::apply(server, &objects)?;
+        Ok(Self::connect(server))
+    }
 
+    /// Starts only the client, for a database whose volume is on this server.
+    pub fn connect(server: &Host) -> Self {
         let database = Arc::new(Database { host: server.clone(), committed: Mutex::default() });
         let client = Arc::downgrade(&database);
         std::thread::spawn(move || keep_committing(&client));
 
         let has_service_lb = server.k3s_config().is_some_and(|config| !config.contains("servicelb"));
-        Ok(Self { database, has_service_lb })
+        Self { database, has_service_lb }
     }
 
     /// Adds a webhook for pods that fails closed.

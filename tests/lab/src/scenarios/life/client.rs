@@ -88,6 +88,17 @@ impl Client {
     }
 
     pub fn request(&self, address: &str, path: &str, create: Option<&Value>) -> Result<HttpResponse> {
+        self.send(address, path, WriteMode::Create, create)
+    }
+
+    /// Writes the object, or reads the path if there is none.
+    pub fn send(
+        &self,
+        address: &str,
+        path: &str,
+        mode: WriteMode,
+        object: Option<&Value>,
+    ) -> Result<HttpResponse> {
         let url = format!("https://{address}:6443{path}");
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -99,10 +110,8 @@ impl Client {
                 deadline: API_TIMEOUT,
                 most_bytes: 256 << 20,
             };
-            Ok(match create {
-                Some(object) => {
-                    runtime.block_on(http.write(WriteMode::Create, &ask, object.to_string().into_bytes()))?
-                }
+            Ok(match object {
+                Some(object) => runtime.block_on(http.write(mode, &ask, object.to_string().into_bytes()))?,
                 None => runtime.block_on(http.get(&ask))?,
             })
         })

@@ -1,13 +1,15 @@
 //! The machines of the groups. It keeps the lab's hosts in step with the instances of the cloud's mock.
 
 use std::collections::VecDeque;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{chown, symlink};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::add_ons::WITH_IMAGES;
 use crate::bucket::{BUCKET, Bucket, KEY_ID, SECRET};
 use crate::cloud::{Cloud, HOOK_TIMEOUT, Instance, Lifecycle};
+use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::scenarios::{Context, quick};
@@ -22,6 +24,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(270);
 const SPOT_NOTICE: Duration = Duration::from_secs(120);
 /// How many terminated hosts keep their disks, for the logs of a failure.
 const KEPT_DISKS: usize = 6;
+const DATABASE_USER: u32 = 999;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Image {
@@ -66,11 +69,22 @@ pub(super) struct Fleet {
     last_index: u8,
 }
 
+/// The empty directory that an instance offers as a local volume.
+pub(super) fn locate_volume(instance: usize) -> String {
+    format!("/srv/volume-{instance}")
+}
+
 impl Fleet {
     /// Creates a lab with a cloud and a store, and without machines.
     pub fn create(ctx: &mut Context, servers: u8) -> Result<Self> {
-        let plan = ctx.cluster().servers(servers).default_waits();
-        let mut lab = plan.configure(|conf| conf.seeds.clear()).off()?;
+        let configure = |conf: &mut Conf| {
+            conf.seeds.clear();
+            // Of the add-ons, only ServiceLB runs.
+            conf.disable.retain(|add_on| !WITH_IMAGES.contains(&add_on.as_str()));
+            conf.disable.extend(WITH_IMAGES.map(str::to_owned));
+        };
+        let plan = ctx.cluster().servers(servers).default_waits().with_add_ons().with_workloads();
+        let mut lab = plan.configure(configure).off()?;
         for host in lab.hosts.clone() {
             ctx.remove_host(&mut lab, &host)?;
         }
@@ -128,6 +142,10 @@ impl Fleet {
         let zone = self.find_emptiest_zone();
         let group = if launch.image == Image::Worker { "workers" } else { "servers" };
         let number = self.cloud.account().add_instance(host.address(), zone, group);
+        let volume = host.path(&locate_volume(number));
+        std::fs::create_dir_all(&volume)?;
+        chown(&volume, Some(DATABASE_USER), None)?;
+
         let machine = Machine { number, host, image: launch.image, is_shutting_down: false };
         self.set_state(&machine, if launch.is_warm { Lifecycle::Warming } else { Lifecycle::Pending });
 

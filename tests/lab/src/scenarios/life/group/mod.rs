@@ -5,22 +5,22 @@ mod checks;
 mod fleet;
 pub mod schedule;
 mod steps;
+mod workloads;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use muster::types::lock;
 use rand::Rng;
 
 use self::fleet::{Fleet, Launch};
 use self::schedule::{Hooks, Kind, Step};
 use super::EndOfLife;
-use super::client::{self, Client};
+use super::client::Client;
 use super::schedule::SERVERS;
 use super::verdict::Honesty;
 use super::watch::{self, Shared};
-use crate::host::Host;
 use crate::scenarios::{Context, Scenario};
 
 pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
@@ -57,6 +57,7 @@ struct Group<'a> {
     min_voters: usize,
     /// The voters in the last member list.
     voters: Vec<String>,
+    database: Option<workloads::Database>,
     honesty: Honesty,
     /// The checks that failed last, and the problems that Muster reported then.
     problems: Vec<String>,
@@ -70,7 +71,9 @@ impl Group<'_> {
     }
 
     fn play_all(&mut self, steps: impl IntoIterator<Item = Step>, time: Duration) -> Result<()> {
+        self.start_workloads()?;
         self.await_health()?;
+        self.verify_workloads()?;
 
         let first_step = Instant::now();
         for step in steps.into_iter().take_while(|_| first_step.elapsed() < time) {
@@ -80,6 +83,7 @@ impl Group<'_> {
 
             self.play(step)?;
             self.await_health()?;
+            self.verify_workloads()?;
         }
         Ok(())
     }
@@ -100,9 +104,6 @@ pub fn run(
     let server = fleet.machines[0].host.clone();
     let client = Client::new(fleet.lab.net(), &server)?;
     let cluster = ctx.until("the API answers", 60, || Ok(client.cluster(&server).ok()))?;
-    if server.real {
-        start_workload(ctx, &client, &server)?;
-    }
 
     let shared = Shared::default();
     let is_writing = AtomicBool::new(true);
@@ -116,6 +117,7 @@ pub fn run(
         agents,
         min_voters: 0,
         voters: Vec::new(),
+        database: None,
         honesty: Honesty::default(),
         problems: Vec::new(),
         began,
@@ -153,22 +155,6 @@ fn create_cluster(ctx: &mut Context) -> Result<Fleet> {
         Ok(fleet.machines.iter().all(|machine| fleet.has_arrived(machine)).then_some(()))
     })?;
     Ok(fleet)
-}
-
-fn start_workload(ctx: &Context, client: &Client, server: &Host) -> Result<()> {
-    for object in client::workload() {
-        let version = object["apiVersion"].as_str().context("an object without a version")?;
-        let kind = object["kind"].as_str().context("an object without a kind")?;
-        let path = format!("/apis/{version}/namespaces/default/{}s", kind.to_lowercase());
-
-        let answer = ctx.until("the API answers", 60, || {
-            let answer = client.request(&server.address(), &path, Some(&object));
-            Ok(answer.ok().filter(|answer| answer.status < 500))
-        })?;
-        // A request that timed out may have created it.
-        ensure!(matches!(answer.status, 201 | 409), "create the {kind}: {}", answer.excerpt());
-    }
-    Ok(())
 }
 
 /// Writes through every server in turn, also through those that are ending.

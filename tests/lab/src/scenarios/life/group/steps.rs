@@ -193,7 +193,7 @@ impl Group<'_> {
         Ok(())
     }
 
-    fn is_server(&self, machine: &Machine) -> bool {
+    pub(super) fn is_server(&self, machine: &Machine) -> bool {
         self.voters.contains(&machine.host.name)
     }
 
