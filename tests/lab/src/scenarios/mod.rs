@@ -51,6 +51,7 @@ mod outside;
 mod packages;
 mod page;
 mod pod_test;
+mod provider_id;
 mod recover;
 mod revisions;
 mod revisions_carry;
@@ -221,6 +222,7 @@ const FILES: &[&[Scenario]] = &[
     damage::SCENARIOS,
     damage_live::SCENARIOS,
     pod_test::SCENARIOS,
+    provider_id::SCENARIOS,
     recover::SCENARIOS,
     life::group::SCENARIOS,
     mixed::SCENARIOS,
@@ -411,6 +413,7 @@ mod tests {
                 "pods-broken",
                 "sandbox-limits",
                 "pods-cluster",
+                "provider-id-kept",
                 "ca-ends",
                 "token-new-cas",
                 "budgets",
