@@ -85,6 +85,7 @@ pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan 
         row: &ROWS[0],
         found: Scan::default(),
         configured: Configured::default(),
+        kept: resolve_kept_paths(tree),
     };
     look.configuration();
     for row in ROWS.iter().filter(|row| !wanted.keep.iter().any(|kept| kept.name == row.name)) {
@@ -96,6 +97,24 @@ pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan 
     look.found
 }
 
+/// The real places of the paths that a row keeps. A link may lead another row to them.
+fn resolve_kept_paths(tree: &ImageTree) -> Vec<PathBuf> {
+    let mut kept = Vec::new();
+    for place in ROWS.iter().flat_map(|row| row.places) {
+        if let PathPattern::Bare(directory, stays) = place {
+            kept.extend(
+                stays.iter().filter_map(|stay| resolve_parent(tree, &Path::new(directory).join(stay))),
+            );
+        }
+    }
+    kept
+}
+
+/// Follows all links of a path, except its last component.
+fn resolve_parent(tree: &ImageTree, path: &Path) -> Option<PathBuf> {
+    Some(tree.real(path.parent()?).ok()??.join(path.file_name()?))
+}
+
 struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
@@ -103,6 +122,7 @@ struct Scanner<'a> {
     row: &'static ImageRow,
     found: Scan,
     configured: Configured,
+    kept: Vec<PathBuf>,
 }
 
 impl Scanner<'_> {
@@ -254,6 +274,15 @@ impl Scanner<'_> {
         }
     }
 
+    fn is_kept(&self, path: &Path) -> bool {
+        resolve_parent(self.tree, path).is_some_and(|real| self.kept.contains(&real))
+    }
+
+    fn contains_kept_path(&self, directory: &Path) -> bool {
+        resolve_parent(self.tree, directory)
+            .is_some_and(|real| self.kept.iter().any(|kept| kept.starts_with(&real)))
+    }
+
     fn bare(&mut self, path: &Path, within: &str, stays: &[&str]) {
         if self.hidden(path) {
             return;
@@ -262,13 +291,13 @@ impl Scanner<'_> {
             let name = entry.name.to_string_lossy();
             let inner = if within.is_empty() { name.into_owned() } else { format!("{within}/{name}") };
             let at = path.join(&entry.name);
-            if stays.contains(&inner.as_str()) {
+            if stays.contains(&inner.as_str()) || self.is_kept(&at) {
                 continue;
             }
             let leads = stays
                 .iter()
                 .any(|stay| stay.strip_prefix(inner.as_str()).is_some_and(|rest| rest.starts_with('/')));
-            if leads && entry.kind == EntryKind::Directory {
+            if entry.kind == EntryKind::Directory && (leads || self.contains_kept_path(&at)) {
                 self.bare(&at, &inner, stays);
             } else {
                 self.gone(at);
@@ -323,6 +352,7 @@ impl Scanner<'_> {
         for entry in self.names(path) {
             let at = path.join(&entry.name);
             match entry.kind {
+                _ if self.is_kept(&at) => {}
                 EntryKind::Directory => self.no_files(&at, depth + 1),
                 EntryKind::Link => {}
                 EntryKind::File | EntryKind::Other => self.offend(at, SealAction::Remove),

@@ -454,6 +454,23 @@ proptest! {
 }
 
 #[test]
+fn images_stay_when_a_directory_that_is_emptied_links_to_them() {
+    for emptied in ["/var/log", "/var/tmp", "/var/lib/muster"] {
+        let image = tempfile::tempdir().unwrap();
+        let root = image.path();
+        file(root, "/var/lib/rancher/k3s/agent/images/x", "layers");
+        file(root, "/var/lib/rancher/k3s/agent/kubelet.key", "of a machine");
+        link(root, emptied, "/var/lib/rancher/k3s");
+
+        seal(&order(root)).unwrap();
+
+        let after = snapshot(root);
+        assert!(after.contains_key(Path::new("var/lib/rancher/k3s/agent/images/x")), "{emptied}");
+        assert!(!after.contains_key(Path::new("var/lib/rancher/k3s/agent/kubelet.key")), "{emptied}");
+    }
+}
+
+#[test]
 fn the_document_holds_the_generated_table() {
     crate::manual::stands("images.md", "seal", &document_table());
 }
