@@ -81,7 +81,7 @@ pub struct GroupSeen {
     /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
     /// notice.
     pub hook_holds: bool,
-    /// The least time between this machine's notice and its end, if the cloud promises one.
+    /// The time that this machine's notice leaves it, if the cloud promises one.
     pub notice_period: Option<Duration>,
     /// How long the cloud lets a shutdown take, if it has a fixed limit.
     pub shutdown_period: Option<Duration>,

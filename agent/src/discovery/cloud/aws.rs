@@ -82,6 +82,11 @@ pub(crate) async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Res
 
 type QueryParameters<'a> = Vec<(&'a str, String)>;
 
+struct SpotNotice {
+    /// When the instance ends, in UTC.
+    time: Option<String>,
+}
+
 impl Aws {
     pub(super) fn new(settings: CloudSettings) -> Self {
         Self { settings, token: CachedToken::default(), identity: None, transition: None }
@@ -289,8 +294,8 @@ impl Aws {
 
     /// The notice that this instance will be taken away.
     async fn ending(&mut self, api: &Api) -> Result<Option<String>, Failure> {
-        if let Some(notice) = self.read_spot_notice(api).await? {
-            return Ok(Some(notice));
+        if let Some(SpotNotice { time }) = self.read_spot_notice(api).await? {
+            return Ok(Some(format!("spot: terminate at {}", time.as_deref().unwrap_or("any moment"))));
         }
         let fate = match self.read_target_state(api).await?.as_deref() {
             Some("Terminated" | "Warmed:Terminated") => "is to be terminated",
@@ -300,13 +305,13 @@ impl Aws {
         Ok(Some(format!("autoscaling: this instance {fate}")))
     }
 
-    async fn read_spot_notice(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+    async fn read_spot_notice(&mut self, api: &Api) -> Result<Option<SpotNotice>, Failure> {
         let spot = self.metadata(api, "meta-data/spot/instance-action").await?;
         Ok(spot.and_then(|reply| {
             let json: Value = serde_json::from_slice(&reply.body).ok()?;
             // `stop` and `hibernate` bring the machine back.
             let ends = text(&json, "/action")? == "terminate";
-            ends.then(|| format!("spot: terminate at {}", text(&json, "/time").unwrap_or("any moment")))
+            ends.then(|| SpotNotice { time: text(&json, "/time").map(str::to_owned) })
         }))
     }
 

@@ -1,7 +1,7 @@
 //! Azure: reads the instance metadata service, and lists the network interfaces of the scale set, or of the
 //! resource group by tag. The list needs a managed identity that may read them.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use reqwest::Method;
@@ -15,6 +15,7 @@ use super::{
 };
 use crate::config::{CloudSettings, Find};
 use crate::decide::group::{Answers, GroupSeen};
+use crate::edge::clock;
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
@@ -45,6 +46,21 @@ struct AzureInstance {
 struct ScaleSet {
     name: String,
     is_flexible: bool,
+}
+
+/// The time until an event ends its machines; `None` if they survive it.
+pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> {
+    let promised = match event["EventType"].as_str()? {
+        "Preempt" => PREEMPTION_NOTICE,
+        "Terminate" => TERMINATION_NOTICE,
+        _ => return None,
+    };
+    let Some(Ok(end)) = event["NotBefore"].as_str().map(httpdate::parse_http_date) else {
+        return Some(promised);
+    };
+
+    let now = UNIX_EPOCH + Duration::from_secs(now_unix.unsigned_abs());
+    Some(end.duration_since(now).unwrap_or_default().min(promised))
 }
 
 impl Azure {
@@ -263,10 +279,10 @@ impl Provider for Azure {
 
         let name = self.identity(api).await?.name;
         let events = self.metadata(api, EVENTS).await?;
-        let is_preempted = items(&events, "/Events").any(|event| {
-            event["EventType"] == "Preempt" && items(event, "/Resources").any(|machine| *machine == name)
-        });
-        seen.notice_period = Some(if is_preempted { PREEMPTION_NOTICE } else { TERMINATION_NOTICE });
+        let own = items(&events, "/Events")
+            .filter(|event| items(event, "/Resources").any(|machine| *machine == name));
+        let periods = own.filter_map(|event| count_time_left(event, clock::wall_seconds()));
+        seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
 
         if answers.may_go {
             seen.failure = self.approve_termination(api, &name, &events).await.err().map(Into::into);

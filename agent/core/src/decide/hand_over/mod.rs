@@ -32,8 +32,6 @@ const BACKUP_RESERVE: Duration = Duration::from_secs(25);
 /// How long a successor may be out of sight, as during a restart of its Muster. It is also how far apart the
 /// machines of a whole cluster may power off.
 const SUCCESSOR_GRACE: Duration = Duration::from_secs(15);
-/// How long a server that its group holds waits for a new machine to boot.
-const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// This machine's departure, as it publishes it.
 pub(crate) fn claim_departure(seen: &Observed, settings: &Settings) -> Option<Departure> {
@@ -132,7 +130,8 @@ fn expects_successor(case: &Case<'_>) -> bool {
         return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
     }
 
-    let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { LAUNCH_TIMEOUT };
+    // A server that its group holds has the time to wait for a new machine to boot.
+    let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.patience };
     is_in_sight || (is_unattended(seen) && seen.age(timer.began) < patience)
 }
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Api, Aws, Failure, Find, accept, child_text, find_text, parse};
+use super::{Api, Aws, Failure, Find, SpotNotice, accept, child_text, find_text, parse};
 use crate::decide::group::{Answers, GroupFailure, GroupSeen};
 use crate::discovery::cloud::error_text;
+use crate::edge::clock;
 
 /// How often the group is asked while this instance moves between two states.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -114,6 +115,16 @@ impl Transition {
     }
 }
 
+impl SpotNotice {
+    fn count_time_left(&self, now_unix: i64) -> Duration {
+        let Some(end) = &self.time else { return SPOT_NOTICE };
+
+        // Times in this format sort like their texts.
+        let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) >= *end;
+        (0..SPOT_NOTICE.as_secs()).find(has_ended).map_or(SPOT_NOTICE, Duration::from_secs)
+    }
+}
+
 impl Aws {
     /// Fails only if the metadata service does. A failure of the API is part of the result.
     pub(super) async fn answer_hooks(
@@ -122,10 +133,14 @@ impl Aws {
         answers: Answers,
         now: Instant,
     ) -> Result<GroupSeen, Failure> {
+        let mut seen = GroupSeen::default();
+        if answers.is_ending
+            && let Some(notice) = self.read_spot_notice(api).await?
+        {
+            seen.notice_period = Some(notice.count_time_left(clock::wall_seconds()));
+        }
         // No hook delays the end of a spot instance.
-        let is_reclaimed = answers.is_ending && self.read_spot_notice(api).await?.is_some();
-        let mut seen =
-            GroupSeen { notice_period: is_reclaimed.then_some(SPOT_NOTICE), ..GroupSeen::default() };
+        let is_reclaimed = seen.notice_period.is_some();
 
         let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
         seen.in_warm_pool = target.starts_with("Warmed:");
@@ -270,4 +285,18 @@ fn read_own_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {
     let seconds = child_text(node, "HeartbeatTimeout").and_then(|text| text.parse::<u16>().ok());
     let timeout = SHORTEST_TIMEOUT.max(Duration::from_secs(seconds.unwrap_or_default().into()));
     Some(Hook { kind, timeout })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notice_that_is_found_late_leaves_less_time() {
+        let notice = SpotNotice { time: Some("1970-01-01T00:10:00Z".to_owned()) };
+
+        let left = [0, 480, 570, 700].map(|now| notice.count_time_left(now).as_secs());
+
+        assert_eq!(left, [120, 120, 30, 0]);
+    }
 }

@@ -342,3 +342,15 @@ async fn aws_calls_work_against_moto() {
     }
     assert_eq!(cloud.provider.is_gone(&api, instance).await, Ok(true));
 }
+
+#[test]
+fn an_event_of_azure_that_is_found_late_leaves_less_time() {
+    let count_seconds = |kind: &str, now| {
+        let event = json!({ "EventType": kind, "NotBefore": "Thu, 01 Jan 1970 00:10:00 GMT" });
+        crate::discovery::cloud::azure::count_time_left(&event, now).map(|left| left.as_secs())
+    };
+
+    assert_eq!([0, 560, 700].map(|now| count_seconds("Terminate", now)), [300, 40, 0].map(Some));
+    assert_eq!(count_seconds("Preempt", 0), Some(30));
+    assert_eq!(count_seconds("Freeze", 0), None);
+}
