@@ -16,6 +16,7 @@ use super::tasks::Job;
 use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
 use crate::decide::{K3sSeen, K3sWanted, tasks};
+use crate::edge::fs::state::StateFile;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
@@ -25,6 +26,10 @@ use crate::k3s::config::place;
 use crate::k3s::data::reset::{self, ResetFiles, wal};
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, LogEnd, brief, chain, lock};
+
+/// The release that a restore has needed instead of the one in this machine's image.
+pub(super) const RESTORED_RELEASE: StateFile<String> =
+    StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
 /// How often etcd's log is read while its member does not vote.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -168,6 +173,11 @@ impl Real {
                 reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
                 sealed: reset.sealed.as_ref() == Some(backup),
                 restorer: reset.restorer.clone(),
+                release: None,
+            },
+            _ if record.is_member_server() && record.wanted().is_none() => RestoreSeen {
+                release: RESTORED_RELEASE.read(&k3s.paths.state_dir).assume_absent("it is read again"),
+                ..RestoreSeen::default()
             },
             _ => RestoreSeen::default(),
         }

@@ -22,6 +22,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &started::RELEASES,
     &data_mounts::RECORD,
     &REPAIRS,
+    &super::recover::RESTORED_RELEASE,
     &super::database::REVISION,
     &super::group::ARRIVED,
     &super::restart::trial::WORKING,

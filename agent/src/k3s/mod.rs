@@ -17,6 +17,7 @@ pub(crate) mod fuzz;
 pub mod passwords;
 pub mod probe;
 pub(crate) mod provider_id;
+pub(crate) mod source_check;
 pub mod supervisor;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -227,6 +227,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BalancerProgramFailed, LAN),
     (Rule::UnitOfAnotherVersion, FILES),
     (Rule::SeedsGone, REPORT),
+    (Rule::K3sSourcesStale, REPORT),
+    (Rule::ApiCertificateLarge, REPORT),
     (Rule::PodTest, Looks),
     (Rule::PodsDoNotStart, Outside("there are no pods in the simulator")),
     (Rule::SettingsStalled, Restores),

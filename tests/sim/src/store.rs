@@ -82,6 +82,7 @@ impl World {
                 reset: reset(machine.restoring.ballot == Some(ballot.counter)),
                 sealed: machine.restoring.sealed,
                 restorer: machine.restoring.elsewhere.then(|| "another machine".to_owned()),
+                release: None,
             },
             Kept::Recovering { number, attempt, .. } => RestoreSeen {
                 reset: reset(machine.words.reset == Some((*number, *attempt))),

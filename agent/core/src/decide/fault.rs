@@ -38,6 +38,7 @@ pub enum Fault {
     VersionOverruled { named: String, cluster_has: String },
     ImagesMissing { release: String, cause: String },
     ImagesMayBeOld { release: String, cause: String },
+    SourcesStale { release: String, cause: String },
     StoreUnusable(String),
     HeartbeatFailed(String),
     BackupsNotShared { cause: String, is_port_of_k3s: bool },
@@ -192,6 +193,13 @@ impl Fault {
                     "this machine's archive of images may be older than {release}, and no source has that one: {cause}"
                 ),
                 "put the release's archive next to its binary. If the one in agent/images is right, add the release to its name",
+            ),
+            Self::SourcesStale { release, cause } => Why::new(
+                Rule::K3sSourcesStale,
+                format!(
+                    "no source has k3s {release}, which a restore needs after the loss of all machines: {cause}"
+                ),
+                "put that release into one of k3s.sources, here and in your image. Muster checks again within 10 minutes",
             ),
             Self::StoreUnusable(cause) => {
                 super::warnings::not_stored(cause, "correct that, then: systemctl restart muster")

@@ -28,6 +28,9 @@ pub struct StatusVitals {
     /// When each certificate of k3s expires, in seconds since 1970, by its file in k3s's data directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<String, i64>,
+    /// The size of the file in which k3s keeps the API's certificate and the names in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_certificate_bytes: Option<u64>,
 }
 
 impl StatusVitals {

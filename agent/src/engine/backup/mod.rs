@@ -3,6 +3,7 @@
 mod final_backup;
 mod probes;
 pub(super) mod restore;
+mod sources;
 mod worker;
 
 use std::sync::Arc;
@@ -36,6 +37,7 @@ pub(super) struct Backups {
     job: Job<Finished>,
     final_backup: final_backup::FinalBackup,
     search: Probe<Search>,
+    sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
     roster: watch::Sender<Option<Roster>>,
     served: Option<HttpServer>,
@@ -71,6 +73,7 @@ impl Backups {
             job: Job::default(),
             final_backup: Default::default(),
             search: Probe::new(wake),
+            sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
             roster: watch::Sender::default(),
             served: Some(served),
@@ -88,6 +91,15 @@ impl Backups {
         self.search.run_if(tasks::searches_store(seen, &worker.settings), || Search {
             store: Arc::clone(store),
             restores,
+        });
+
+        let release = &seen.heal.restart.release;
+        // A change of the release stops the check, so that it begins again with the new one.
+        let is_steady = release.runs.is_some() && release.next.is_none();
+        self.sources.run_if(restores && seen.serves() && is_steady, || sources::SourceCheck {
+            worker: Arc::clone(worker),
+            release: release.runs.clone().unwrap_or_default(),
+            has_failed: false,
         });
 
         let writes = restores && tasks::writes_heartbeat(seen);
@@ -217,6 +229,7 @@ impl Backups {
         let unshared = self.served.as_ref().and_then(HttpServer::failure);
         let faults = [
             self.heartbeat.output.peek(Clone::clone),
+            self.sources.output.peek(Clone::clone),
             self.unfit.as_ref().map(|cause| Fault::StoreUnusable(format!("{cause:#}"))),
             unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
         ];

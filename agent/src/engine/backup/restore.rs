@@ -14,7 +14,7 @@ use crate::config::sources::revision;
 use crate::decide::K3sWanted;
 use crate::edge::fs;
 use crate::engine::Real;
-use crate::engine::recover::{NeedsRelease, Taken, restore_files, start};
+use crate::engine::recover::{NeedsRelease, RESTORED_RELEASE, Taken, restore_files, start};
 use crate::engine::{Outcome, requests};
 use crate::founding::OpenRequest;
 use crate::k3s::Paths;
@@ -181,7 +181,10 @@ impl RestoreJob {
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        ensure!(crate::k3s::step::step(&about.k3s, &self.k3s).is_ok(), NeedsRelease(about.k3s));
+        if crate::k3s::step::step(&about.k3s, &self.k3s).is_err() {
+            RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
+            bail!(NeedsRelease(about.k3s));
+        }
         // The machines in the backup are gone.
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);

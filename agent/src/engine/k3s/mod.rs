@@ -291,7 +291,10 @@ impl K3s {
 
     /// That release, if the cluster has moved to it by a command, or past the one in this machine's configuration.
     pub(super) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
-        let release = self.release().filter(|release| *release != self.settings.version)?;
+        // After an upgrade of Muster, its default release says nothing about this machine's image.
+        let is_of_image =
+            self.settings.version_named || peers.live().all(|claim| claim.restart.muster.is_none());
+        let release = self.release().filter(|release| !is_of_image || *release != self.settings.version)?;
         let was_requested = requested(record, peers).is_some_and(|request| request.release == release);
         let is_newer =
             self.settings.version_named && Release::parse(release) > Release::parse(&self.settings.version);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::edge::clock;
+use crate::edge::{clock, fs};
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::{Output, Sensor};
 use crate::k3s::etcd::EtcdApi;
@@ -27,6 +27,7 @@ pub(crate) struct VitalsSeen {
     metrics: VecDeque<EtcdMetrics>,
     lacking: BTreeMap<Lacking, Duration>,
     not_ready: Vec<String>,
+    api_certificate_bytes: Option<u64>,
     /// When the Nodes are listed again.
     nodes_due: Duration,
     /// The latest renewal of each component's Lease, and when it was first seen.
@@ -110,6 +111,7 @@ impl VitalsSeen {
             lacking: lacking.collect(),
             idle: idle.collect(),
             certificates: BTreeMap::new(),
+            api_certificate_bytes: self.api_certificate_bytes,
         }
     }
 }
@@ -134,9 +136,11 @@ impl Sensor for Vitals {
         let (state, metrics, (system, beats)) =
             tokio::join!(state, etcd_metrics(&surveyor.http, surveyor.loopback), cluster);
         let now = clock::since_boot();
+        let certificate = fs::known_metadata(&surveyor.paths.data_dir.join("server/tls/dynamic-cert.json"));
         // No plan waits for these figures, so the loop is not woken.
         output.amend(|seen| {
             seen.state = state;
+            seen.api_certificate_bytes = certificate.yes().map(|file| file.len());
             seen.record_metrics(metrics);
             seen.record_system(now, system);
             for (part, renewed) in COMPONENTS.into_iter().zip(beats) {

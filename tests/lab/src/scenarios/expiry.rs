@@ -16,7 +16,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("ca-ends", "a CA with ten days left is reported, and restarts nothing; after its renewal a machine joins and a backup restores", ca_ends)
         .long()
         .real_only("the stand-in has no rotate-ca"),
+    Scenario::new("api-certificate", "the names of 500 former servers in the API's certificate are reported, and the manual's steps drop them", shrink_api_certificate)
+        .long()
+        .real_only("the stand-in's certificate keeps no names"),
 ];
+
+/// The steps in `docs/ageing.md`.
+const REPLACE_API_CERTIFICATE: &str = r#"set -e
+k3s kubectl -n kube-system patch secret k3s-serving --type=json -p \
+  '[{"op":"replace","path":"/metadata/annotations","value":{"listener.cattle.io/static":"true"}}]'
+sleep 10
+k3s kubectl -n kube-system annotate secret k3s-serving listener.cattle.io/static-"#;
 
 const DATA: &str = "/var/lib/rancher/k3s";
 
@@ -84,8 +94,7 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
     ))?;
     gone(ctx, &server, "ca-ends", 30)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
-    server.shell("kubectl -n kube-system delete secret k3s-serving")?;
-    server.shell(&format!("rm {DATA}/server/tls/dynamic-cert.json && systemctl restart k3s"))?;
+    server.shell(REPLACE_API_CERTIFICATE)?;
 
     let newcomer = add_agent(ctx, &mut lab)?;
     newcomer.start()?;
@@ -101,4 +110,34 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
         "nothing was restored"
     );
     Ok(())
+}
+
+fn shrink_api_certificate(ctx: &mut Context) -> Result<()> {
+    const RULE: &str = "api-certificate-large";
+    const SHOW: &str = "openssl s_client -connect 127.0.0.1:6443 </dev/null | openssl x509";
+    let lab = ctx.cluster().servers(3).up()?;
+    let server = &lab.hosts[0];
+
+    // k3s signs a new certificate when it merges two lists, of which each lacks a name of the other.
+    server.shell(
+        "kubectl -n kube-system annotate secret k3s-serving listener.cattle.io/cn-localhost- $(for n in $(seq 500); do
+           at=10.9.$((n / 250)).$((n % 250))
+           echo listener.cattle.io/cn-$at=$at
+           echo listener.cattle.io/cn-ip-10-9-100-$n.eu-west-1.former.invalid=ip-10-9-100-$n.eu-west-1.former.invalid
+         done)",
+    )?;
+    told(ctx, server, RULE, "replace-the-apis-certificate", 60)?;
+    ctx.fact("certificate_bytes", server.shell(&format!("{SHOW} -outform DER | wc -c"))?.trim());
+    ensure!(server.shell(&format!("{SHOW} -text"))?.contains("former"), "the names were not added");
+
+    server.shell(REPLACE_API_CERTIFICATE)?;
+    for host in &lab.hosts {
+        ctx.until(&format!("{} serves only the names in use", host.name), 30, || {
+            let text = host.shell(&format!("{SHOW} -text"))?;
+            let has_own = text.contains("10.43.0.1") && text.contains(&host.address().to_string());
+            Ok((has_own && !text.contains("former")).then_some(()))
+        })?;
+        gone(ctx, host, RULE, 60)?;
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }

@@ -415,6 +415,7 @@ mod tests {
                 "pods-cluster",
                 "provider-id-kept",
                 "ca-ends",
+                "api-certificate",
                 "token-new-cas",
                 "budgets",
                 "cuts-image",

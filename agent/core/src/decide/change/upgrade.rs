@@ -34,8 +34,17 @@ pub(in crate::decide) fn learns(seen: &Observed, certificate: &Certificate) -> O
     let cluster = &certificate.cluster_id;
     let voting = seen.other_servers().filter(|claim| seen.is_voter(&claim.owner) == Some(true));
     let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.heal.requests.upgrade);
-    let newest = all.filter(|wanted| wanted.cluster == *cluster).max()?;
+    let restored = recall_lost_request(seen, certificate);
+    let newest = all.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
+}
+
+/// The request was lost with the servers. It tells machines from the old image that their `k3s.version` and their
+/// image archive are out of date. With the number 0, it gives way to every request of an operator.
+fn recall_lost_request(seen: &Observed, certificate: &Certificate) -> Option<Upgrade> {
+    let release = seen.heal.restore.release.as_ref()?;
+    let is_running = seen.heal.restart.release.runs.as_ref() == Some(release);
+    is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
 }
 
 /// The version of etcd's cluster, for a server whose own etcd does not start and that may have to roll back.

@@ -349,6 +349,8 @@ pub struct RestoreSeen {
     pub restorer: Option<String>,
     /// Whether no other machine can restore it any more.
     pub sealed: bool,
+    /// After a restore: the release that the backup needed, if this machine's image had another one.
+    pub release: Option<String>,
 }
 
 impl HealSeen {

@@ -101,6 +101,19 @@ mod tests {
     }
 
     #[test]
+    fn a_restored_cluster_requests_the_release_of_its_backup_and_no_downgrade() {
+        let (mut seen, born) = healer(&settings(&[]));
+        heal_of(&mut seen).restore.release = Some("v1.37.1+k3s1".into());
+        let mut request_while_running = |release: &str| {
+            heal_of(&mut seen).restart.release.runs = Some(release.into());
+            crate::decide::change::learns(&seen, &born).map(|request| request.release)
+        };
+
+        assert_eq!(request_while_running("v1.37.1+k3s1").as_deref(), Some("v1.37.1+k3s1"));
+        assert_eq!(request_while_running("v1.37.2+k3s1"), None);
+    }
+
+    #[test]
     fn a_server_warns_an_hour_after_the_last_seed_has_gone() {
         let mut ours = settings(&[]);
         ours.seeds = [2, 9].map(|number| Seed::Address((address(number), 7846).into())).into();

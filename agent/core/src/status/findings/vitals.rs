@@ -10,6 +10,9 @@ use crate::types::{Rule, Why, mebibytes, span};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
+/// Kubernetes stores 256 KiB of annotations, which list the names, and rustls reads a certificate of 64 KiB. With
+/// names of up to 63 characters, k3s's file has more than 256 KiB at either limit.
+const API_CERTIFICATE_WARNING_BYTES: u64 = 100 << 10;
 /// The largest quota that etcd recommends.
 const MAX_QUOTA: u64 = 8 << 30;
 /// Pods are missing for a moment whenever a machine is restarted.
@@ -38,6 +41,12 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         found.push(finding(FixedBy::You, Some(*seconds), Why::new(Rule::KubernetesIdle, detail, next)));
     }
     found.extend(of_certificates(&seen.certificates, now_unix));
+    if seen.api_certificate_bytes.is_some_and(|bytes| bytes > API_CERTIFICATE_WARNING_BYTES) {
+        let detail =
+            "the API's certificate names hundreds of former servers, and will grow too large for clients";
+        let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
+        found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
+    }
     versions(status, found);
 }
 
@@ -180,6 +189,8 @@ mod tests {
         let etcd = |bytes: u64, in_use: u64, alarms: &[&str]| json!({"etcd": {"bytes": bytes, "in_use_bytes": in_use, "quota_bytes": 1_000, "alarms": alarms}});
         for (vitals, expected) in [
             (json!({}), None),
+            (json!({"api_certificate_bytes": 4_000}), None),
+            (json!({"api_certificate_bytes": 128_000}), Some("api-certificate-large")),
             (json!({"etcd": {"leader": "node2"}}), None),
             (etcd(700, 700, &[]), None),
             (etcd(900, 800, &[]), Some("etcd-nearly-full")),

@@ -1422,6 +1422,14 @@ rules! {
             "`/etc/systemd/system/muster.service` is from another version of Muster"
             | "keeps running"
             | "`muster up`. If a package brought its own unit: delete this one, and restart `muster`";
+        K3sSourcesStale "k3s-sources-stale" Either:
+            "none of `k3s.sources` has the running k3s. An automatic restore needs it after the loss of all machines"
+            | "keeps running, and checks again every 10 minutes"
+            | "put the release into one of the sources, on the servers and in your image";
+        ApiCertificateLarge "api-certificate-large" Either:
+            "the API's certificate names hundreds of former servers. Clients refuse it when it grows too large"
+            | "reports it"
+            | "[replace the API's certificate](ageing.md#replace-the-apis-certificate)";
         SeedsGone "seeds-gone" Either:
             "no machine has had the address of a listed founder or seed for an hour, and no other discovery is set. A new machine with this configuration cannot find the cluster"
             | "keeps running: members remember each other"

@@ -1,0 +1,47 @@
+//! Warns if an automatic restore would find no k3s: after the loss of all machines, only `k3s.sources` is left.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::worker::Worker;
+use crate::decide::Fault;
+use crate::engine::tasks::{Output, Sensor};
+use crate::k3s::Paths;
+use crate::k3s::source_check::check_sources;
+
+const INTERVAL: Duration = Duration::from_secs(86_400);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+
+pub(super) struct SourceCheck {
+    pub(super) worker: Arc<Worker>,
+    pub(super) release: String,
+    /// A single failure is not reported.
+    pub(super) has_failed: bool,
+}
+
+impl Sensor for SourceCheck {
+    type Reading = Option<Fault>;
+    const DELAY: Duration = Duration::from_secs(30);
+
+    async fn read(&mut self, output: &Output<Option<Fault>>) -> Duration {
+        let settings = &self.worker.settings;
+        let result = check_sources(&settings.k3s, &self.release, &Paths::of(settings).binary).await;
+        let had_failed = std::mem::replace(&mut self.has_failed, result.is_err());
+
+        match result {
+            Ok(()) => {
+                output.publish(None);
+                INTERVAL
+            }
+            Err(_) if !had_failed => FIRST_RETRY_DELAY,
+            Err(cause) => {
+                output.publish(Some(Fault::SourcesStale {
+                    release: self.release.clone(),
+                    cause: format!("{cause:#}"),
+                }));
+                RETRY_DELAY
+            }
+        }
+    }
+}
