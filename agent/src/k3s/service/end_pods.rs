@@ -10,8 +10,8 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::pod_network;
 use super::pod_processes::{Part, PodProcess, Pods, Tracker};
+use super::{pod_mounts, pod_network};
 use crate::edge::fs::{self, FsError};
 use crate::edge::systemd::{Init, InitKind};
 use crate::edge::{clock, exec};
@@ -143,7 +143,7 @@ impl EndPods {
         if self.clean_up {
             let released = pod_network::release_all(Path::new("/"), &self.k3s_data_dir).await;
             // The kubelet keeps its volumes mounted for the new containers.
-            super::leftovers::unmount(&["/run/k3s/containerd/"])?;
+            pod_mounts::unmount(&["/run/k3s/containerd/"])?;
             released?;
         }
         Ok(())

@@ -3,15 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
-use nix::mount::{MntFlags, umount2};
 use nix::net::if_::if_nametoindex;
 
 use super::end_pods::{GracePeriods, end_processes};
+use super::pod_mounts::unmount;
 use super::pod_processes::Pods;
-use crate::edge::fs::mounts::Mounts;
 use crate::edge::{exec, fs};
-use crate::types::Known;
 
 /// How long the processes of pods get to end by themselves.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,29 +47,6 @@ pub fn programs(data_dir: &Path) -> PathBuf {
     std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"))
 }
 
-/// The mounts of pods, the innermost first.
-fn pod_mounts(mounts: Known<Mounts>, prefixes: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
-    let Known::Yes(mounts) = mounts else { bail!("the table of mounts cannot be read") };
-    let is_of_pod = |point: &&Path| prefixes.iter().any(|start| point.to_string_lossy().starts_with(start));
-    Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
-}
-
-/// Unmounts the paths that begin with one of the prefixes. Returns those that remain.
-pub(super) fn unmount(prefixes: &[&str]) -> anyhow::Result<Vec<String>> {
-    // One path may have several mounts on top of each other.
-    for _ in 0..4 {
-        for point in pod_mounts(Mounts::now(), prefixes)? {
-            if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
-                && point.starts_with("/run/netns")
-            {
-                let _ = fs::remove(&point);
-            }
-        }
-    }
-    let left = pod_mounts(Mounts::now(), prefixes)?;
-    Ok(left.iter().map(|point| format!("{} is still mounted", point.display())).collect())
-}
-
 /// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
 async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Option<String>> {
     let bundled =
@@ -106,11 +80,6 @@ async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_cannot_be_read_does_not_count_as_ended() {
-        assert!(pod_mounts(Known::unknown("mountinfo", "denied"), &MOUNTS).is_err());
-    }
 
     #[test]
     fn the_rules_of_the_host_stay() {

@@ -6,6 +6,7 @@ pub mod last_run;
 pub mod leftovers;
 pub mod logtext;
 pub mod permit;
+mod pod_mounts;
 mod pod_network;
 pub mod pod_processes;
 pub(crate) mod proxy;

@@ -142,7 +142,7 @@ pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
         }
         fs::remove(&file)?;
     }
-    super::leftovers::unmount(&Vec::from_iter(namespaces.iter().map(String::as_str)))?;
+    super::pod_mounts::unmount(&Vec::from_iter(namespaces.iter().map(String::as_str)))?;
 
     // A power cut may have emptied the files from which the plug-ins know these addresses.
     let reservations = root.join(RESERVATIONS);
