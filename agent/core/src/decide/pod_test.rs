@@ -201,13 +201,10 @@ fn report_own_test(seen: &Observed) -> Option<Why> {
         detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
     }
 
-    let next = if detail.contains("failed calling webhook") {
-        "set that webhook's failurePolicy to Ignore until its pod runs. To find it: kubectl get \
-         validatingwebhookconfigurations,mutatingwebhookconfigurations"
-            .to_owned()
-    } else {
-        format!("fix that cause; the test repeats by itself. For more: kubectl describe node {name}")
-    };
+    let next = format!(
+        "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
+         Ignore until its pod runs. For more: kubectl describe node {name}"
+    );
     Some(Why::new(Rule::PodsDoNotStart, detail, next))
 }
 

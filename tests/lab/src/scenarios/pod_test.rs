@@ -48,31 +48,37 @@ struct Breakage {
     quote: &'static str,
 }
 
+/// Each has the effect that its public report describes.
 const BREAKAGES: [Breakage; 5] = [
+    // https://github.com/k3s-io/k3s/issues/4682
     Breakage {
         name: "addresses_leaked",
         cause: ". /run/flannel/subnet.env; for n in $(seq 2 254); do echo leaked > /var/lib/cni/networks/cbr0/${FLANNEL_SUBNET%.*}.$n; done",
         cure: "rm /var/lib/cni/networks/cbr0/10.*",
         quote: "no IP addresses available",
     },
+    // https://github.com/k3s-io/k3s/issues/10653
     Breakage {
         name: "kubelet_unreachable",
         cause: "/var/lib/rancher/k3s/data/current/bin/aux/iptables -t raw -I PREROUTING -p tcp --dport 10250 -j DROP",
         cure: "/var/lib/rancher/k3s/data/current/bin/aux/iptables -t raw -D PREROUTING -p tcp --dport 10250 -j DROP",
         quote: "does not reach the kubelet",
     },
+    // https://github.com/k3s-io/k3s/issues/10869
     Breakage {
         name: "plugin_missing",
         cause: "cd /var/lib/rancher/k3s/data/cni && mv bridge away",
         cure: "cd /var/lib/rancher/k3s/data/cni && mv away bridge",
         quote: "failed to find plugin",
     },
+    // https://github.com/k3s-io/k3s/issues/4858
     Breakage {
         name: "pause_image_missing",
         cause: "k3s ctr images rm lab.invalid/pause:1",
         cure: "k3s ctr images tag lab.invalid/busybox:1 lab.invalid/pause:1",
         quote: "lab.invalid/pause:1",
     },
+    // https://github.com/k3s-io/k3s/issues/122
     Breakage {
         name: "subnet_file_missing",
         cause: "mv /run/flannel/subnet.env /run/flannel/away",
