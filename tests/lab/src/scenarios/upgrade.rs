@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Scenario;
 use super::address::{self, ADDRESS};
 use super::context::Context;
+use super::heal::role;
 use super::heal_shape::kubectl;
+use super::volumes::{patch, post, send};
 use crate::conf::{K3S_SOURCE, NEXT_K3S_SOURCE};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -32,6 +34,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .stand_in_only("no real release fails to get ready"),
     Scenario::new("upgrade-interrupted", "an upgrade waits for a server that is off, survives a power cut of all, and a machine from an old image joins with the new release", interrupted).long().with_next_release(),
     Scenario::new("upgrade-bad-flag", "a bad flag that waits for its restart does not halt a good release", bad_flag).long().with_next_release(),
+    Scenario::new("upgrade-helm-job", "the agent waits for a Helm job, also after a restart of Muster", hold_for_job).long().with_next_release(),
 ];
 
 const GOOD: &str = "v1.37.1+k3s1";
@@ -92,7 +95,7 @@ pub(super) fn put_relabelled(host: &Host, version: &str, works: bool) -> Result<
 pub(super) fn sources(ctx: &Context) -> (&'static str, String) {
     let mut sources = vec![K3S_SOURCE.to_owned(), source(&good(ctx)), source(GOOD), source(BAD)];
     sources.dedup();
-    let sources = serde_json::json!(sources);
+    let sources = json!(sources);
     ("/etc/muster/conf.d/70-sources.toml", format!("[k3s]\nsources = {sources}\n"))
 }
 
@@ -151,6 +154,55 @@ fn rolls(ctx: &mut Context) -> Result<()> {
     ctx.fact("slowest_ms", met.slowest);
     ensure!(met.lost.is_empty(), "{} of {} writes lost: {:?}", met.lost.len(), met.writes, met.lost);
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
+}
+
+fn hold_for_job(ctx: &mut Context) -> Result<()> {
+    const JOBS: &str = "apis/batch/v1/namespaces/kube-system/jobs";
+    const NAME: &str = "helm-install-lab";
+    /// Longer than a trial, and than the time between two checks of the workloads.
+    const CHECK_SECONDS: u64 = 45;
+
+    let (drop_in, sources) = sources(ctx);
+    let lab = ctx.cluster().agents(1).file(drop_in, sources).up()?;
+    let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?;
+    let good = &good(ctx);
+    lab.hosts.iter().try_for_each(|host| put(host, good))?;
+
+    let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "helm", "image": "none" }] });
+    let job = json!({
+        "apiVersion": "batch/v1", "kind": "Job",
+        "metadata": { "name": NAME, "labels": { "helmcharts.helm.cattle.io/chart": "lab" } },
+        "spec": { "managedBy": "lab.invalid/scenario", "template": { "spec": pod } },
+    });
+    let finish_job =
+        || patch(server, &format!("{JOBS}/{NAME}/status"), &json!({ "status": { "succeeded": 1 } }));
+    post(server, JOBS, &job)?;
+    finish_job()?;
+    ctx.throughout(CHECK_SECONDS, || Ok(()))?;
+
+    let count_upgraded =
+        || releases(&lab).unwrap_or_default().iter().filter(|runs| runs.starts_with(good)).count();
+    server.shell(&format!("muster upgrade k3s {good}"))?;
+    ctx.until("the server runs the release", 120, || Ok((count_upgraded() > 0).then_some(())))?;
+    let options = json!({ "propagationPolicy": "Background" });
+    send(server, "-X DELETE -H 'Content-Type: application/json'", &format!("{JOBS}/{NAME}"), &options)?;
+    post(server, JOBS, &job)?;
+
+    let check_agent_waits = || {
+        std::thread::sleep(Duration::from_secs(2));
+        ensure!(count_upgraded() < 2, "the agent was upgraded before the job had finished");
+        Ok(())
+    };
+    ctx.throughout(CHECK_SECONDS, check_agent_waits)?;
+    server.shell("systemctl restart muster")?;
+    let why = ctx.until("the server names the job", 150, || {
+        check_agent_waits()?;
+        Ok(server.status().unwrap_or_default().why.into_iter().find(|why| why.detail.contains(NAME)))
+    })?;
+    ctx.fact("line", why.detail);
+
+    finish_job()?;
+    reaches(ctx, &lab, good, 120).map(drop)
 }
 
 fn halts(ctx: &mut Context) -> Result<()> {

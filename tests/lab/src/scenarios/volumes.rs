@@ -33,12 +33,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const TAINT: &str = "node.kubernetes.io/out-of-service";
 
-fn send(server: &Host, how: &str, path: &str, body: &Value) -> Result<()> {
+pub(super) fn send(server: &Host, how: &str, path: &str, body: &Value) -> Result<()> {
+    let base = if path.starts_with("apis/") { "" } else { "api/v1/" };
     let tls = "/var/lib/rancher/k3s/server/tls";
     let curl = format!(
         "curl -sf -m 10 --cacert {tls}/server-ca.crt --cert {tls}/client-admin.crt --key {tls}/client-admin.key"
     );
-    server.shell(&format!("{curl} {how} --data '{body}' https://127.0.0.1:6443/api/v1/{path}")).map(drop)
+    server.shell(&format!("{curl} {how} --data '{body}' https://127.0.0.1:6443/{base}{path}")).map(drop)
 }
 
 pub(super) fn post(server: &Host, path: &str, body: &Value) -> Result<()> {

@@ -71,6 +71,7 @@ pub const ALL: &[Resource] = &[
     core("endpoints", "Endpoints", true, "services/endpoints"),
     DEPLOYMENTS,
     apps("daemonsets", "DaemonSet"),
+    Resource { group: "batch", ..apps("jobs", "Job") },
 ];
 
 /// The resource and object that a request's path names.

@@ -10,40 +10,73 @@ use crate::gossip::Unwell;
 
 /// How the names of jobs begin in the list of workloads.
 pub const PREFIX: &str = "job ";
+/// Begins the entry of that list that names the last release whose jobs have finished. The list is saved, so
+/// the wait outlasts a restart.
+const FINISHED_WITH: &str = "jobs finished with ";
 const REPORT_AFTER: Duration = Duration::from_secs(90);
+/// k3s deletes a job before it creates the next. One that is missing for longer was removed on purpose.
+const REPLACE_TIME: Duration = Duration::from_secs(30);
+
+/// The releases of k3s, as this server knows them.
+#[derive(Debug, Default)]
+pub(super) struct Releases {
+    pub(super) runs: Option<String>,
+    /// The last one that has passed a trial here.
+    pub(super) ran: Option<String>,
+    pub(super) servers_agree: bool,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct HelmJobs {
-    is_upgrading: bool,
-    servers_agree: bool,
+    pub(super) releases: Releases,
     unfinished: Option<String>,
+    missing_since: Option<Duration>,
     waiting_since: Option<Duration>,
 }
 
 impl HelmJobs {
-    pub(super) fn observe(&mut self, has_new_release: bool, servers_agree: bool) {
-        self.is_upgrading |= has_new_release;
-        self.servers_agree = servers_agree;
-    }
-
-    /// Takes whether each job has finished, and returns those to remember. A job that has never finished holds
+    /// Takes whether each job has finished, and returns the entries to save. A job that has never finished holds
     /// nothing back.
     pub(super) fn record(
         &mut self,
         now: Duration,
         mut jobs: BTreeMap<String, bool>,
-        finished_before: &BTreeSet<String>,
+        saved: &BTreeSet<String>,
     ) -> Vec<String> {
-        jobs.retain(|name, is_finished| *is_finished || finished_before.contains(name));
+        jobs.retain(|name, is_finished| *is_finished || saved.contains(name));
+        self.add_replaced_jobs(now, &mut jobs, saved);
         self.unfinished = jobs.iter().find(|(_, is_finished)| !**is_finished).map(|(name, _)| name.clone());
 
-        if self.servers_agree && self.unfinished.is_none() {
-            self.is_upgrading = false;
-        }
-        let waits = self.is_upgrading && self.servers_agree;
-        self.waiting_since = waits.then(|| self.waiting_since.unwrap_or(now));
+        let Releases { runs, ran, servers_agree } = &self.releases;
+        let before = saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
+        let is_over = *servers_agree && self.unfinished.is_none();
+        let finished_with = runs.as_deref().filter(|_| is_over).or(before);
 
-        jobs.into_keys().collect()
+        let is_upgrading = finished_with.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
+        self.waiting_since = (is_upgrading && *servers_agree).then(|| self.waiting_since.unwrap_or(now));
+
+        let mark =
+            finished_with.filter(|_| !jobs.is_empty()).map(|release| format!("{FINISHED_WITH}{release}"));
+        jobs.into_keys().chain(mark).collect()
+    }
+
+    fn add_replaced_jobs(
+        &mut self,
+        now: Duration,
+        jobs: &mut BTreeMap<String, bool>,
+        saved: &BTreeSet<String>,
+    ) {
+        let since = self.missing_since.take().unwrap_or(now);
+        if now.saturating_sub(since) >= REPLACE_TIME {
+            return;
+        }
+
+        for name in saved {
+            if name.starts_with(PREFIX) && !jobs.contains_key(name) {
+                jobs.insert(name.clone(), false);
+                self.missing_since = Some(since);
+            }
+        }
     }
 
     pub(super) fn find_obstacle(&self, now: Duration) -> Option<Unwell> {
@@ -58,20 +91,54 @@ impl HelmJobs {
 mod tests {
     use super::*;
 
+    struct Server {
+        helm: HelmJobs,
+        saved: BTreeSet<String>,
+        now: Duration,
+    }
+
+    impl Server {
+        fn before_upgrade() -> Self {
+            let mut server = Self { helm: HelmJobs::default(), saved: BTreeSet::new(), now: Duration::ZERO };
+            assert!(!server.holds("old", true, Some(true)));
+            server
+        }
+
+        fn holds(&mut self, release: &str, servers_agree: bool, is_finished: Option<bool>) -> bool {
+            let mut jobs = BTreeMap::from([("job broken".to_owned(), false)]);
+            jobs.extend(is_finished.map(|is_finished| ("job traefik".to_owned(), is_finished)));
+
+            self.helm.releases =
+                Releases { runs: Some(release.into()), ran: Some(release.into()), servers_agree };
+            self.saved = self.helm.record(self.now, jobs, &self.saved).into_iter().collect();
+            self.helm.find_obstacle(self.now).is_some()
+        }
+    }
+
     #[test]
     fn a_job_that_finished_before_holds_only_the_end_of_an_upgrade() {
-        let mut helm = HelmJobs::default();
-        let mut holds = |has_new_release, servers_agree, is_finished| {
-            let jobs = [("job traefik".to_owned(), is_finished), ("job broken".to_owned(), false)];
-            helm.observe(has_new_release, servers_agree);
-            helm.record(Duration::ZERO, jobs.into(), &["job traefik".to_owned()].into());
-            helm.find_obstacle(Duration::ZERO).is_some()
-        };
+        let mut server = Server::before_upgrade();
 
-        assert!(!holds(false, true, false), "there is no upgrade");
-        assert!(!holds(true, false, false), "the other servers must follow first");
-        assert!(holds(false, true, false));
-        assert!(!holds(false, true, true));
-        assert!(!holds(false, true, false), "the upgrade is over");
+        assert!(!server.holds("old", true, Some(false)), "there is no upgrade");
+        assert!(!server.holds("new", false, Some(true)));
+        assert!(!server.holds("new", false, Some(false)), "the other servers must follow first");
+        assert!(server.holds("new", true, Some(false)));
+
+        server.helm = HelmJobs::default();
+        assert!(server.holds("new", true, Some(false)), "a restart does not end the wait");
+        assert!(!server.holds("new", true, Some(true)));
+        assert!(!server.holds("new", true, Some(false)), "the upgrade is over");
+    }
+
+    #[test]
+    fn a_job_that_is_replaced_holds_and_one_that_is_removed_does_not() {
+        let mut server = Server::before_upgrade();
+        assert!(server.holds("new", true, None) && server.holds("new", true, Some(false)));
+
+        server.now += REPLACE_TIME;
+        assert!(server.holds("new", true, None));
+
+        server.now += REPLACE_TIME;
+        assert!(!server.holds("new", true, None) && server.saved.is_empty());
     }
 }

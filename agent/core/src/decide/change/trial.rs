@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::helm_jobs::{self, HelmJobs};
+use super::helm_jobs::{self, HelmJobs, Releases};
 use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
 use crate::decide::pod_test::{PodResult, PodsSeen};
@@ -107,8 +107,11 @@ impl Trial {
         self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
         self.pods.clone_from(&heal.restart.wellness.pods);
-        self.helm_jobs
-            .observe(new_release, seen.other_servers().all(|claim| claim.k3s_version.as_deref() == runs));
+        self.helm_jobs.releases = Releases {
+            runs: runs.map(str::to_owned),
+            ran: seen.record.ran.clone(),
+            servers_agree: seen.other_servers().all(|claim| claim.k3s_version.as_deref() == runs),
+        };
     }
 
     fn follow(&mut self, now: Duration, start: (Option<String>, Option<Duration>), is_ready: bool) {
