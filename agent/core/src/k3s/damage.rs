@@ -38,6 +38,8 @@ pub struct DamageSeen {
     pub repair_failure: Option<String>,
     /// The size of etcd's database.
     pub etcd_bytes: u64,
+    /// The size of the copies of it that a k3s is writing before it is Ready.
+    pub copied_bytes: u64,
     /// Whether healing is off.
     pub only_reports: bool,
 }

@@ -185,6 +185,7 @@ impl K3s {
             let fault = "could not run, and was fetched again";
             found.files.push(DamagedFile { path: self.paths.binary.clone(), fault, is_etcd: false });
         }
+        let is_starting = self.checked.is_some_and(|(_, scope)| scope.server && !scope.ready);
         DamageSeen {
             recent_repairs: repairs.iter().filter(is_recent).count(),
             times_damaged: times_damaged(&repairs),
@@ -192,6 +193,7 @@ impl K3s {
             is_ending_pods: self.runtime_repair.is_running(),
             repair_failure: self.runtime_repair.failure.clone(),
             etcd_bytes: damage::etcd_bytes(&self.paths),
+            copied_bytes: if is_starting { damage::measure_copies(&self.paths) } else { 0 },
             only_reports: self.only_reports,
             is_read_only: has_had_data
                 && self.missing_mount.is_none()

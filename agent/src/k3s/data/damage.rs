@@ -429,7 +429,22 @@ pub fn resets_containerd(paths: &Paths, files: &[DamagedFile]) -> bool {
 }
 
 pub fn etcd_bytes(paths: &Paths) -> u64 {
-    let database = fs::known_metadata(&paths.data_dir.join(ETCD_DATABASE));
+    measure_database(&paths.data_dir.join(ETCD_DATABASE))
+}
+
+/// Adds up k3s's own copy of etcd's database, a defragmentation (`db.tmp.*`), and the leader's snapshot (`tmp*`).
+pub fn measure_copies(paths: &Paths) -> u64 {
+    let database = paths.data_dir.join(ETCD_DATABASE);
+    let names =
+        fs::known_names(fs::directory_of(&database)).assume_absent("a start then gets the usual time");
+    let temporary = names.iter().flatten().filter(|name| name.contains("tmp"));
+
+    let of_etcd: u64 = temporary.map(|name| measure_database(&database.with_file_name(name))).sum();
+    of_etcd + measure_database(&paths.data_dir.join("server/db/etcd-tmp/member/snap/db"))
+}
+
+fn measure_database(path: &Path) -> u64 {
+    let database = fs::known_metadata(path);
     database.assume_absent("a start then gets the usual time").map_or(0, |database| database.len())
 }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::Scenario;
 use super::context::Context;
 use super::heal::role;
+use super::pod_test::NEEDS_PODS;
 use super::volumes::post;
 use crate::damage::{self, ETCD_DATABASE, ETCD_LOG, Harm, K3S, KINDS, REMADE, REPAIRS};
 use crate::host::Host;
@@ -42,6 +43,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("damage-each-cut", "the same, with files that are cut short", |ctx| each_kind(ctx, Harm::CutShort)).after("damage-each-empty").real_only(OWN_FILES).long(),
     Scenario::new("damage-each-overwritten", "the same, with files that are overwritten", |ctx| each_kind(ctx, Harm::Overwritten)).after("damage-each-cut").real_only(OWN_FILES).long(),
     Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it; then a program is damaged while it serves", hang).long(),
+    Scenario::new("damage-slow-etcd", "a silent k3s is restarted only after its copy of etcd has stopped growing", load_slowly).long(),
+    Scenario::new("damage-server", "under a running PostgreSQL, a server's etcd is damaged, its k3s freezes, and then never starts", break_running_server).real_only(NEEDS_PODS).long(),
     Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both, while the add-ons have no images", replaced).long(),
     Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
@@ -305,6 +308,65 @@ fn hang(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
+fn load_slowly(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let server = &lab.hosts[0];
+    server.shell(&format!("systemctl kill --signal=STOP k3s && truncate -s 128M {ETCD_DATABASE}"))?;
+
+    // This takes longer than a database of that size gets without progress.
+    for _ in 0..3 {
+        ctx.throughout(60, || {
+            ensure!(!server.path(REPAIRS).exists(), "k3s was restarted while it made progress");
+            Ok(())
+        })?;
+        server.shell(&format!("truncate -s +43M {ETCD_DATABASE}.tmp.1"))?;
+    }
+
+    ctx.until("Muster restarts k3s", 200, || Ok(server.path(REPAIRS).exists().then_some(())))?;
+    ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn break_running_server(ctx: &mut Context) -> Result<()> {
+    const FREEZE: &str = "systemctl kill --kill-whom=main --signal=STOP k3s";
+
+    let lab = ctx.cluster().servers(3).agents(1).with_workloads().up()?;
+    let server = with_role(&lab, "server")?;
+    ctx.verify_workloads(&server, &lab.hosts)?;
+
+    let await_repair = |ctx: &mut Context, fact: &str, began: Instant| {
+        ctx.until(&format!("{fact}: Muster repairs"), 60, || {
+            Ok(server.path(REPAIRS).exists().then_some(()))
+        })?;
+        ctx.formed(&lab, &lab.hosts, 3, 120)?;
+        ctx.verify_workloads(&server, &lab.hosts)?;
+        ctx.fact_seconds(fact, began);
+        server.unlink(REPAIRS);
+        anyhow::Ok(())
+    };
+
+    server.shell(FREEZE)?;
+    damage::apply(&server, &[ETCD_DATABASE], Harm::Overwritten)?;
+    server.shell("systemctl kill --kill-whom=main --signal=KILL k3s")?;
+    await_repair(ctx, "etcd_seconds", Instant::now())?;
+    ensure!(!server.shell(DISCARDED)?.is_empty(), "the damaged data was not kept");
+
+    server.shell(FREEZE)?;
+    await_repair(ctx, "hang_seconds", Instant::now())?;
+    ensure!(role(&server) == "server", "a server was replaced although a repair would have helped");
+
+    let began = Instant::now();
+    make_useless(ctx, &server)?;
+    await_repair(ctx, "useless_seconds", began)
+}
+
+/// Keeps a server's k3s from starting, and waits until the server has given way.
+fn make_useless(ctx: &Context, server: &Host) -> Result<()> {
+    server.write("/etc/systemd/system/k3s.service.d/never.conf", "[Service]\nExecStartPre=/bin/false\n")?;
+    server.shell("systemctl daemon-reload && systemctl restart --no-block k3s")?;
+
+    ctx.until("the useless server becomes an agent", 400, || Ok((role(server) == "agent").then_some(())))
+}
+
 fn replaced(ctx: &mut Context) -> Result<()> {
     let archives = format!("/{AGENT_FILES}/images/add-ons-*");
     let without_images = |host: &Host| {
@@ -317,12 +379,7 @@ fn replaced(ctx: &mut Context) -> Result<()> {
     let useless = with_role(&lab, "server")?;
     write(ctx, &useless, "first")?;
     let broken = Instant::now();
-    useless.shell(
-        "mkdir -p /etc/systemd/system/k3s.service.d && cd /etc/systemd/system/k3s.service.d && \
-         printf '[Service]\\nExecStartPre=/bin/false\\n' > never.conf && systemctl daemon-reload && \
-         systemctl restart --no-block k3s",
-    )?;
-    ctx.until("the useless server becomes an agent", 400, || Ok((role(&useless) == "agent").then_some(())))?;
+    make_useless(ctx, &useless)?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     ctx.fact_seconds("useless_seconds", broken);
     ensure!(!useless.shell(DISCARDED)?.is_empty(), "its data was not kept");

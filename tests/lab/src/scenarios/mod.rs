@@ -409,6 +409,7 @@ mod tests {
                 "damage-each-empty",
                 "damage-each-cut",
                 "damage-each-overwritten",
+                "damage-server",
                 "damage-live",
                 "pods-broken",
                 "sandbox-limits",

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::lasts;
 use crate::decide::observed::{Binary, K3sSeen, UnitSeen, Watch};
 use crate::gossip::PeerView;
+use crate::k3s::damage::DamageSeen;
 use crate::ledger::{Data, Record};
 use crate::types::Known;
 
@@ -19,6 +20,30 @@ pub(super) struct Progress {
     ready_since: Option<Duration>,
     /// The state of the data, and whether another server serves. A change of either begins a new wait.
     stage: Option<(Discriminant<Data>, bool)>,
+    loading: Loading,
+}
+
+/// Follows the copies of etcd's database that a start writes.
+#[derive(Debug, Clone, Default)]
+struct Loading {
+    last_steps: u64,
+    total_steps: u64,
+}
+
+impl Loading {
+    /// A smaller database loads within the usual time on any disk.
+    const STEP_BYTES: u64 = 64 << 20;
+    /// A start needs up to three copies. A k3s that writes many more keeps beginning again.
+    const MOST_COPIES: u64 = 4;
+
+    fn detect_progress(&mut self, files: &DamageSeen) -> bool {
+        let steps = files.copied_bytes / Self::STEP_BYTES;
+        let new_steps = steps.saturating_sub(self.last_steps);
+        self.last_steps = steps;
+        self.total_steps += new_steps;
+
+        new_steps > 0 && self.total_steps <= Self::MOST_COPIES * (files.etcd_bytes / Self::STEP_BYTES)
+    }
 }
 
 impl Progress {
@@ -52,6 +77,13 @@ impl Progress {
         lasts(&mut watch.hung_since, now, is_mute && (tries(&k3s.server_unit) || tries(&k3s.agent_unit)));
         let is_useless = record.is_member_server() && tries(&k3s.server_unit) && !k3s.serves();
         lasts(&mut watch.useless_since, now, is_useless && stage.1 && !held);
+
+        if watch.hung_since.is_none() && !is_useless {
+            self.loading = Loading::default();
+        } else if self.loading.detect_progress(&k3s.damage) {
+            watch.hung_since = watch.hung_since.and(Some(now));
+            watch.useless_since = watch.useless_since.and(Some(now));
+        }
     }
 }
 
@@ -70,6 +102,34 @@ mod tests {
             progress.update(&mut watch, Duration::from_secs(second), &PeerView::default(), &record, &k3s);
         }
         watch
+    }
+
+    /// For how many minutes a silent k3s counts as hung, if its copy has these sizes, one each minute.
+    fn count_hung_minutes(etcd_mib: u64, copied_mib: impl Iterator<Item = u64>) -> u64 {
+        let mut progress = Progress::default();
+        let mut watch = Watch::default();
+        let mut now = Duration::ZERO;
+        let mut k3s = quiet();
+        k3s.server_unit = Known::Yes(UnitSeen::Starting);
+        k3s.served_ca = Known::unknown("the CA", "no answer");
+        k3s.damage.etcd_bytes = etcd_mib << 20;
+
+        for mib in copied_mib {
+            now += Duration::from_secs(60);
+            k3s.damage.copied_bytes = mib << 20;
+            progress.update(&mut watch, now, &PeerView::default(), &Record::new("lab"), &k3s);
+        }
+        (now - watch.hung_since.unwrap()).as_secs() / 60
+    }
+
+    #[test]
+    fn a_growing_copy_of_etcd_is_progress_unless_it_keeps_beginning_again() {
+        let copy = || (1..=128).map(|minute| minute * 64);
+
+        assert_eq!(count_hung_minutes(8_192, copy().chain(copy())), 0);
+        assert_eq!(count_hung_minutes(8_192, copy().chain([8_192; 50])), 50);
+        assert!(count_hung_minutes(8_192, copy().cycle().take(6 * 128)) > 128);
+        assert_eq!(count_hung_minutes(20, [0, 10, 20].into_iter()), 2);
     }
 
     #[test]
