@@ -20,6 +20,7 @@ use crate::run::Run;
 use crate::{paths, pods, wait, wire};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const START_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// The client stops when this is dropped.
 #[derive(Debug)]
@@ -106,6 +107,9 @@ impl Workloads {
         let mut objects = manifests::build_database(&name, server, &directory)?.to_vec();
         objects.push(manifests::build_slow_pods());
         pods::apply(server, &objects)?;
+
+        // Until then, the earlier database may take the client's rows.
+        retry("PostgreSQL has its data", START_TIMEOUT, || server.shell(&format!("test -d {directory}/db")))?;
         Ok(Self::connect(server))
     }
 
