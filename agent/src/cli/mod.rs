@@ -215,7 +215,9 @@ pub fn main() -> ExitCode {
         Command::Upgrade { command } => upgrade::upgrade(ctx, command),
         Command::Fold { into, yes, wait } => recover::fold(ctx, &into, yes, wait),
         Command::Founding(FoundingCommand::Show) => founding::show(ctx),
-        Command::Founding(FoundingCommand::Open { reason, yes }) => founding::open::open(ctx, &reason, yes),
+        Command::Founding(FoundingCommand::Open { reason, yes, wait }) => {
+            founding::open::open(ctx, &reason, yes, wait)
+        }
         Command::Founding(FoundingCommand::Annul { reason, destroyed, yes, wait }) => {
             founding::annul(ctx, &reason, destroyed, yes, wait)
         }
@@ -253,20 +255,10 @@ fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
         }
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            terminal::screen::error(&with_advice(format!("{error:#}"), is_root()));
+            terminal::screen::error(&format!("{error:#}"));
             ExitCode::from(FAILED)
         }
     }
-}
-
-/// Adds advice for an ordinary user about a file that only root may read. Most errors are already text at
-/// this point.
-fn with_advice(error: String, is_root: bool) -> String {
-    let denied = std::io::Error::from_raw_os_error(libc::EACCES).to_string();
-    if is_root || !error.contains(&denied) {
-        return error;
-    }
-    format!("{}. Run this command as root", error.replace(&denied, "permission denied").trim_end_matches('.'))
 }
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -303,18 +295,4 @@ fn run_async(command: impl Future<Output = anyhow::Result<u8>>) -> anyhow::Resul
 fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     output::say_json(&serde_json::to_string(value)?);
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_ordinary_user_is_told_to_become_root() {
-        let error =
-            format!("cannot read /etc/muster/token: {}", std::io::Error::from_raw_os_error(libc::EACCES));
-        let advice = "cannot read /etc/muster/token: permission denied. Run this command as root";
-        assert_eq!(with_advice(error.clone(), false), advice);
-        assert_eq!(with_advice(error.clone(), true), error);
-    }
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use super::order::reserve_stdout;
 use super::terminal::screen;
 use super::{DONE, Invocation, require_root};
 use crate::decide::change::daily_limit;
@@ -10,6 +11,7 @@ use crate::edge::{clock, fs};
 use crate::engine::restart::{recent_reboots, trial};
 use crate::engine::state_files::REPAIRS;
 use crate::k3s::config::last_good;
+use crate::order::{OrderId, OrderKind, Receipt, Step};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct RetryArgs {
@@ -22,14 +24,19 @@ pub(super) struct RetryArgs {
 }
 
 pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     require_root("muster retry changes this machine")?;
-    let done = forget(&ctx.state_dir(), args, clock::wall_seconds())?;
+    let now_unix = clock::wall_seconds();
+    let done = forget(&ctx.state_dir(), args, now_unix)?;
     if done.is_empty() {
         paragraph!(
             "This machine has nothing to retry. To see what it waits for: muster why. To repeat an upgrade, give its command again."
         );
     }
-    done.into_iter().for_each(screen::paragraph);
+    done.iter().copied().for_each(screen::paragraph);
+
+    let steps = done.iter().map(|effect| Step::new(true, "Forget a failure", *effect)).collect();
+    ctx.print(&Receipt::from_steps(OrderId::new(OrderKind::Retry, now_unix), steps, None), String::new)?;
     Ok(DONE)
 }
 

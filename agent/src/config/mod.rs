@@ -25,6 +25,7 @@ mod changes;
 mod check;
 mod datastore;
 mod explicit;
+pub(crate) mod for_older;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod keys;

@@ -139,7 +139,8 @@ impl World for Real {
         self.answers(questions, seen).await
     }
 
-    async fn commit(&mut self, record: Record) -> Result<Record, Why> {
+    async fn commit(&mut self, record: Admitted<Record>) -> Result<Record, Why> {
+        let record = record.into_inner();
         let (old, new) = {
             let mut ledger = lock(&self.ledger);
             let old = ledger.record().clone();

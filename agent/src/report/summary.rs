@@ -28,7 +28,7 @@ pub fn summary(status: &Status, width: usize) -> String {
         |problem: &Finding| problem.fixed_by == FixedBy::Nobody && problem.why.rule != Rule::Paused;
     let (remarks, problems): (Vec<_>, Vec<_>) = problems(status).into_iter().partition(is_remark);
     for problem in problems.iter().take(MOST_PROBLEMS) {
-        let _ = write!(text, "\n{}", entry(problem, width));
+        let _ = write!(text, "\n{}", entry(status, problem, width));
     }
     let rest: Vec<&str> =
         problems.iter().skip(MOST_PROBLEMS).chain(&remarks).map(|one| &*one.why.rule).collect();
@@ -108,12 +108,12 @@ fn problems(status: &Status) -> Vec<Finding> {
     found
 }
 
-fn entry(problem: &Finding, width: usize) -> String {
+fn entry(status: &Status, problem: &Finding, width: usize) -> String {
     let Finding { why, since_seconds, fixed_by } = problem;
-    // A text that names a duration needs no second one.
-    let has_clock = why.detail.split(' ').any(|word| word.trim_end_matches([';', ',', '.', ')']) == "s");
-    let since = since_seconds.filter(|seconds| *seconds > 0 && !has_clock);
-    let since = since.map(|seconds| format!(" (for {})", span(seconds))).unwrap_or_default();
+    // The first reason has the duration of the phase, and its text may name another one.
+    let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
+    let since = since_seconds.filter(|seconds| *seconds > 0);
+    let since = since.map(|seconds| format!(" ({phase}for {})", span(seconds))).unwrap_or_default();
     let sign = if *fixed_by == FixedBy::You { "! " } else { "- " };
     let mut text = wrap(&format!("{}: {}{since}", why.rule, why.detail), sign, "  ", width);
     if !why.next.is_empty() {
@@ -138,6 +138,16 @@ mod tests {
         let healer = "node3 has not answered for 5 s (gossip: silent)";
         status.why.push(Why::new(Rule::ServerSilent, healer, "replaced after 300 s without a sign of life"));
         status
+    }
+
+    #[test]
+    fn a_reason_of_the_healer_belongs_to_its_machine_whatever_its_words() {
+        let lists_both = |machine| {
+            let mut status = server_down();
+            status.why[1] = Why::new(Rule::ServerSilent, "no sign of life", "").about(machine);
+            status_table(&status).contains("no sign of life")
+        };
+        assert_eq!(["node3", "node2"].map(lists_both), [false, true]);
     }
 
     #[test]

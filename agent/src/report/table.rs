@@ -161,11 +161,12 @@ fn merged_reasons(status: &Status) -> String {
     reasons(status, &own, &silent)
 }
 
-/// Whether a reason of the healer is about the server that a finding reports as silent.
+/// Whether a reason of the healer is about the server that a finding reports as silent. A reason that names no
+/// machine fits any.
 pub(super) fn is_about(healer: &Why, finding: &Why) -> bool {
     healer.is_any(&[Rule::ServerSilent, Rule::NoSpare])
         && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
-        && healer.detail.split(' ').next() == finding.detail.split(' ').next()
+        && (healer.machine.is_none() || healer.machine == finding.machine)
 }
 
 fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {

@@ -11,13 +11,11 @@ pub(crate) mod rescue;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use muster_core::engine::RefusedChange;
-use serde::{Deserialize, Serialize};
+pub(crate) use crate::order::revision::{Machine, Overview};
 
-use crate::config::revisions::{RevisionClaim, Revisions};
+use crate::config::revisions::Revisions;
 use crate::config::{SetBy, ShownSetting};
 use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
-use crate::gossip::Role;
 use crate::k3s::config::config_file::digest_of;
 use crate::k3s::config::file_kinds::REGISTRIES;
 
@@ -54,30 +52,6 @@ pub(crate) fn other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<Stri
     let other =
         pairs.skip(if is_worker { OF_SERVERS } else { 0 }).filter(|(_, (ours, theirs))| ours != theirs);
     other.map(|(part, _)| (*part).to_owned()).collect()
-}
-
-/// What a server knows about the live machines, for the commands.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Overview {
-    pub(crate) refused: Option<RefusedChange>,
-    /// The machines that do not answer, and for which the change waits.
-    #[serde(default)]
-    pub(crate) awaited: Vec<String>,
-    /// This server comes first.
-    pub(crate) machines: Vec<Machine>,
-}
-
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Machine {
-    pub(crate) name: String,
-    pub(crate) role: Role,
-    /// `None` with an older Muster.
-    pub(crate) revision: Option<RevisionClaim>,
-    /// The settings in which it differs from this server.
-    pub(crate) differs: Vec<String>,
-    /// The files that this server uses, and that it does not have.
-    #[serde(default)]
-    pub(crate) lacks: Vec<String>,
 }
 
 #[cfg(test)]

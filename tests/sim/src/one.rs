@@ -242,7 +242,8 @@ impl Door for One<'_> {
         self.answers(questions, seen)
     }
 
-    async fn commit(&mut self, mut record: Record) -> Result<Record, Why> {
+    async fn commit(&mut self, record: Admitted<Record>) -> Result<Record, Why> {
+        let mut record = record.into_inner();
         // A crash may come before the write, or after it and before anything is published.
         let recovers = self.world.recovers.is_some() && matches!(record.data, Kept::Recovering { .. });
         let adopts = record.adoption != self.world.machine(self.number).record.adoption;

@@ -123,6 +123,9 @@ pub struct Revisions {
     /// The machines that accepted the last change that began. A server forgets its peers when it restarts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub checked_by: BTreeSet<String>,
+    /// Set in a command's request if its preview has named a pause, and the operator has confirmed the change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub overrides_pause: bool,
 }
 
 impl Revisions {
@@ -159,6 +162,7 @@ impl Revisions {
             is_partial: false,
             older: keep_newest(&ways_back),
             is_undo: false,
+            overrides_pause: false,
             checked_by: known.map(|known| known.checked_by.clone()).unwrap_or_default(),
         })
     }

@@ -202,7 +202,7 @@ fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
 }
 
 /// Why the cluster may need this server's data. Its own etcd cannot tell, so another server lists the members.
-fn is_needed(case: &Case<'_>) -> Known<Why> {
+pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
     let Case { seen, certificate, .. } = *case;
     let needed = |next: String| Known::Yes(Why::new(Rule::DataInUse, Hazard::Needed.describe(), next));
     if seen.target(certificate).is_none() {

@@ -13,10 +13,10 @@ use std::time::Duration;
 pub use crate::decide::{Outcome, Report};
 pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
-pub use revisions::{Applied, RefusedChange, RevisionKeeper, RevisionStore};
+pub use revisions::{Applied, RevisionKeeper, RevisionStore};
 
 use crate::config::Settings;
-use crate::decide::admission::{Admitted, admit_act};
+use crate::decide::admission::{Admitted, admit_act, admit_commit};
 use crate::decide::guard::{self, GuardFacts, Question};
 use crate::decide::{Act, Observed, decide, should_gossip};
 use crate::gossip::{Claim, Role};
@@ -36,7 +36,7 @@ pub trait World {
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
     /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
     /// decision is signed.
-    async fn commit(&mut self, record: Record) -> Result<Record, Why>;
+    async fn commit(&mut self, record: Admitted<Record>) -> Result<Record, Why>;
     /// Whether the last write failed. The new content may still have reached the disk, where the gate reads
     /// it.
     fn is_ledger_in_doubt(&self) -> bool;
@@ -67,7 +67,11 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
         plan.commit = Some(Box::new(Record::clone(&seen.record)));
     }
     if let Some(next) = plan.commit.take() {
-        match world.commit(*next).await {
+        let written = match admit_commit(&seen, settings, *next, plan.discarded_by) {
+            Ok(admitted) => world.commit(admitted).await,
+            Err(refusal) => Err(refusal.why),
+        };
+        match written {
             Ok(written) => plan.commit = Some(Box::new(written)),
             Err(why) => {
                 plan.why.insert(0, why);

@@ -13,9 +13,9 @@ use crate::decide::change::revision::cure::{self, Cure};
 use crate::decide::change::revision::rollout::{self, Rollout};
 use crate::decide::change::revision::{self, RevisionSeen, RevisionTrial};
 use crate::ledger::Data;
+use crate::order::revision::RefusedChange;
 use crate::status::StatusRevision;
 use crate::types::Why;
-use crate::types::receipt::Blocker;
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -33,12 +33,6 @@ pub struct Applied {
     done: bool,
     /// The proposal during whose check this machine worked. It may be booting when that change begins.
     worked_at: Option<Stamp>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct RefusedChange {
-    pub stamp: Stamp,
-    pub blocker: Blocker,
 }
 
 pub trait RevisionStore {
@@ -145,7 +139,7 @@ impl RevisionKeeper {
         self.refused = None;
 
         if copy.is_on_trial() && Some(&copy.stamp) > self.claim.stamp.as_ref() {
-            let votes = rollout::admit_change(seen)
+            let votes = rollout::admit_change(seen, std::mem::take(&mut copy.overrides_pause))
                 .and_then(|admitted| rollout::collect_votes(admitted, seen, &self.claim, &copy.stamp));
             match votes {
                 Ok(names) => copy.checked_by = names,

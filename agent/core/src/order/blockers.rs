@@ -64,7 +64,7 @@ pub(super) fn find_reported_blocker(
     blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
 }
 
-fn list_receipts(status: &Status, machine: &StatusPeer) -> Vec<Receipt> {
+pub(super) fn list_receipts(status: &Status, machine: &StatusPeer) -> Vec<Receipt> {
     if older::lacks_receipts(status, machine) {
         return Vec::from_iter(older::read_refusal(machine));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::blockers::{attribute, describe_silence, find_parked_blocker};
+use super::blockers::{attribute, describe_silence, find_parked_blocker, list_receipts};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, older};
 use crate::decide::heal::LeaveRequest;
 use crate::status::{Status, StatusPeer};
@@ -103,6 +103,13 @@ impl LeaveOrder {
         }
         Blocker::new(Cause::Undelivered, format!("{name} has not received the order yet")).on(name)
     }
+}
+
+/// Why a machine cannot leave without a person.
+pub fn find_lasting_blocker(status: &Status, machine: &StatusPeer) -> Option<Blocker> {
+    let receipts = list_receipts(status, machine);
+    let leave = receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
+    leave.state.blocker().filter(|blocker| blocker.needs_person).cloned()
 }
 
 fn is_unattended(id: &OrderId) -> bool {

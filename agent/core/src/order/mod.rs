@@ -9,10 +9,12 @@
 
 mod blockers;
 pub mod check;
+pub mod drill;
 pub mod leave;
 pub mod older;
 pub mod reboot;
 pub mod recover;
+pub mod revision;
 pub mod rollout;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,8 @@
 //! Orders in a group with versions before 0.4.0. Those give no receipts. They publish one refusal, which does
 //! not say which order it answers.
 
+mod claims;
+
 use std::time::Duration;
 
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
@@ -13,6 +15,15 @@ use crate::types::{Hazard, Known, Phase, Rule, Why, brief};
 
 /// How long a machine may take to find an order on its Node. Until then its refusal may be of an earlier order.
 const ORDER_DELAY: Duration = Duration::from_secs(15);
+
+/// How long a service that reports no objections in advance may take to refuse a request.
+pub const REFUSAL_DELAY: Duration = Duration::from_secs(10);
+
+/// The answer of such a service to `muster recover` or `muster founding annul`.
+pub fn infer_refusal(status: &Status, rule: Rule) -> State {
+    let why = status.why.iter().find(|why| why.rule == rule);
+    why.map_or(State::Running, |why| State::Refused(Blocker::from_reason(Cause::Unknown, why)))
+}
 
 /// An older server also drops the receipts of its peers.
 pub(super) fn lacks_receipts(status: &Status, machine: &StatusPeer) -> bool {
@@ -79,6 +90,11 @@ pub(super) fn infer_removal(machine: &StatusPeer, waited: Duration) -> Option<St
 
 /// An older service lists no refusals, but its status has the other machines that are watched.
 pub(super) fn admit_request(operation: Operation, status: &Status) -> Result<(), Why> {
+    // It guards a drill when it stops k3s.
+    if operation == Operation::Drill {
+        return Ok(());
+    }
+
     let find_watched = |role| {
         let is_watched = |one: &&StatusPeer| {
             one.live && one.role == role && one.adoption.as_ref().is_some_and(|its| its.watched)

@@ -24,7 +24,7 @@ fn describe_work(status: &Status) -> &str {
     }
 }
 
-/// Why the survivor does not serve after its reset.
+/// Why this machine does not serve yet.
 fn describe_start(status: &Status) -> Blocker {
     let blocker = match status.why.iter().find(|why| why.rule != Rule::Recovering) {
         Some(why) => Blocker::from_reason(Cause::Machine, why),
@@ -104,10 +104,11 @@ pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
         current,
         describe_work(status),
     );
+    let wait = if has_moved { describe_start(status) } else { describe_undelivered() };
     Receipt::from_steps(
         OrderId::new(OrderKind::Fold, into),
         steps,
-        find_refusal(status, &[Rule::FoldRefused]),
+        find_refusal(status, &[Rule::FoldRefused]).or(Some(wait)),
     )
 }
 

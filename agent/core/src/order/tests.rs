@@ -232,3 +232,54 @@ fn the_receipt_of_a_newer_version_does_not_hide_its_claim() {
         known(State::Waiting(Blocker::new(Cause::Unknown, "")))
     );
 }
+
+#[test]
+fn a_fold_and_an_annulment_name_their_blocker_until_they_are_done() {
+    let mut status = cluster("0.4.0");
+    let era = status.node.era;
+    assert_eq!(cause(&recover::read_fold(&status, "node2", false)), Some(Cause::Undelivered));
+    assert_eq!(recover::read_fold(&status, "node2", true).state, State::Done);
+    assert_eq!(cause(&recover::read_annulment(&status, era)), Some(Cause::Undelivered));
+
+    status.phase = Phase::Joining;
+    status.why = vec![Why::new(Rule::NoServerLive, "", "")];
+    assert_eq!(recover::read_fold(&status, "node2", true).state.blocker().unwrap().rule, Rule::NoServerLive);
+
+    status.why = vec![Why::new(Rule::AnnulmentRefused, "", "")];
+    assert!(recover::read_annulment(&status, era).state.blocker().unwrap().needs_person);
+    assert!(matches!(older::infer_refusal(&status, Rule::AnnulmentRefused), State::Refused(_)));
+    status.node.era += 1;
+    assert_eq!(recover::read_annulment(&status, era).state, State::Done);
+}
+
+#[test]
+fn a_drill_that_stops_nothing_ends_with_the_reason_of_the_guard() {
+    let status = Status { why: vec![Why::new(Rule::DrillRefused, "", "")], ..cluster("0.4.0") };
+    let State::Waiting(blocker) = drill::read_stop(&status, false, true) else { panic!("the agent retries") };
+
+    assert_eq!(blocker.rule, Rule::DrillRefused);
+    assert_eq!(drill::read_stop(&status, false, false), State::Refused(blocker));
+    assert_eq!(drill::read_stop(&status, true, true), State::Done);
+}
+
+#[test]
+fn a_revision_waits_or_is_refused_as_the_table_says() {
+    use revision::{Overview, RefusedChange, Snapshot};
+
+    let ca = &crate::founding::testing::certificate(1).ca_hash;
+    let proposal = crate::config::revisions::Revisions::propose(None, ca, "node1", Default::default(), 0);
+    let submitted = &proposal.clone().unwrap().begin(Vec::new(), 0);
+    let state_under = |hazard| {
+        let blocker = Blocker::from_hazard(hazard, &Why::new(Rule::Removing, "", ""));
+        let refused = Some(RefusedChange { stamp: submitted.stamp.clone(), blocker });
+        let overview = Overview { refused, ..Overview::default() };
+        Snapshot { submitted, saved: proposal.clone(), overview, status: &cluster("0.4.0") }
+            .derive_receipt(true)
+            .state
+    };
+
+    for hazard in [Hazard::Paused, Hazard::ServerLeaving, Hazard::PasswordsChanging] {
+        assert!(matches!(state_under(hazard), State::Waiting(blocker) if blocker.hazard == Some(hazard)));
+    }
+    assert!(matches!(state_under(Hazard::Split), State::Refused(_)));
+}

@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::Status;
 use super::headline::{Cluster, Silent};
 use crate::gossip::Role;
+use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
 use crate::types::{Phase, ResolvedBy, Rule, Why, brief, listed, span};
 
@@ -174,7 +175,8 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
             Rule::Rebooting,
             format!("{name} had asked for a reboot, and does not answer"),
             "it should be back soon",
-        );
+        )
+        .about(name);
         found.push(finding(FixedBy::Muster, *seconds, why));
     }
     for name in &status.k3s.hold_volumes {
@@ -190,7 +192,11 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         if cluster.runs_without_muster(name) {
             let detail = format!("{name} runs k3s, but its Muster does not answer");
             let next = format!("it is not replaced. On {name}: systemctl start muster");
-            found.push(finding(FixedBy::You, *seconds, Why::new(Rule::ServerSilent, detail, next)));
+            found.push(finding(
+                FixedBy::You,
+                *seconds,
+                Why::new(Rule::ServerSilent, detail, next).about(name),
+            ));
             continue;
         }
         let (fixed_by, next) = match wanted.grace_seconds.checked_sub(seconds.unwrap_or(0)) {
@@ -217,7 +223,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 "it is replaced once Kubernetes, too, has missed it for healing.grace-s".to_owned(),
             ),
         };
-        let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next);
+        let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
         found.push(finding(fixed_by, *seconds, why));
     }
     for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
@@ -249,7 +255,8 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {
-        if let Some(refusal) = peer.refusal.as_ref().filter(|refusal| refusal.rule == Rule::LeaveRefused) {
+        if let Some(refusal) = find_lasting_blocker(status, peer).filter(|one| one.rule == Rule::LeaveRefused)
+        {
             let detail = format!("{} was {}", peer.name, brief(&refusal.detail));
             let why = Why::new(Rule::LeaveRefused, detail, format!("run muster why on {}", peer.name));
             found.push(finding(FixedBy::You, None, why));

@@ -26,6 +26,10 @@ pub enum OrderKind {
     Recover,
     Fold,
     Annul,
+    /// `muster founding open`.
+    Open,
+    Drill,
+    Retry,
     /// A value from a newer version.
     #[serde(other)]
     Unknown,

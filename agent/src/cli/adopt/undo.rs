@@ -15,6 +15,7 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
+use crate::decide::admission::Admitted;
 use crate::decide::admission::adoption::{OldFiles, admit_undo};
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
@@ -71,31 +72,25 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
         stop_installed(&*init, &["muster"]).await?;
         let http = Http::new();
         let checks = async {
-            let keeps_lease = |cause: anyhow::Error| {
-                eprintln!(
-                    "The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}"
-                );
-                Ok(None)
-            };
             let record = match crate::ledger::peek(&ctx.state_dir()) {
-                Ok(record) => record,
+                Ok(record) => Ok(record.unwrap_or_default()),
                 // No file of k3s is put back, so the ledger is needed only to name the other servers.
-                Err(damage) if before.undoing || Originals::read(&paths).is_absent() => {
-                    return keeps_lease(damage.into());
-                }
+                Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
                 Err(damage) => return Err(damage.into()),
             };
-            if let Some(record) = record.as_ref().filter(|_| !before.undoing) {
-                admit_undo(record, &old_files(record, &paths).await)?;
-            }
-            let others = other_servers(record.as_ref(), status.as_ref());
-            match Handover::plan(&http, &paths, &others).await {
-                Err(cause) if others.is_empty() => keeps_lease(cause),
-                planned => planned.context("other servers may still run Muster, so k3s must work here first"),
-            }
+            let admitted = match &record {
+                Ok(record) if !before.undoing => admit_undo(record, &old_files(record, &paths).await)?,
+                // The ledger no longer counts, so this machine is judged as one that has never joined.
+                _ => admit_undo(&Record::default(), &Known::Absent)?,
+            };
+            let handover = match record {
+                Ok(record) => plan_handover(&http, &paths, &record, status.as_ref()).await?,
+                Err(damage) => keep_lease(&damage.into()),
+            };
+            anyhow::Ok(CheckedUndo { admitted, handover })
         };
-        let handover = match checks.await {
-            Ok(handover) => handover,
+        let CheckedUndo { admitted, handover } = match checks.await {
+            Ok(checked) => checked,
             Err(reason) => {
                 if was_running && !before.undoing {
                     init.start("muster").await?;
@@ -108,10 +103,33 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
         if let Some(handover) = handover {
             handover.write().await.context(UNFINISHED)?;
         }
-        remove(&*init, &paths, &before.existing).await.context(UNFINISHED)
+        remove(&*init, &paths, &before.existing, admitted).await.context(UNFINISHED)
     })?;
     println!("Muster is gone from this machine, and k3s has its own files again. It was not restarted.");
     Ok(DONE)
+}
+
+struct CheckedUndo<'a> {
+    admitted: Admitted,
+    handover: Option<Handover<'a>>,
+}
+
+async fn plan_handover<'a>(
+    http: &'a Http,
+    paths: &Paths,
+    record: &Record,
+    status: Option<&Status>,
+) -> anyhow::Result<Option<Handover<'a>>> {
+    let others = other_servers(Some(record), status);
+    match Handover::plan(http, paths, &others).await {
+        Err(cause) if others.is_empty() => Ok(keep_lease(&cause)),
+        planned => planned.context("other servers may still run Muster, so k3s must work here first"),
+    }
+}
+
+fn keep_lease<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
+    eprintln!("The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}");
+    None
 }
 
 async fn old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
@@ -206,7 +224,12 @@ impl<'a> Handover<'a> {
     }
 }
 
-async fn remove(init: &dyn Init, paths: &Paths, existing: &BTreeSet<PathBuf>) -> anyhow::Result<()> {
+async fn remove(
+    init: &dyn Init,
+    paths: &Paths,
+    existing: &BTreeSet<PathBuf>,
+    _: Admitted,
+) -> anyhow::Result<()> {
     Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
     fs::remove(&crate::k3s::data::damage::password_copy(paths))?;

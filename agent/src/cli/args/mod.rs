@@ -411,6 +411,8 @@ pub(super) enum FoundingCommand {
         /// Do it. Without --yes the command only says what it would allow.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Start again when the machine that was creating the cluster was destroyed before another one joined. The others create a new one.
     #[command(after_help = "Example:\n  muster founding annul --reason \"node2 burnt\" --yes")]

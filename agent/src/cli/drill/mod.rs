@@ -10,9 +10,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use before::hindered;
 
+use super::order::{Display, Follow, Watcher};
 use super::status::cluster::check_cluster;
 use super::{DONE, FAILED, Invocation, backup, print_json, runtime};
 use crate::config::Settings;
+use crate::decide::admission::Operation;
 use crate::decide::heal::{Hold, Off};
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
 use crate::edge::http::Http;
@@ -23,8 +25,11 @@ use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::KubeApi;
 use crate::k3s::lease::FLOATING;
 use crate::k3s::{K3sRole, Paths};
+use crate::order::check::admit_by_status;
+use crate::order::drill::read_stop;
+use crate::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use crate::report::{Status, counted};
-use crate::types::{Known, Phase, Rule};
+use crate::types::{Known, Phase};
 
 /// How long the agent may take to stop k3s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +45,7 @@ const READ_BY_ALL: Duration = Duration::from_secs(4);
 const FALLBACK_START_DELAY: u64 = 10;
 /// How long systemd may take to answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the command checks progress.
+/// How often the command looks for the other machines of its drill.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the client measures before and after an outage.
 const BASELINE_PERIOD: Duration = Duration::from_secs(2);
@@ -144,10 +149,16 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     }
     let refused = hindered(&looked, &command).or_else(|| drill.unfit(&command, &looked.status));
     if let Some(cause) = refused {
-        return drill.refuse(&cause);
+        return drill.refuse(Blocker::new(Cause::Machine, cause));
+    }
+    if let DrillCommand::Server { .. } | DrillCommand::Quorum { .. } = command
+        && let Err(why) = admit_by_status(Operation::Drill, &looked.status)
+    {
+        let blocker = Blocker::from_reason(Cause::Hazard, &why);
+        return drill.refuse(blocker.with_advice("run the drill when that is over"));
     }
     if !command.is_meant() {
-        return drill.refuse("Nothing was done. To do it, add --yes.");
+        return drill.refuse(Blocker::new(Cause::Cancelled, "Nothing was done. To do it, add --yes."));
     }
     match &command {
         DrillCommand::Restore { id, .. } => drill.restore(id),
@@ -182,11 +193,38 @@ impl Drill<'_> {
         self.record.events.push(line);
     }
 
+    fn id(&self) -> OrderId {
+        OrderId::new(OrderKind::Drill, self.record.began_unix)
+    }
+
+    /// Prints the report and the receipt as one object.
+    fn print_receipt(&self, state: State) -> anyhow::Result<()> {
+        #[derive(serde::Serialize)]
+        struct Output<'a> {
+            #[serde(flatten)]
+            record: &'a DrillRecord,
+            #[serde(flatten)]
+            receipt: Receipt,
+        }
+        print_json(&Output { record: &self.record, receipt: Receipt::new(self.id(), state) })
+    }
+
+    /// Follows one step of the drill, and returns its last state.
+    async fn follow_step(
+        &self,
+        timeout: Duration,
+        read_state: impl AsyncFnMut() -> anyhow::Result<State>,
+    ) -> anyhow::Result<State> {
+        let follow = Follow { timeout: Some(timeout), ..Follow::default() };
+        let answer = Watcher::new(follow, self.id(), Display::Hidden).watch_async(read_state).await?;
+        Ok(answer.receipt.state)
+    }
+
     /// Ends the drill before anything was done.
-    fn refuse(&mut self, cause: &str) -> anyhow::Result<u8> {
-        self.say(cause);
+    fn refuse(&mut self, blocker: Blocker) -> anyhow::Result<u8> {
+        self.say(blocker.to_string());
         if self.ctx.json {
-            print_json(&self.record)?;
+            self.print_receipt(State::Refused(blocker))?;
         }
         Ok(FAILED)
     }
@@ -200,7 +238,9 @@ impl Drill<'_> {
         self.record.outcome = if passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
         self.record.keep(&self.settings.state_dir)?;
         if self.ctx.json {
-            print_json(&self.record)?;
+            let failure =
+                Blocker::new(Cause::Failed, "the drill has failed").with_advice("see muster drill last");
+            self.print_receipt(if passed { State::Done } else { State::Refused(failure) })?;
         } else {
             print!("\n{}", self.record.result(clock::wall_seconds()));
             println!("To read this again: muster drill last");
@@ -235,13 +275,13 @@ impl Drill<'_> {
             _ => client.begin().await,
         };
         if let Err(cause) = taken {
-            return self.refuse(&format!("Nothing was done: {cause:#}."));
+            return self.refuse(Blocker::new(Cause::Failed, format!("Nothing was done: {cause:#}.")));
         }
         // From here on no other drill can start, but one may just have ended.
         let looked = check_cluster(self.ctx).await?;
         if let Some(cause) = hindered(&looked, command) {
             client.end().await;
-            return self.refuse(&cause);
+            return self.refuse(Blocker::new(Cause::Machine, cause));
         }
         self.begins()?;
         let mut seen = ClientReport::default();
@@ -317,18 +357,13 @@ impl Drill<'_> {
     async fn paused(&mut self, off: Off, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let hold = self.hold(off, Duration::from_secs(seconds))?;
         let path = requests::path::<Hold>(&self.settings.run_dir);
-        let began = clock::since_boot();
-        while !is_off().await {
-            if clock::since_boot().saturating_sub(began) >= STOP_TIMEOUT || fs::known_there(&path).is_absent()
-            {
-                let status = self.ctx.status()?;
-                let refusal = status.why.iter().find(|why| why.rule == Rule::DrillRefused);
-                let cause = refusal.map_or("Muster did not stop k3s", |why| &*why.detail).to_owned();
-                fs::remove(&path)?;
-                bail!(cause);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let read_state =
+            async || Ok(read_stop(&self.ctx.status()?, is_off().await, !fs::known_there(&path).is_absent()));
+        if let Some(blocker) = self.follow_step(STOP_TIMEOUT, read_state).await?.blocker() {
+            fs::remove(&path)?;
+            bail!("{}", blocker.detail);
         }
+
         let left = hold.left(clock::since_boot());
         self.say(format!("k3s is stopped for {} s. To end it sooner: Ctrl-C", left.as_secs()));
         if stop.within(left).await {
@@ -355,51 +390,56 @@ impl Drill<'_> {
 
     /// Releases the floating address, so that another server takes it.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
-        let hold = self.hold(Off::Address, FAILOVER_TIMEOUT)?;
+        self.hold(Off::Address, FAILOVER_TIMEOUT)?;
         let paths = Paths::of(&self.settings);
         let own = before.node.address.map(server_url).context("this machine has no address")?;
         let http = Http::new();
-        while !hold.left(clock::since_boot()).is_zero() && !stop.within(POLL_INTERVAL).await {
-            let Known::Yes(api) = KubeApi::through(&http, K3sRole::Server, &paths, &own) else { continue };
-            let Known::Yes(lease) = api.lease(FLOATING).await else { continue };
-            if lease.holder.is_empty() || lease.holder == before.node.id {
-                continue;
-            }
-            let by = before.peers.iter().find(|peer| peer.id == lease.holder);
-            let by = by.map_or(lease.holder.as_str(), |peer| &peer.name);
-            self.say(format!("{by} has the address now, and keeps it."));
+        let read_holder = async || {
+            let Known::Yes(api) = KubeApi::through(&http, K3sRole::Server, &paths, &own) else { return None };
+            let Known::Yes(lease) = api.lease(FLOATING).await else { return None };
+            Some(lease.holder).filter(|holder| !holder.is_empty() && *holder != before.node.id)
+        };
+
+        let mut successor = None;
+        let read_state = async || {
+            successor = read_holder().await;
+            Ok(if successor.is_some() { State::Done } else { State::Running })
+        };
+        stop.run_until_signal(self.follow_step(FAILOVER_TIMEOUT, read_state)).await.transpose()?;
+
+        if let Some(id) = &successor {
+            let name = before.peers.iter().find(|peer| peer.id == *id).map_or(id, |peer| &peer.name);
+            self.say(format!("{name} has the address now, and keeps it."));
             tokio::time::sleep(BASELINE_PERIOD).await;
-            fs::remove(&requests::path::<Hold>(&self.settings.run_dir))?;
-            return Ok(true);
+        } else {
+            self.say("No other server took the address.");
         }
         fs::remove(&requests::path::<Hold>(&self.settings.run_dir))?;
-        self.say("No other server took the address.");
-        Ok(false)
+        Ok(successor.is_some())
     }
 
     /// Waits until the cluster is healthy again.
     async fn well(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
         let began = clock::since_boot();
         self.say("Waiting until the cluster is healthy again.");
-        loop {
+
+        let read_state = async || {
             let looked = check_cluster(self.ctx).await?;
-            let waited = clock::since_boot().saturating_sub(began);
-            let hindered = hindered(&looked, &DrillCommand::Last);
-            if hindered.is_none() && looked.status.phase == Phase::Serving {
-                self.record.well_after_seconds = Some(waited.as_secs());
-                return Ok(looked.status);
-            }
-            let cause = hindered.unwrap_or_default();
-            ensure!(
-                waited < RECOVERY_TIMEOUT,
-                "the cluster is not healthy {} s later. {cause}",
-                waited.as_secs()
-            );
-            ensure!(
-                !stop.within(POLL_INTERVAL).await,
-                "nobody waited until the cluster was healthy. {cause}"
-            );
+            Ok(match hindered(&looked, &DrillCommand::Last) {
+                None if looked.status.phase == Phase::Serving => State::Done,
+                cause => State::Waiting(Blocker::new(Cause::Machine, cause.unwrap_or_default())),
+            })
+        };
+        let state = stop.run_until_signal(self.follow_step(RECOVERY_TIMEOUT, read_state)).await;
+        let state =
+            state.context("nobody waited until the cluster was healthy. See muster health --all")??;
+
+        let waited = clock::since_boot().saturating_sub(began).as_secs();
+        if let Some(blocker) = state.blocker() {
+            bail!("the cluster is not healthy {waited} s later. {blocker}");
         }
+        self.record.well_after_seconds = Some(waited);
+        self.ctx.status()
     }
 
     /// Waits for the other machines of a drill that breaks the quorum. Nothing is stopped before all have
@@ -495,10 +535,15 @@ impl Stop {
 
     /// Waits. Returns true if a signal ended the drill in the meantime.
     async fn within(&mut self, wait: Duration) -> bool {
+        self.run_until_signal(tokio::time::sleep(wait)).await.is_none()
+    }
+
+    /// `None` if a signal ended the drill before the work was done.
+    async fn run_until_signal<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
-            _ = self.interrupt.recv() => true,
-            _ = self.terminate.recv() => true,
-            () = tokio::time::sleep(wait) => false,
+            _ = self.interrupt.recv() => None,
+            _ = self.terminate.recv() => None,
+            result = work => Some(result),
         }
     }
 }

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 
-use super::order::{Follow, Wait, follow_order, reserve_stdout};
+use super::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout};
 use super::{DONE, FAILED, Invocation, print_json, record, status};
 use crate::decide::AnnulRequest;
 use crate::decide::founding::annul::Objectors;
 use crate::engine::requests;
 use crate::order::check::own;
 use crate::order::recover::read_annulment;
+use crate::order::{OrderId, OrderKind};
 use crate::types::Rule;
 
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -111,7 +112,8 @@ pub(super) fn annul(
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::submit(&state_dir, &request)?;
     if against.is_none()
-        && let Some(why) = status::refusal(ctx, &[Rule::AnnulmentRefused])?
+        && let Some(why) =
+            await_older_refusal(ctx, &OrderId::new(OrderKind::Annul, record.era), Rule::AnnulmentRefused)?
     {
         println!("Refused: {}; {}.", why.detail, why.next);
         return Ok(FAILED);

@@ -3,6 +3,8 @@
 use anyhow::bail;
 
 use crate::cli::backup::store;
+use crate::cli::order::{Wait, reserve_stdout};
+use crate::cli::up::arrival::follow_founding;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
 use crate::config::Settings;
 use crate::database::{self, Keys};
@@ -10,6 +12,7 @@ use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
 use crate::founding::{NewestBackup, Permission};
 use crate::k3s::config::spec::Passwords;
+use crate::order::OrderKind;
 use crate::order::check::own;
 use crate::types::Known;
 
@@ -35,7 +38,8 @@ fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own.as_ref()))
 }
 
-pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool) -> anyhow::Result<u8> {
+pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
+    reserve_stdout(ctx);
     let record = ctx.record()?;
     if reason.trim().is_empty() {
         bail!("--reason is empty. Say why, such as --reason \"all old servers were deleted\"");
@@ -79,5 +83,5 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool) -> anyhow::Result<
         "This group can create one cluster in the next {minutes} minutes. Run this command on one machine only."
     );
     println!("To follow it: muster why");
-    Ok(DONE)
+    follow_founding(ctx, OrderKind::Open, record.era, wait)
 }

@@ -8,14 +8,15 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use super::status::{self, explain};
-pub(crate) use super::terminal::follow::Wait;
-use super::terminal::follow::{Display, POLL_INTERVAL};
+use super::terminal::follow::POLL_INTERVAL;
+pub(crate) use super::terminal::follow::{Display, Wait};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runtime};
 use crate::edge::clock;
-use crate::order::{Blocker, Cause, Receipt, State};
+use crate::order::{Blocker, Cause, OrderId, Receipt, State, older};
 use crate::report::Status;
 use crate::report::status::stuck;
+use crate::types::Rule;
 
 /// How long Muster may be without a fresh status. It restarts during some kinds of work.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
@@ -98,13 +99,12 @@ pub(crate) fn follow_order(
     // Muster need not run yet, and its last status is from before the order. So only the id counts here.
     let before = ctx.status().unwrap_or_else(|_| stuck("", "", Vec::new(), 0));
     let id = read_receipt(&before).id;
-    let blocker = Blocker::new(Cause::Undelivered, "Muster has not answered yet");
-    let receipt = Receipt::new(id, State::Waiting(blocker));
 
     let answer = if follow.wait.is_wanted() {
-        watch(follow, receipt, &mut || Ok(read_receipt(&read_current_status(ctx)?)))?
+        Watcher::new(follow, id, Display::new())
+            .watch(&mut || Ok(read_receipt(&read_current_status(ctx)?)))?
     } else {
-        Answer { code: DONE, receipt }
+        Answer { code: DONE, receipt: describe_unanswered(id) }
     };
 
     if let (FAILED | PARKED, Some(blocker)) = (answer.code, answer.receipt.state.blocker()) {
@@ -122,26 +122,91 @@ fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     Ok(status)
 }
 
-fn watch(
-    follow: Follow,
-    mut receipt: Receipt,
-    read_receipt: &mut dyn FnMut() -> anyhow::Result<Receipt>,
-) -> anyhow::Result<Answer> {
-    let runtime = runtime()?;
-    let began = clock::since_boot();
-    let mut display = Display::new();
-    let mut timer = ExitTimer::default();
-    let mut last_heard = Duration::ZERO;
+/// Waits a few seconds for an older agent to refuse a new request under this rule.
+pub(crate) fn await_older_refusal(
+    ctx: &Invocation,
+    id: &OrderId,
+    rule: Rule,
+) -> anyhow::Result<Option<Blocker>> {
+    let follow = Follow { timeout: Some(older::REFUSAL_DELAY), ..Follow::default() };
+    // The first status may still have the answer to an earlier request.
+    let counts_from = clock::since_boot() + Duration::from_secs(1);
 
-    loop {
-        let elapsed = clock::since_boot().saturating_sub(began);
-        let code = match read_receipt() {
-            Ok(fresh) => {
-                receipt = fresh;
-                last_heard = elapsed;
-                timer.choose_code(follow, &receipt.state, elapsed)
+    let answer = Watcher::new(follow, id.clone(), Display::Hidden).watch(&mut || {
+        let counts = clock::since_boot() >= counts_from;
+        let state = if counts { older::infer_refusal(&ctx.status()?, rule) } else { State::Running };
+        Ok(Receipt::new(id.clone(), state))
+    })?;
+
+    let State::Refused(blocker) = &answer.receipt.state else { return Ok(None) };
+    ctx.print(&answer.receipt, String::new)?;
+    Ok(Some(blocker.clone()))
+}
+
+fn describe_unanswered(id: OrderId) -> Receipt {
+    Receipt::new(id, State::Waiting(Blocker::new(Cause::Undelivered, "Muster has not answered yet")))
+}
+
+/// Shows the receipts of one order, and decides when its command ends.
+pub(crate) struct Watcher {
+    follow: Follow,
+    receipt: Receipt,
+    display: Display,
+    timer: ExitTimer,
+    began: Duration,
+    last_heard: Duration,
+}
+
+impl Watcher {
+    pub(crate) fn new(follow: Follow, id: OrderId, display: Display) -> Self {
+        Self {
+            follow,
+            receipt: describe_unanswered(id),
+            display,
+            timer: ExitTimer::default(),
+            began: clock::since_boot(),
+            last_heard: Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn watch(
+        mut self,
+        read_receipt: &mut dyn FnMut() -> anyhow::Result<Receipt>,
+    ) -> anyhow::Result<Answer> {
+        let runtime = runtime()?;
+        loop {
+            if let Some(answer) = self.take_receipt(read_receipt())? {
+                return Ok(answer);
             }
-            Err(cause) if !follow.is_unattended && elapsed > last_heard + SILENCE_LIMIT => {
+            runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
+        }
+    }
+
+    /// For a command that runs other tasks meanwhile, and so cannot block. Its readings are requests to other
+    /// machines, so it takes fewer.
+    pub(crate) async fn watch_async(
+        mut self,
+        mut read_state: impl AsyncFnMut() -> anyhow::Result<State>,
+    ) -> anyhow::Result<Answer> {
+        loop {
+            let fresh = read_state().await.map(|state| Receipt::new(self.receipt.id.clone(), state));
+            if let Some(answer) = self.take_receipt(fresh)? {
+                return Ok(answer);
+            }
+            tokio::time::sleep(2 * POLL_INTERVAL).await;
+        }
+    }
+
+    fn take_receipt(&mut self, fresh: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
+        let follow = self.follow;
+        let elapsed = clock::since_boot().saturating_sub(self.began);
+        let code = match fresh {
+            Ok(fresh) => {
+                self.receipt = fresh;
+                self.last_heard = elapsed;
+                self.timer.choose_code(follow, &self.receipt.state, elapsed)
+            }
+            Err(cause) if !follow.is_unattended && elapsed > self.last_heard + SILENCE_LIMIT => {
                 return Err(cause.context("Muster has reported nothing for a minute"));
             }
             Err(_) => None,
@@ -149,13 +214,10 @@ fn watch(
         let code = code.or(follow.timeout.is_some_and(|timeout| elapsed >= timeout).then_some(WAITING));
 
         let is_news = |blocker: &&Blocker| blocker.cause != Cause::Undelivered || elapsed >= DELIVERY_PERIOD;
-        let note = receipt.state.blocker().filter(is_news).map(describe);
-        display.show(&receipt.steps, note.as_deref(), elapsed, code);
+        let note = self.receipt.state.blocker().filter(is_news).map(describe);
+        self.display.show(&self.receipt.steps, note.as_deref(), elapsed, code);
 
-        if let Some(code) = code {
-            return Ok(Answer { code, receipt });
-        }
-        runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
+        Ok(code.map(|code| Answer { code, receipt: self.receipt.clone() }))
     }
 }
 

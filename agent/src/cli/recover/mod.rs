@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::backup;
-use super::order::{Follow, Wait, follow_order, reserve_stdout, submit_and_follow};
+use super::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow};
 use super::rollout::ask_agent;
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::decide::admission::Operation;
@@ -29,6 +29,7 @@ use crate::k3s::{K3sRole, Paths};
 use crate::ledger::{Data, Record};
 use crate::order::check::own::{RecoverySource, keeps_cluster};
 use crate::order::recover::{read_fold, read_recovery};
+use crate::order::{OrderId, OrderKind};
 use crate::report::{Status, StatusPeer, yes_or_no};
 use crate::types::recovery::number;
 use crate::types::{Known, Rule};
@@ -147,8 +148,9 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
     };
     requests::submit(&ctx.state_dir(), &request)?;
     // An older agent judges when it is asked.
+    let id = OrderId::new(OrderKind::Recover, request.after.saturating_add(1));
     if outlook.is_none()
-        && let Some(why) = status::refusal(ctx, &[Rule::RecoveryRefused])?
+        && let Some(why) = await_older_refusal(ctx, &id, Rule::RecoveryRefused)?
     {
         println!("\nNothing was changed: {}.", why.detail);
         return Ok(FAILED);

@@ -9,7 +9,8 @@ use super::{RecoverArgs, follow_recovery};
 use crate::backup::pack::SNAPSHOT;
 use crate::backup::{rule, snapshot};
 use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, store};
-use crate::cli::{DONE, FAILED, Invocation, runtime};
+use crate::cli::up::arrival::follow_founding;
+use crate::cli::{FAILED, Invocation, runtime};
 use crate::decide::admission::requirements::Restore;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
@@ -22,6 +23,7 @@ use crate::k3s::etcd::EtcdApi;
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::ledger::Record;
+use crate::order::OrderKind;
 use crate::report::Status;
 use crate::types::recovery::number;
 
@@ -162,5 +164,5 @@ pub(super) fn all_lost(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60
     );
-    if args.wait.is_wanted() { crate::cli::up::arrival::follow_until_ready(ctx) } else { Ok(DONE) }
+    follow_founding(ctx, OrderKind::Recover, era, args.wait)
 }

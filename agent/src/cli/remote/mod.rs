@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::config_file::Kubeconfig;
-use super::{runtime, status};
+use super::runtime;
+use super::status::freshness::{age, is_old};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpError, MutualTls, Trust};
 use crate::edge::task::Runtime;
@@ -92,7 +93,7 @@ impl Remote {
     /// A status on which an order may be based: a fresh one, from a server that serves.
     pub(super) fn read_status_for_order(&self) -> anyhow::Result<Status> {
         let status = self.read_status()?;
-        ensure!(!status::is_old(&status), "{} Nothing was changed", describe_staleness(&status));
+        ensure!(!is_old(&status), "{} Nothing was changed", describe_staleness(&status));
         ensure!(
             status.phase == Phase::Serving,
             "{} reports for the cluster, and is {}. Nothing was changed. See: muster status",
@@ -139,7 +140,7 @@ pub(super) fn describe_staleness(status: &Status) -> String {
     format!(
         "This answer is stale: {} published it {} ago. Muster does not run on the servers, or cannot write to the API.",
         status.node.name,
-        span(status::age(status).unsigned_abs())
+        span(age(status).unsigned_abs())
     )
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
+use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::admit_deletion;
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
@@ -47,10 +48,13 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
     }
-    if let Err(refusal) = admit_deletion(&ctx.record()?.data, &serves(&ctx.status()?)) {
-        println!("Nothing was removed: {refusal}.");
-        return Ok(FAILED);
-    }
+    let admitted = match admit_deletion(&ctx.record()?.data, &serves(&ctx.status()?)) {
+        Ok(admitted) => admitted,
+        Err(refusal) => {
+            println!("Nothing was removed: {refusal}.");
+            return Ok(FAILED);
+        }
+    };
     if !args.yes {
         for aside in &goes {
             println!("{}", aside.path.display());
@@ -62,6 +66,11 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         );
         return Ok(FAILED);
     }
+    delete_directories(&goes, admitted)?;
+    Ok(DONE)
+}
+
+fn delete_directories(goes: &[&DiscardedDir], _: Admitted) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     for aside in goes {
         if let Some(mount) = mounted(&mounts, &aside.path) {
@@ -74,7 +83,7 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         fs::remove_tree(&aside.path)?;
         println!("removed {}", aside.path.display());
     }
-    Ok(DONE)
+    Ok(())
 }
 
 fn show(found: &[DiscardedDir]) {

@@ -17,13 +17,15 @@ use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
 use super::terminal::screen;
-use super::{DONE, FAILED, Invocation, runtime};
+use super::{DONE, FAILED, Invocation, required, runtime};
+use crate::decide::admission::Admitted;
+use crate::decide::admission::wipe::admit_removal;
 use crate::decide::heal::LeaveRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::engine::heal::leave_order;
 use crate::gossip::Role;
-use crate::k3s::kube::NodeInfo;
+use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::ledger::Record;
 use crate::order::check::removal::{self, Removal, SilentNode, machine};
 use crate::order::leave::LeaveOrder;
@@ -124,9 +126,17 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         }
     }
 
-    // A server has deleted its Node itself. The uid protects a new machine of the same name.
-    if !runtime.block_on(api.node(name)).is_absent() {
-        runtime.block_on(api.delete_node(name, &node.uid))?;
+    // A server has deleted its Node itself.
+    let now = runtime.block_on(api.node(name));
+    if !now.is_absent() {
+        let admitted = if removal == Removal::DeleteSilentNode {
+            // The machine may have returned while the question was open.
+            describe_node(&status, &required(now, "the Node is gone")?).admit_deletion(&record)
+        } else {
+            admit_removal(&record, None)
+        };
+        let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
+        runtime.block_on(delete_node(&api, &node, admitted))?;
     }
     println!("{name} is out of the cluster.");
     if removal != Removal::DeleteSilentNode {
@@ -134,6 +144,12 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
     }
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
     Ok(DONE)
+}
+
+/// The uid protects a new machine of the same name.
+async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted) -> anyhow::Result<()> {
+    api.delete_node(&node.name, &node.uid).await?;
+    Ok(())
 }
 
 /// It prints the receipt only after a failure, because the removal is done when the Node is gone, too.
@@ -183,11 +199,15 @@ fn plan(
     machine: Option<&StatusPeer>,
     node: &NodeInfo,
 ) -> anyhow::Result<Removal> {
+    removal::plan(status, machine, describe_node(status, node), &node.addresses, record)
+        .map_err(anyhow::Error::msg)
+}
+
+fn describe_node<'a>(status: &Status, node: &'a NodeInfo) -> SilentNode<'a> {
     let name = &node.name;
     let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
     let is_voter = status.k3s.voters.contains_key(name);
-    let silent = SilentNode { name, ready: &node.ready, is_voter, holds_volumes };
-    removal::plan(status, machine, silent, &node.addresses, record).map_err(anyhow::Error::msg)
+    SilentNode { name, ready: &node.ready, is_voter, holds_volumes }
 }
 
 #[cfg(test)]

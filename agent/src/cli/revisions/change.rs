@@ -102,15 +102,14 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
         return Ok(FAILED);
     }
     back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
-    roll_out(ctx, &proposal.copy.begin(lines, clock::wall_seconds()), args.no_wait)
+
+    let begun = proposal.copy.begin(lines, clock::wall_seconds());
+    roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)
 }
 
-/// The advice of some hazards is for requests that wait. A revision does not, because its checks would be outdated.
+/// The advice of some hazards is for requests that wait.
 fn describe_refusal(why: &Why) -> anyhow::Error {
-    let passing = [Rule::Removing, Rule::MusterUpgrade, Rule::SecretsKeyChanging, Rule::K3sPasswordsChanging];
-    let next = if why.rule == Rule::Paused {
-        "run muster resume, and then this command again"
-    } else if why.is_any(&passing) {
+    let next = if why.is_any(&[Rule::MusterUpgrade, Rule::SecretsKeyChanging]) {
         "run this command again when that is over"
     } else {
         &why.next
@@ -203,6 +202,14 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
             paragraph!("Muster promotes up to {}. k3s restarts there.", counted(wanted - servers, "agent"));
         }
         _ => {}
+    }
+
+    if let Some(pause) = status.paused() {
+        paragraph!(
+            "The cluster is paused, by an order on {}. This change is an exception: settings and files change now. \
+             Planned restarts, promotions and demotions wait for: muster resume",
+            pause.by
+        );
     }
 
     print_list("k3s deletes:", &effects.deleted);

@@ -5,7 +5,6 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::progress::describe_progress;
 use super::state::{read_overview, read_stored};
 use super::undo::describe_target;
 use crate::cli::terminal::screen;
@@ -14,6 +13,7 @@ use crate::config::revisions::{Change, Revision, Revisions};
 use crate::config::sources::revision::check_name;
 use crate::config::{Env, Loaded, SetBy, load, plain_key};
 use crate::edge::clock;
+use crate::order::revision::describe_progress;
 use crate::report::span;
 use crate::revisions::Machine;
 use crate::revisions::preview::{describe_differences, find_value};

@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
 use crate::cli::DONE;
-use crate::config::sources::for_older;
+use crate::config::for_older;
 use crate::config::{ConfigWatcher, Env, Flags, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;

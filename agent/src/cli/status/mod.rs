@@ -3,6 +3,7 @@
 
 pub(super) mod cluster;
 pub(super) mod explain;
+pub(super) mod freshness;
 pub(super) mod health;
 pub(super) mod log;
 pub(super) mod metrics;
@@ -13,20 +14,17 @@ use std::time::Duration;
 use anyhow::Context;
 use console::Term;
 
+pub(super) use self::freshness::{OLD, age, current, is_old};
 use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
-use crate::edge::{clock, fs};
+use crate::edge::fs;
 use crate::report::status::StatusSummary;
 use crate::report::{Status, headline, history, span, status_table, summary, why_text, wrap};
-use crate::types::{Phase, Rule, Why};
+use crate::types::{Phase, Why};
 
 pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
 
-/// A status older than this is reported as stale: the agent writes every few seconds.
-pub(super) const OLD: i64 = 30;
-/// How many seconds to wait for an answer.
-const ANSWER_TIMEOUT_SECONDS: u32 = 10;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -112,20 +110,6 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
     Ok(DONE)
 }
 
-pub(super) fn age(status: &Status) -> i64 {
-    clock::wall_seconds().saturating_sub(status.written_unix)
-}
-
-/// Whether Muster has ended or hung since it wrote this status.
-pub(super) fn is_old(status: &Status) -> bool {
-    age(status) > OLD
-}
-
-/// The status, unless the service has stopped writing it.
-pub(super) fn current(status: &Status) -> Option<&Status> {
-    (!is_old(status)).then_some(status)
-}
-
 pub(super) fn why(ctx: &Invocation) -> anyhow::Result<u8> {
     let status = ctx.status()?;
     if ctx.json {
@@ -168,19 +152,6 @@ pub(super) fn read_at(path: &Path) -> anyhow::Result<Status> {
             path.display()
         ),
         None => format!("{} is not a status", path.display()),
-    })
-}
-
-/// Waits a few seconds for the agent to refuse a new request. An older agent reports no objection in advance.
-pub(super) fn refusal(ctx: &Invocation, rules: &[Rule]) -> anyhow::Result<Option<Why>> {
-    runtime()?.block_on(async {
-        for _ in 0..ANSWER_TIMEOUT_SECONDS {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            if let Some(why) = ctx.status()?.why.into_iter().find(|why| why.is_any(rules)) {
-                return Ok(Some(why));
-            }
-        }
-        Ok(None)
     })
 }
 

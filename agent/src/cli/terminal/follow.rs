@@ -38,6 +38,8 @@ impl Wait {
 pub(crate) enum Display {
     Redrawn(Screen),
     Lines(LineLog),
+    /// The command prints its own lines.
+    Hidden,
 }
 
 impl Display {
@@ -56,6 +58,7 @@ impl Display {
         let note = if exit_code.is_none() { note } else { None };
         match self {
             Self::Redrawn(screen) => screen.draw(&picture(steps, note, elapsed, exit_code, screen::width())),
+            Self::Hidden => {}
             Self::Lines(log) => {
                 for line in log.news(steps, note) {
                     eprintln!("{:4} s  {line}", elapsed.as_secs());

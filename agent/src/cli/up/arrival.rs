@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use crate::cli::order::{Answer, Follow, follow_order};
+use crate::cli::order::{Answer, Follow, Wait, follow_order};
 use crate::cli::{DONE, Invocation};
 use crate::edge::clock;
+use crate::engine::requests;
+use crate::founding::OpenRequest;
 use crate::gossip::Role;
+use crate::ledger::Record;
 use crate::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_parked_blocker};
 use crate::report::findings::{FindingContext, FixedBy, findings};
 use crate::report::{Status, awaited_founders};
@@ -38,6 +41,28 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
         print!("\n{}", next_steps(&ctx.status()?));
     }
     Ok(code)
+}
+
+/// Follows an order that allows the group to create the cluster of this era, until this machine serves in it.
+pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait: Wait) -> anyhow::Result<u8> {
+    let id = OrderId::new(kind, era);
+    let run_dir = ctx.run_dir();
+    let mut arrival = Arrival::default();
+    let has_not_begun = |record: Record| record.certificate.is_none() && record.register.promised.is_none();
+
+    let answer = follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| {
+        // The agent deletes the request after it has written the ledger, so the request is read first.
+        if requests::read::<OpenRequest>(&run_dir).is_absent() && ctx.record().is_ok_and(has_not_begun) {
+            let blocker = Blocker::new(Cause::Cancelled, "the request has expired, and there is no cluster");
+            return Receipt::new(id.clone(), State::Refused(blocker.with_advice("see muster why")));
+        }
+        Receipt { id: id.clone(), ..arrival.progress(status, clock::since_boot()) }
+    })?;
+
+    if answer.is_done() {
+        print!("\n{}", next_steps(&ctx.status()?));
+    }
+    Ok(answer.code)
 }
 
 fn id(status: &Status) -> OrderId {

@@ -2,22 +2,21 @@
 
 pub(super) mod arrival;
 pub(super) mod kept;
+mod reasons;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::status::{self, explain};
 use super::terminal::screen::Detail;
-use super::{DONE, FAILED, Invocation, require_root, runtime};
+use super::{DONE, Invocation, require_root, runtime};
 use crate::config::{Env, load_making_token};
 use crate::edge::clock;
 use crate::edge::fs::{self, text};
 use crate::edge::systemd::{self, InitKind};
 use crate::k3s::{PACKAGED, program};
 use crate::report::Status;
-use crate::types::Phase;
 
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
@@ -26,8 +25,6 @@ pub(super) const METADATA_UNIT: &str = include_str!("../../../../images/systemd/
 const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
-/// How long a reason must persist before its advice is printed.
-const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 const SAVE_TOKEN: &str = "Save the token outside the cluster. No backup can be restored without it.\n\
@@ -61,7 +58,7 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
 
     let code = if detail.is_verbose() {
         println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
-        runtime()?.block_on(print_reasons(&status_file))?
+        reasons::follow_reasons(&status_file)?
     } else {
         arrival::follow_until_ready(ctx)?
     };
@@ -176,49 +173,6 @@ async fn start_service(verbose: bool) -> anyhow::Result<()> {
     init.stop("muster", Duration::from_secs(30)).await?;
     init.start("muster").await?;
     Ok(())
-}
-
-/// Prints each phase and reason as it comes, until the node serves or is parked.
-async fn print_reasons(path: &Path) -> anyhow::Result<u8> {
-    let started = clock::since_boot();
-    let (mut last, mut since_line, mut advised) = (None, started, false);
-    let mut parked_since = None;
-    loop {
-        let now = clock::since_boot();
-        let status: Option<Status> = fs::read_text(path)?.and_then(|text| serde_json::from_str(&text).ok());
-        if let Some(status) = status {
-            let why =
-                status.why.first().map(|why| (why.rule.clone(), why.detail.clone())).unwrap_or_default();
-            let line = (status.phase, why.clone());
-            if last.as_ref() != Some(&line) {
-                println!("{:7.1} s  {:10} {}: {}", (now - started).as_secs_f64(), status.phase, why.0, why.1);
-                (last, since_line, advised) = (Some(line), now, false);
-            }
-            // Most reasons clear by themselves. Print the advice for one that persists.
-            let next = status.why.first().map_or("", |why| &*why.next);
-            if !advised && !next.is_empty() && now.saturating_sub(since_line) >= ADVICE_DELAY {
-                println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));
-                advised = true;
-            }
-            if status.phase == Phase::Serving {
-                return Ok(status::code(status.phase));
-            }
-            // Do not fail the command for a cause that clears within seconds.
-            let since = *parked_since.get_or_insert(now);
-            if status.phase != Phase::Parked {
-                parked_since = None;
-            } else if now.saturating_sub(since) > Duration::from_secs(15) {
-                eprintln!(
-                    "muster: this machine waits until you act. The service keeps looking; muster why says more"
-                );
-                return Ok(status::code(status.phase));
-            }
-        } else if now.saturating_sub(started) > Duration::from_secs(60) {
-            eprintln!("muster: the service has reported nothing for a minute. See: systemctl status muster");
-            return Ok(FAILED);
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
 }
 
 #[cfg(test)]

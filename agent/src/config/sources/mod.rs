@@ -3,7 +3,6 @@
 
 pub(super) mod fingerprint;
 pub(super) mod flags;
-pub(crate) mod for_older;
 pub(super) mod fragment;
 pub(crate) mod inherited;
 pub(super) mod kernel;
@@ -30,6 +29,9 @@ use flags::Flags;
 use fragment::{inline_secret, unknown_hint};
 use kernel::{CommandLine, ToFetch};
 use trust::Trusted;
+
+/// The drop-in that only an older Muster reads.
+pub(super) const FOR_OLDER: &str = "zz-for-older-muster.toml";
 
 /// Name of the systemd credential that holds the cluster token.
 pub(super) const CREDENTIAL: &str = "muster.token";
@@ -271,7 +273,7 @@ impl Places {
                         names
                             .into_iter()
                             .rev()
-                            .filter(|name| name != for_older::NAME)
+                            .filter(|name| name != FOR_OLDER)
                             .filter(|name| is_drop_in(Path::new(name)) && taken.insert(name.clone()))
                             .map(|name| directory.join(name)),
                     ),

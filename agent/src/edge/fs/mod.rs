@@ -31,12 +31,12 @@ pub enum FsError {
 impl FsError {
     /// Makes a [`FsError::Read`] of an I/O error, for `map_err`.
     pub fn reading(path: &Path) -> impl Fn(std::io::Error) -> Self + Copy {
-        move |source| Self::Read { path: path.to_owned(), source }
+        move |source| Self::Read { path: path.to_owned(), source: add_advice(source) }
     }
 
     /// Makes a [`FsError::Change`] of an I/O error, for `map_err`.
     pub fn changing(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
-        move |source| Self::Change { path: path.to_owned(), doing, source }
+        move |source| Self::Change { path: path.to_owned(), doing, source: add_advice(source) }
     }
 
     pub fn io(&self) -> &std::io::Error {
@@ -51,11 +51,23 @@ impl From<Unread> for FsError {
     }
 }
 
+/// Adds advice for an ordinary user who lacks a permission. Many callers keep only the error's text.
+fn add_advice(error: std::io::Error) -> std::io::Error {
+    advise_user(error, nix::unistd::geteuid().is_root())
+}
+
+fn advise_user(error: std::io::Error, is_root: bool) -> std::io::Error {
+    if is_root || error.kind() != ErrorKind::PermissionDenied {
+        return error;
+    }
+    std::io::Error::new(ErrorKind::PermissionDenied, "permission denied. Run this command as root")
+}
+
 /// Turns "no such file" into `None`.
 pub fn if_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
+        result => result.map(Some).map_err(add_advice),
     }
 }
 
@@ -117,7 +129,7 @@ fn known<T>(path: &Path, content: Result<Option<T>, FsError>) -> Known<T> {
 pub fn known_metadata(path: &Path) -> Known<std::fs::Metadata> {
     match std::fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Known::Absent,
-        result => Known::of_result(path.display().to_string(), result),
+        result => Known::of_result(path.display().to_string(), result.map_err(add_advice)),
     }
 }
 
@@ -141,7 +153,7 @@ pub fn known_entry(path: &Path) -> Known<std::fs::Metadata> {
     match std::fs::symlink_metadata(path) {
         Ok(found) => Known::Yes(found),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Known::Absent,
-        Err(error) => Known::unknown(path.display().to_string(), error.to_string()),
+        Err(error) => Known::unknown(path.display().to_string(), add_advice(error).to_string()),
     }
 }
 
@@ -156,7 +168,7 @@ pub fn known_link(path: &Path) -> Known<PathBuf> {
         {
             Known::Absent
         }
-        result => Known::of_result(path.display().to_string(), result),
+        result => Known::of_result(path.display().to_string(), result.map_err(add_advice)),
     }
 }
 
@@ -180,7 +192,10 @@ pub fn known_names(path: &Path) -> Known<Vec<String>> {
     };
     let mut names: Vec<String> = match std::fs::read_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Known::Absent,
-        entries => try_yes!(Known::of_result(path.display().to_string(), entries.and_then(names))),
+        entries => try_yes!(Known::of_result(
+            path.display().to_string(),
+            entries.and_then(names).map_err(add_advice)
+        )),
     };
     names.sort();
     Known::Yes(names)
@@ -216,7 +231,8 @@ fn replace(
     owner: Option<(u32, u32)>,
     durability: Durability,
 ) -> Result<(), FsError> {
-    let fail = |doing| move |source| FsError::Write { path: path.to_owned(), doing, source };
+    let fail =
+        |doing| move |source| FsError::Write { path: path.to_owned(), doing, source: add_advice(source) };
     let directory = directory_of(path);
     let mut temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
@@ -312,7 +328,8 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
 /// is not a regular file.
 pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
     let unread = FsError::reading(from);
-    let fail = |doing| move |source| FsError::Write { path: to.to_owned(), doing, source };
+    let fail =
+        |doing| move |source| FsError::Write { path: to.to_owned(), doing, source: add_advice(source) };
     let mut source = File::open(from).map_err(unread)?;
     if !source.metadata().map_err(unread)?.is_file() {
         return Ok(false);
@@ -439,6 +456,17 @@ mod tests {
     use super::*;
 
     /// Clippy cannot tell a fresh read from a fact that a rule has looked at.
+    #[test]
+    fn an_ordinary_user_is_told_to_become_root() {
+        let describe =
+            |code, is_root| advise_user(std::io::Error::from_raw_os_error(code), is_root).to_string();
+
+        assert_eq!(describe(libc::EACCES, false), "permission denied. Run this command as root");
+        assert!(
+            !describe(libc::EACCES, true).contains("root") && !describe(libc::EIO, false).contains("root")
+        );
+    }
+
     #[test]
     fn no_caller_drops_a_failed_read_without_a_reason() {
         let mut files = Vec::new();

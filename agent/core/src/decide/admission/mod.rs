@@ -1,11 +1,12 @@
 //! The one table that says which operation may happen under which hazard.
 //!
 //! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
-//! `acts.rs` has the row of each act, and `requirements.rs` the further requirements of single commands. The
-//! checks that need the status are in `order/check/`.
+//! `acts.rs` has the row of each act, and `commits.rs` that of each write of the ledger. `requirements.rs` has the
+//! further requirements of single commands. The checks that need the status are in `order/check/`.
 
 mod acts;
 pub mod adoption;
+mod commits;
 pub mod requirements;
 mod running;
 pub mod wipe;
@@ -13,6 +14,7 @@ pub mod wipe;
 use std::fmt;
 
 pub use acts::{admit_act, leave_operation};
+pub use commits::admit_commit;
 pub(crate) use running::watched_elsewhere;
 pub use running::{admit_now, admit_revision, hazard, refused_requests};
 pub(in crate::decide) use running::{waits, waits_to_ask};
@@ -97,7 +99,7 @@ impl Operation {
             Self::Reboot          => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
             Self::UpgradeK3s      => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, W, A, W, A, A, W, A],
             Self::UpgradeMuster   => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, A, W, W, A, A, W, A],
-            Self::ChangeSettings  => [R, R, R, R, R, A, A, R, A, R, A, A, A, A, A, A, R, R, R, A, A],
+            Self::ChangeSettings  => [R, R, R, R, R, A, A, W, A, W, A, A, A, A, A, A, R, R, W, A, A],
             Self::RotateKey       => [R, W, W, R, R, A, A, W, W, W, A, A, A, A, A, A, W, A, W, A, A],
             Self::LoadKey         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, A, A],
             Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],

@@ -60,8 +60,10 @@ pub fn admit_now(seen: &Observed, operation: Operation) -> Result<Admitted, Refu
 }
 
 /// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
-pub fn admit_revision(seen: &Observed) -> Result<Admitted, Refusal> {
+/// `overrides_pause` is whether the operator has ordered the revision in spite of the pause.
+pub fn admit_revision(seen: &Observed, overrides_pause: bool) -> Result<Admitted, Refusal> {
     admit_change(Operation::ChangeSettings, |one| match hazard(seen, one) {
+        _ if one == Hazard::Paused && overrides_pause => Known::Absent,
         Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
         found => found,
     })
@@ -82,7 +84,7 @@ pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> 
 /// The requests that commands must not make on this server now, by the name of their operation. An unknown
 /// hazard lets a request in, and holds its act.
 pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
-    use Operation::{ChangeSettings, Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
+    use Operation::{ChangeSettings, Drill, Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
     if !seen.record.is_member_server() && !matches!(seen.record.data, Data::Recovering { .. }) {
         return BTreeMap::new();
     }
@@ -90,7 +92,8 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
     let find = |one| found(hazard(seen, one).yes().cloned());
     let refused =
         |one: Operation| Some((one.name().to_owned(), admit(one, Moment::Request, find).err()?.why));
-    let requests = [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover].into_iter();
+    let requests =
+        [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover, Drill].into_iter();
     requests.filter_map(refused).collect()
 }
 

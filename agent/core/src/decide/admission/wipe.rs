@@ -1,12 +1,12 @@
-//! The hazards of `muster reset` and `muster uninstall`. Both work without the agent, so their facts come from
-//! this machine's disk and from the other servers' own answers.
+//! The hazards of the commands that delete something themselves. `muster reset` and `muster uninstall` work without
+//! the agent, so their facts come from this machine's disk and from the other servers' own answers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Admitted, Hazard, Operation, Refusal, admit_change, found, recovery, watched};
 use crate::decide::heal::quorum::majority;
-use crate::ledger::Data;
+use crate::ledger::{Data, Record};
 use crate::types::{KeyState, Known, Rule, Why};
 
 /// How a machine gives up what it has of its cluster.
@@ -151,6 +151,20 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted, Ref
         NotServing => serves.clone().and_then(not_serving),
         Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
         | ServerLeaving | Needed | WouldFound | MayRun | SettingsUntried | K3sOnTrial | MusterOnTrial
+        | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
+    })
+}
+
+/// The check of `muster remove` on the server with this ledger, before it deletes a Node. `may_run` is the reason to
+/// think that the Node is still in use.
+pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted, Refusal> {
+    use Hazard::*;
+    admit_change(Operation::Remove, |hazard| match hazard {
+        Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
+        Recovery => recovery(&record.data),
+        MayRun => found(may_run.cloned()),
+        Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
+        | ServerLeaving | Needed | WouldFound | NotServing | SettingsUntried | K3sOnTrial | MusterOnTrial
         | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
     })
 }

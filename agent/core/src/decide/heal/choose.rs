@@ -97,7 +97,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::Readmit { .. } => return advice,
     };
     let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };
-    advice.why.push(Why::new(rule, why.detail.clone(), next));
+    advice.why.push(Why::new(rule, why.detail.clone(), next).about(remedy.subject().0));
     Advice { remedy: None, ..advice }
 }
 
@@ -235,7 +235,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
                 healer.settings.healing.grace.as_secs()
             );
             let next = pause::holds(healer.seen).unwrap_or(next.into());
-            waiting.get_or_insert(Why::new(Rule::ServerSilent, diagnosis, next));
+            waiting.get_or_insert(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
             continue;
         }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
@@ -249,7 +249,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
             let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
-            waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next));
+            waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next).about(name));
             continue;
         }
         if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {
@@ -308,7 +308,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
             let next = format!(
                 "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
             );
-            return Err(Why::new(Rule::ServerSilent, diagnosis, next));
+            return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
         };
         let why =
             Why::new(Rule::ServerRemoved, diagnosis, "etcd removes its member; its Node keeps its volumes");

@@ -183,6 +183,10 @@ fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<RuleResult>
     let (own, others) = (this(seen), witnesses(seen, certificate));
     let (was, now) = *moved(&own, voters, &others).get(own.name.as_str())?;
     lost(&own, voters, &others, &Default::default(), false).ok()?;
+    if let Err(refusal) = admit_now(seen, Operation::Recover) {
+        return refused(refusal.to_string());
+    }
+
     let reason = format!("its address was {was} and is {now}");
     let detail = format!("the address of the only server was {was} and is {now}");
     let copied = may_be_a_copy(seen, certificate, was, Rule::RecoveryWaitsForGossip, &detail);

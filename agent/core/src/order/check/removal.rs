@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::decide::admission::{Hazard, Moment, Operation, Refusal, admit, found, recovery, watched};
+use crate::decide::admission::wipe::admit_removal;
+use crate::decide::admission::{Admitted, Refusal};
 use crate::ledger::Record;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Known, NodeReady, Phase, Rule, Why, counted};
@@ -66,7 +67,7 @@ pub fn plan(
         Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),
         _ => node
             .admit_deletion(record)
-            .map(|()| Removal::DeleteSilentNode)
+            .map(|_| Removal::DeleteSilentNode)
             .map_err(|refusal| refusal.to_string()),
     }
 }
@@ -92,16 +93,8 @@ pub fn sign_of_life(ready: &Known<NodeReady>, muster_answers: bool) -> Option<&'
 
 impl SilentNode<'_> {
     /// Whether the server with this ledger may delete the Node.
-    pub fn admit_deletion(&self, record: &Record) -> Result<(), Refusal> {
-        use Hazard::*;
-        admit(Operation::Remove, Moment::Act, |hazard| match hazard {
-            Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
-            Recovery => recovery(&record.data),
-            MayRun => found(self.may_run()),
-            Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
-            | ServerLeaving | Needed | WouldFound | NotServing | SettingsUntried | K3sOnTrial
-            | MusterOnTrial | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
-        })
+    pub fn admit_deletion(&self, record: &Record) -> Result<Admitted, Refusal> {
+        admit_removal(record, self.may_run().as_ref())
     }
 
     fn may_run(&self) -> Option<Why> {

@@ -1,5 +1,5 @@
-//! Flips each cell of the table between "allow" and "refuse", and checks that a machine or a command then behaves
-//! differently. A cell that nothing reads would promise a protection that does not exist.
+//! Flips each cell of the table between "allow", "wait" and "refuse", and checks that a machine or a command then
+//! behaves differently. A cell that nothing reads would promise a protection that does not exist.
 
 use std::cell::Cell;
 
@@ -24,12 +24,13 @@ thread_local! {
 #[derive(Clone, Copy)]
 struct Row {
     operation: Operation,
-    refuses: Option<Hazard>,
+    hazard: Hazard,
+    verdict: Verdict,
 }
 
 pub(in crate::decide::admission) fn changed_verdict(operation: Operation, hazard: Hazard) -> Option<Verdict> {
     let row = CHANGED.get().filter(|row| row.operation == operation)?;
-    Some(if row.refuses == Some(hazard) { Verdict::Refuse } else { Verdict::Allow })
+    Some(if row.hazard == hazard { row.verdict } else { Verdict::Allow })
 }
 
 fn watching() -> Option<Adoption> {
@@ -179,7 +180,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         Leave | LeaveAtOnce | LeaveUnattended => {
             heals(Remedy::Demote { name: "node1".into(), uid: String::new(), stuck: false })
         }
-        ChangeSettings => revision::rollout::admit_change(&seen).is_ok(),
+        ChangeSettings => revision::rollout::admit_change(&seen, false).is_ok(),
         RotateToken => !refused_requests(&seen).contains_key(operation.name()),
         Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),
         Recover => next_ledger().recovery.is_some(),
@@ -238,8 +239,8 @@ fn flipping_any_cell_changes_what_happens() {
     let mut dead = Vec::new();
     for &operation in Operation::ALL {
         for &hazard in Hazard::ALL {
-            let [if_allowed, if_refused] = [None, Some(hazard)].map(|refuses| {
-                CHANGED.set(Some(Row { operation, refuses }));
+            let [if_allowed, if_refused] = [Verdict::Allow, Verdict::Refuse].map(|verdict| {
+                CHANGED.set(Some(Row { operation, hazard, verdict }));
                 begins(operation, hazard)
             });
             CHANGED.set(None);
@@ -260,4 +261,79 @@ fn flipping_any_cell_changes_what_happens() {
         }
     }
     assert!(dead.is_empty(), "{}", dead.join("\n"));
+}
+
+/// Whether a command leaves its request. `None` if no command asks the table for that.
+fn accepts_request(operation: Operation, hazard: Hazard) -> Option<bool> {
+    use Operation::*;
+    let mut seen = prepare(operation);
+    add_hazard(&mut seen, hazard);
+
+    match operation {
+        UpgradeK3s | UpgradeMuster | ChangeSettings | RotateKey | RotateToken | Recover | Drill => {
+            Some(!refused_requests(&seen).contains_key(operation.name()))
+        }
+        TakeOver => {
+            let facts =
+                TakeOverFacts { obstacle: Some("a flag"), has_upgrade_plans: true, ..Default::default() };
+            Some(facts.admit().is_ok())
+        }
+        _ => None,
+    }
+}
+
+#[test]
+fn a_cell_that_waits_takes_the_request_and_one_that_refuses_does_not() {
+    use Operation::*;
+    for &operation in Operation::ALL {
+        for &hazard in Hazard::ALL.iter().filter(|hazard| operation.under(**hazard) != Verdict::Allow) {
+            let cell = format!("{operation:?} under {hazard:?}");
+            let [if_waiting, if_refused] = [Verdict::Wait, Verdict::Refuse].map(|verdict| {
+                CHANGED.set(Some(Row { operation, hazard, verdict }));
+                assert!(
+                    operation == RotateToken || hazard == Hazard::Unmanaged || !begins(operation, hazard),
+                    "{cell}"
+                );
+                accepts_request(operation, hazard)
+            });
+            CHANGED.set(None);
+
+            // Nothing would hold these, or take them up again when the hazard is over.
+            let cannot_wait = matches!(hazard, Hazard::Watched | Hazard::Unmanaged)
+                || matches!(
+                    operation,
+                    Undo | Remove | Operation::Wipe | GiveUp | DeleteDiscarded | RotateToken | Drill
+                );
+            let can_refuse = if_refused.is_some();
+
+            if can_refuse {
+                assert_eq!([if_waiting, if_refused], [Some(true), Some(false)], "{cell}");
+            }
+            if cannot_wait {
+                assert_eq!(operation.under(hazard), Verdict::Refuse, "{cell}");
+            } else if !can_refuse {
+                assert_eq!(operation.under(hazard), Verdict::Wait, "{cell}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_ledger_takes_no_change_whose_rule_has_ignored_the_table() {
+    let ours = settings(&[]);
+    for (operation, hazard) in [
+        (Operation::Recover, Hazard::ServerWatched),
+        (Operation::TakeOver, Hazard::Paused),
+        (Operation::Rejoin, Hazard::Needed),
+        (Operation::Rejoin, Hazard::Paused),
+    ] {
+        let mut seen = prepare(operation);
+        let plan = decide(&seen, &ours);
+        let next = *plan.commit.unwrap();
+        assert!(admit_commit(&seen, &ours, next.clone(), plan.discarded_by).is_ok(), "{operation:?}");
+
+        add_hazard(&mut seen, hazard);
+        assert_eq!(admit_commit(&seen, &ours, next, plan.discarded_by).unwrap_err().hazard, hazard);
+        assert!(admit_commit(&seen, &ours, (*seen.record).clone(), None).is_ok(), "facts are still saved");
+    }
 }

@@ -507,7 +507,7 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
     let ledger = record(&mut seen);
     assert!(may_undo(ledger).is_err(), "it was never adopted");
     ledger.adoption = Some(Adoption { step: AdoptionStep::Done, sqlite: false, order: 1, failed: None });
-    assert_eq!(may_undo(ledger), Ok(()));
+    assert_eq!(may_undo(ledger).err(), None);
     ledger.recovery = Some(recovery);
     assert!(may_undo(ledger).is_err());
     let cluster = ledger.certificate.as_ref().unwrap().cluster_id.clone();

@@ -50,8 +50,8 @@ fn list_claims<'a>(
     others.chain([(&*seen.node.name, own)])
 }
 
-pub fn admit_change(seen: &Observed) -> Result<Admitted, Blocker> {
-    let admitted = admit_revision(seen)?;
+pub fn admit_change(seen: &Observed, overrides_pause: bool) -> Result<Admitted, Blocker> {
+    let admitted = admit_revision(seen, overrides_pause)?;
 
     if !can_pass(seen, Role::Server) {
         return Err(Blocker::new(Cause::Silent, "this server hears fewer than a majority of the servers"));

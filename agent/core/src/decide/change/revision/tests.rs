@@ -126,6 +126,7 @@ fn a_change_begins_only_with_admission_and_without_an_objection_but_an_undo_alwa
     let order = Pause::after(0, 0, cluster, "node2", "", 60);
     heal_of(&mut seen).pause = Some(PauseSeen { order, left: Duration::from_secs(60), kept_by: Vec::new() });
     assert_eq!(begin(&seen, &change), None);
+    assert_eq!(begin(&seen, &Revisions { overrides_pause: true, ..change.clone() }), Some(3));
     assert!(begin(&seen, &Revisions { is_undo: true, ..change.clone() }).is_some());
 }
 

@@ -6,16 +6,15 @@ use std::path::Path;
 use anyhow::anyhow;
 use serde_json::json;
 
-use super::Env;
-use super::flags::Flags;
 use crate::config::keys::Key;
 use crate::config::load::unchecked;
 use crate::config::merge::{Merged, SetBy};
 use crate::config::show;
+use crate::config::sources::flags::Flags;
+use crate::config::sources::{Env, FOR_OLDER};
 use crate::edge::fs;
 
 pub(crate) const DIRECTORY: &str = "/etc/muster/conf.d";
-pub(crate) const NAME: &str = "zz-for-older-muster.toml";
 /// Every version refuses an unknown key, and then changes nothing.
 const STOP_KEY: &str = "an-older-muster-would-lose";
 const HEADER: &str = "# The cluster's settings, for a Muster older than 0.3.0. Muster rewrites this file.
@@ -25,7 +24,7 @@ const HEADER: &str = "# The cluster's settings, for a Muster older than 0.3.0. M
 /// Writes the drop-in, or removes it if the cluster has no settings.
 pub(crate) fn write_copy(root: &Path, env: &Env, flags: &Flags) -> anyhow::Result<()> {
     let merged = unchecked(root, env, flags);
-    let path = root.join(DIRECTORY.trim_start_matches('/')).join(NAME);
+    let path = root.join(DIRECTORY.trim_start_matches('/')).join(FOR_OLDER);
 
     let mut document = json!({});
     let mut outranked = Vec::new();
@@ -72,7 +71,8 @@ fn is_outranked(merged: &Merged, key: Key) -> bool {
 
     let is_later = match &own.origin {
         SetBy::File { path, .. } => {
-            path.starts_with("/run") || path.strip_prefix(DIRECTORY).is_ok_and(|name| name > Path::new(NAME))
+            path.starts_with("/run")
+                || path.strip_prefix(DIRECTORY).is_ok_and(|name| name > Path::new(FOR_OLDER))
         }
         SetBy::Kernel(_) | SetBy::Environment(_) | SetBy::Flag(_) => true,
         SetBy::Revision(_) | SetBy::Override | SetBy::Default => false,
@@ -98,7 +98,9 @@ mod tests {
         let revision = Revision { values, ..Revision::default() };
         let read_copy = |env: Env| {
             write_copy(root.path(), &env, &Flags::default()).unwrap();
-            fs::read_text(&directory.join(NAME)).unwrap().map(|text| values_of(Path::new(NAME), &text))
+            fs::read_text(&directory.join(FOR_OLDER))
+                .unwrap()
+                .map(|text| values_of(Path::new(FOR_OLDER), &text))
         };
 
         let copy = read_copy(Env::default().with_revision(revision.clone())).unwrap().unwrap();

@@ -1,0 +1,52 @@
+//! Admits each write of the ledger. Some changes begin with such a write, and nothing stops their later acts.
+
+use super::{Admitted, Hazard, Operation, Refusal, admit_change, hazard, leave_operation};
+use crate::config::Settings;
+use crate::decide::damage::is_needed;
+use crate::decide::observed::Observed;
+use crate::decide::rules::Case;
+use crate::gossip::Role;
+use crate::ledger::{Data, Record};
+use crate::types::{AdoptionStep, Rule};
+
+/// The only way to get the value that [`crate::engine::World::commit`] takes. `discarded_by` is the rule that
+/// gives up this machine's data in this write.
+pub fn admit_commit(
+    seen: &Observed,
+    settings: &Settings,
+    next: Record,
+    discarded_by: Option<Rule>,
+) -> Result<Admitted<Record>, Refusal> {
+    if let Some(operation) = find_operation(seen, &next, discarded_by) {
+        admit_change(operation, |one| match (operation, one, &seen.record.certificate) {
+            (Operation::Rejoin, Hazard::Needed, Some(certificate)) => {
+                is_needed(&Case { seen, settings, certificate, role: Role::Server })
+            }
+            _ => hazard(seen, one),
+        })?;
+    }
+    Ok(Admitted(next))
+}
+
+/// The change that a write begins. Other writes record facts, create or join a cluster, or continue a change.
+fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) -> Option<Operation> {
+    let recovers = |record: &Record| matches!(record.data, Data::Recovering { .. });
+    let is_watching = |record: &Record| record.adopting() == Some(AdoptionStep::Watching);
+
+    if is_watching(&seen.record) && !is_watching(next) {
+        return Some(Operation::TakeOver);
+    }
+    if recovers(next) && !recovers(&seen.record) {
+        return Some(Operation::Recover);
+    }
+    if !seen.record.is_member() || next.is_member() {
+        return None;
+    }
+
+    Some(match discarded_by {
+        Some(Rule::DataDamaged | Rule::ServerUseless) => Operation::Rejoin,
+        // A server's leave begins with the removal of its member.
+        Some(Rule::Leaving) if !seen.record.is_member_server() => leave_operation(seen),
+        _ => Operation::Repair,
+    })
+}

@@ -1,0 +1,62 @@
+//! The long form of `muster up`: one line for each phase and reason.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::anyhow;
+
+use crate::cli::PARKED;
+use crate::cli::order::{Display, Follow, Watcher};
+use crate::cli::status::{explain, read_at};
+use crate::edge::clock;
+use crate::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
+use crate::report::Status;
+use crate::types::Phase;
+
+/// How long a reason must persist before its advice is printed.
+const ADVICE_DELAY: Duration = Duration::from_secs(10);
+
+/// Follows this machine until it serves or is parked.
+pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
+    let id = OrderId::new(OrderKind::Join, "");
+    let began = clock::since_boot();
+    let mut log = ReasonLog::default();
+
+    let answer = Watcher::new(Follow::default(), id.clone(), Display::Hidden).watch(&mut || {
+        let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
+        log.print_news(&status, clock::since_boot().saturating_sub(began));
+
+        let step = Step::new(status.phase == Phase::Serving, "Join the cluster", "");
+        Ok(Receipt::from_steps(id.clone(), vec![step], find_parked_blocker(&status)))
+    })?;
+
+    if answer.code == PARKED {
+        eprintln!(
+            "muster: this machine waits until you act. The service keeps looking; muster why says more"
+        );
+    }
+    Ok(answer.code)
+}
+
+#[derive(Default)]
+struct ReasonLog {
+    last_line: String,
+    advises_at: Option<Duration>,
+}
+
+impl ReasonLog {
+    fn print_news(&mut self, status: &Status, elapsed: Duration) {
+        let [rule, detail, next] =
+            status.why.first().map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
+
+        let line = format!("{:10} {rule}: {detail}", status.phase);
+        if line != self.last_line {
+            println!("{:7.1} s  {line}", elapsed.as_secs_f64());
+            *self = Self { last_line: line, advises_at: Some(elapsed + ADVICE_DELAY) };
+        }
+
+        if !next.is_empty() && self.advises_at.take_if(|at| elapsed >= *at).is_some() {
+            println!("{:9}  {:10} next: {}", "", "", explain::on_this_machine(next));
+        }
+    }
+}
