@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -12,7 +13,7 @@ use crate::config::{CloudSettings, TokenText, is_variable, read_token};
 use crate::edge::clock;
 use crate::edge::http::HttpResponse;
 use crate::edge::http::web::{Web, WebRequest};
-use crate::types::{Secret, brief};
+use crate::types::{Fate, Instance, Secret, brief};
 
 /// Longest time for one exchange with an API, and with the metadata service on the link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -241,6 +242,14 @@ pub(super) fn is_host_part(text: &str) -> bool {
 /// The error for a list with too many pages.
 pub(super) fn endless(what: &str) -> Failure {
     Failure::new(format!("{what}: the list has no end ({MOST_PAGES} pages)"))
+}
+
+/// A cloud that can tell what has become of an instance.
+#[async_trait]
+pub(super) trait InstanceApi: Send {
+    /// This machine's instance, from the metadata service.
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure>;
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure>;
 }
 
 #[cfg(test)]

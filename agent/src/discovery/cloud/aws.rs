@@ -14,7 +14,7 @@ use roxmltree::{Document, Node};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::instances::InstanceApi;
+use super::api::InstanceApi;
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,

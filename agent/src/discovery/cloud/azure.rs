@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::instances::InstanceApi;
+use super::api::InstanceApi;
 use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::time::Instant;
 
+use super::api::InstanceApi;
 use super::{Api, Failure, MOST_ALONE, aws, azure, gcp};
 use crate::config::{CloudKind, CloudSettings};
 use crate::edge::clock;
@@ -17,13 +17,6 @@ const MAX_LOOKUPS_PER_ROUND: usize = 8;
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
-
-#[async_trait]
-pub(super) trait InstanceApi: Send {
-    /// This machine's instance, from the metadata service.
-    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure>;
-    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure>;
-}
 
 /// A question that is repeated less often as it gets older.
 struct Retry {

@@ -1,14 +1,16 @@
-//! Summarises the list of all Nodes.
+//! Summarises a Node, and the list of all Nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
 
-use super::survey::{Questions, node_seen};
-use crate::decide::heal::{Census, NodeSeen};
+use crate::decide::heal::{Census, Held, NodeSeen, Order};
 use crate::edge::clock;
 use crate::k3s::kube::{KubeApi, NodeInfo};
+use crate::k3s::secrets::key_file;
+use crate::types::KeyState;
+use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, OUT_OF_SERVICE};
 
 /// The time for reading the pods of silent Nodes. The Lease is not renewed meanwhile.
 const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
@@ -16,20 +18,21 @@ const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
 pub(super) async fn take_census(
     api: &KubeApi<'_>,
     nodes: &[NodeInfo],
-    questions: &Questions,
+    forgets_agents: bool,
+    pod_networks: &str,
     taken: Duration,
 ) -> Census {
     let silent: Vec<NodeSeen> =
         nodes.iter().map(node_seen).filter(|node| node.is_left_behind() && !node.deleting).collect();
     let without_volumes =
-        if questions.forgets_agents { find_without_volumes(api, &silent).await } else { BTreeSet::new() };
+        if forgets_agents { find_without_volumes(api, &silent).await } else { BTreeSet::new() };
 
     Census {
         taken,
         names: nodes.iter().map(|node| node.name.clone()).collect(),
         silent,
         without_volumes,
-        pod_ranges: nodes.iter().find_map(|node| count_ranges(&questions.pod_networks, &node.pods)),
+        pod_ranges: nodes.iter().find_map(|node| count_ranges(pod_networks, &node.pods)),
     }
 }
 
@@ -57,6 +60,28 @@ fn count_ranges(networks: &str, ranges: &[String]) -> Option<u64> {
         1_u64.checked_shl(range.prefix().checked_sub(network.prefix())?.into())
     };
     ranges.iter().filter_map(count).min()
+}
+
+/// Converts a Node into the facts that healing reads.
+pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
+    NodeSeen {
+        name: node.name.clone(),
+        uid: node.uid.clone(),
+        ready: node.ready.clone(),
+        identity: node.annotations.get(IDENTITY).cloned(),
+        instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
+        order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
+        cordoned: node.labels.contains_key(CORDONED),
+        server: node.roles.iter().any(|role| role == "etcd"),
+        deleting: node.deleting,
+        addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
+        keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
+        held: Held {
+            volumes: node.volumes,
+            destroyed: node.labels.contains_key(DESTROYED),
+            freed: node.taints.iter().any(|key| key == OUT_OF_SERVICE),
+        },
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::survey::{Surveyor, node_seen};
+use super::census::node_seen;
+use super::survey::Surveyor;
 use crate::decide::Observed;
 use crate::decide::guard::{GuardFacts, Question, Quorum};
 use crate::decide::heal::{NodeSeen, Reach, Remedy};

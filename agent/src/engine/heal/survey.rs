@@ -8,22 +8,21 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use super::census::take_census;
+use super::census::{node_seen, take_census};
 use crate::decide::change::RebootHeld;
-use crate::decide::heal::{Held, Holder, LeaveRequest, NodeSeen, Order, Reach};
+use crate::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
 use crate::decide::{Drains, SurveyReading};
 use crate::edge::clock;
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
+use crate::k3s::kube::KubeApi;
 use crate::k3s::kube::drain::{holds_reboot, refused_evictions};
-use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
-use crate::k3s::secrets::key_file;
 use crate::k3s::{K3sRole, Paths};
-use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, Labelled, ORDER, OUT_OF_SERVICE};
-use crate::types::{KeyState, Known, chain, try_known, try_yes};
+use crate::types::labels::{CORDONED, DESTROYED, Labelled};
+use crate::types::{Known, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
@@ -480,7 +479,7 @@ impl Surveyor {
             Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
         };
 
-        let census = take_census(&api, &nodes, questions, now).await;
+        let census = take_census(&api, &nodes, questions.forgets_agents, &questions.pod_networks, now).await;
         let labelled = nodes.into_iter().filter(|node| !node.deleting).map(|node| Labelled {
             server: node.is_server(),
             name: node.name,
@@ -528,27 +527,5 @@ impl Surveyor {
             Err(HttpError::Refused { .. }) => Reach::Refuses,
             Err(_) => Reach::Silent,
         }
-    }
-}
-
-/// Converts a Node into the facts that healing reads.
-pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
-    NodeSeen {
-        name: node.name.clone(),
-        uid: node.uid.clone(),
-        ready: node.ready.clone(),
-        identity: node.annotations.get(IDENTITY).cloned(),
-        instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
-        order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
-        cordoned: node.labels.contains_key(CORDONED),
-        server: node.roles.iter().any(|role| role == "etcd"),
-        deleting: node.deleting,
-        addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
-        keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
-        held: Held {
-            volumes: node.volumes,
-            destroyed: node.labels.contains_key(DESTROYED),
-            freed: node.taints.iter().any(|key| key == OUT_OF_SERVICE),
-        },
     }
 }
