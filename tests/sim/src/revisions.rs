@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use muster_core::config::revisions::{Progress, Revision, Revisions, Stage};
-use muster_core::decide::{Observed, Readings};
+use muster_core::decide::change::revision::{members, rollout};
+use muster_core::decide::{Observed, Readings, Report};
 use muster_core::engine::{Applied, RevisionKeeper, RevisionStore};
-use muster_core::gossip::WantedRole;
+use muster_core::gossip::{Role, WantedRole};
+use muster_core::order::revision::{self, Overview, Snapshot};
+use muster_core::order::{Cause, Receipt, State};
 
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, until};
@@ -19,6 +22,8 @@ use crate::settings::Edits;
 use crate::world::World;
 
 const MACHINES: u8 = 4;
+/// How long a receipt may stay the same without naming a blocker. A trial of k3s takes up to five minutes.
+const STEP_LIMIT: Duration = Duration::from_secs(420);
 
 #[derive(Default)]
 struct Disk {
@@ -73,6 +78,14 @@ pub struct Files {
     disk: Disk,
     request: Option<Revisions>,
     keeper: RevisionKeeper,
+    command: Option<Command>,
+}
+
+/// `muster config`, while it follows its change.
+struct Command {
+    submitted: Revisions,
+    receipt: Option<Receipt>,
+    changed_at: Duration,
 }
 
 impl std::fmt::Debug for Files {
@@ -102,7 +115,7 @@ impl One<'_> {
         let source =
             self.world.machines.iter().find(|other| other.agent && sources.contains(&other.address()));
         let fetched = source.and_then(|source| files(source).disk.stored.clone());
-        let Files { disk, request, keeper } = self.world.revisions(self.number);
+        let Files { disk, request, keeper, .. } = self.world.revisions(self.number);
         let taken = request.clone().map_or(Ok(()), |copy| keeper.take_request(seen, disk, copy));
         let stepped = taken.and_then(|()| {
             // After a refusal, the person runs the command again.
@@ -116,6 +129,27 @@ impl One<'_> {
             self.world.stop(self.number, crash);
             self.crashed = true;
         }
+    }
+}
+
+fn build_overview(seen: &Observed, keeper: &RevisionKeeper) -> Overview {
+    let describe = |name: &str, role, revision| revision::Machine {
+        name: name.to_owned(),
+        role,
+        revision,
+        differs: Vec::new(),
+        lacks: Vec::new(),
+    };
+    let own = describe(&seen.node.name, Role::Server, Some(keeper.claim.clone()));
+    let others = members(seen)
+        .map(|claim| describe(&claim.name, claim.role, claim.restart.revision.as_deref().cloned()));
+    let awaited = keeper.stored().into_iter().flat_map(|copy| rollout::list_awaited(seen, copy));
+
+    Overview {
+        // The simulated person repeats a refused command.
+        refused: None,
+        awaited: awaited.map(str::to_owned).collect(),
+        machines: [own].into_iter().chain(others).collect(),
     }
 }
 
@@ -136,6 +170,50 @@ impl World {
         let keeper = &self.revisions(number).keeper;
         seen.heal.restart.revision = keeper.seen();
         seen.heal.restart.settings.runs_failed |= keeper.runs_failed;
+    }
+
+    fn submit_revision(&mut self, server: u8, copy: Revisions) {
+        let command = Command { submitted: copy.clone(), receipt: None, changed_at: self.now };
+        self.revisions(server).command = Some(command);
+        self.revisions(server).request = Some(copy);
+    }
+
+    fn find_final_state(&self, server: u8) -> Option<&State> {
+        let receipt = files(&self.machines[usize::from(server) - 1]).command.as_ref()?.receipt.as_ref()?;
+        receipt.state.is_final().then_some(&receipt.state)
+    }
+
+    /// Reads the receipt as the command on this machine would.
+    pub fn follow_revision(&mut self, number: u8, seen: &Observed, report: &Report) {
+        let has_command =
+            self.machine(number).maintenance.revisions.as_ref().is_some_and(|own| own.command.is_some());
+        if !has_command || self.find_final_state(number).is_some() {
+            return;
+        }
+
+        let now = self.now;
+        let status = &self.build_status(number, seen, report);
+        let Files { disk, keeper, command: Some(command), .. } = self.revisions(number) else { return };
+        let overview = build_overview(seen, keeper);
+        let snapshot =
+            Snapshot { submitted: &command.submitted, saved: disk.stored.clone(), overview, status };
+        let receipt = snapshot.derive_receipt(false);
+
+        if command.receipt.replace(receipt.clone()).as_ref() != Some(&receipt) {
+            command.changed_at = now;
+        }
+        let names_blocker =
+            receipt.state.blocker().is_some_and(|blocker| blocker.cause != Cause::Undelivered);
+        assert!(names_blocker || now <= command.changed_at + STEP_LIMIT, "it stands still: {receipt:?}");
+
+        let wanted = command.submitted.after.number;
+        let all_have_it = self.machines.iter().all(|machine| files(machine).disk.placed == wanted);
+        assert!(all_have_it || receipt.state != State::Done, "it is done too early: {receipt:?}");
+    }
+
+    fn wait_for_receipt(&mut self, server: u8, what: &str) -> State {
+        until(self, STEP_LIMIT, World::come_back, |world: &World| world.find_final_state(server).is_some());
+        self.find_final_state(server).unwrap_or_else(|| panic!("{what}: no final receipt")).clone()
     }
 
     /// Waits until every machine has applied a copy at this stage, or fails the test.
@@ -184,9 +262,10 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
     let proposal = Revisions::propose(None, &ca, "a server", after, 0).unwrap();
     world.revisions(server).request = Some(proposal.clone());
     world.wait_for_stage(1, Stage::Proposed, &what);
-    world.revisions(server).request = Some(proposal.begin(Vec::new(), 0));
+    world.submit_revision(server, proposal.begin(Vec::new(), 0));
     let is_good = key == "good";
     world.wait_for_stage(1, if is_good { Stage::Done } else { Stage::Undone }, &what);
+    assert_eq!(world.wait_for_receipt(server, &what) == State::Done, is_good, "{what}");
     for machine in &world.machines {
         let has = (machine.maintenance.settings.started, files(machine).disk.placed);
         assert_eq!(
@@ -201,8 +280,9 @@ fn play(key: &str, crash: Option<(u8, usize, Crash)>) -> Vec<usize> {
     let has_crashed = crash.is_some_and(|(on, at, _)| at <= points[usize::from(on) - 1]);
     if is_good && !has_crashed {
         let done = world.revisions(server).disk.stored.clone().unwrap();
-        world.revisions(server).request = done.undo("a server", 0, Vec::new(), 0);
+        world.submit_revision(server, done.undo("a server", 0, Vec::new(), 0).unwrap());
         world.wait_for_stage(2, Stage::Done, &what);
+        assert_eq!(world.wait_for_receipt(server, &what), State::Done, "{what}");
         for machine in &world.machines {
             assert_eq!(
                 machine.maintenance.settings.started.good, 0,

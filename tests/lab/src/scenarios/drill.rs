@@ -102,6 +102,7 @@ pub(super) fn server(ctx: &mut Context) -> Result<()> {
     refused(two, "server --seconds 20 --yes", "The cluster is not healthy")?;
     let report = ended(ctx, one, 120)?;
     ensure!(report["outcome"] == "passed", "{report}");
+    ensure!(report["id"]["kind"] == "drill" && report["state"] == "done", "{report}");
     let writes = &report["client"]["writes"];
     ensure!(
         writes["asked"].as_u64() > Some(20) && writes["longest_wait_ms"].as_u64() < Some(15_000),

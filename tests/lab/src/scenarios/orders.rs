@@ -23,6 +23,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         receipts,
     )
     .long(),
+    Scenario::new(
+        "orders-founding",
+        "founding annul, founding open and retry wait for their result, and print a receipt",
+        allow_founding,
+    )
+    .long(),
 ];
 
 /// Longer than a command with a person at the keyboard puts up with a refusal.
@@ -72,7 +78,7 @@ fn read_peer(host: &Host, peer: &Host) -> Result<Value> {
 }
 
 /// Runs a command that must print one receipt and nothing else, and succeed only if that is done.
-fn give_order(ctx: &mut Context, host: &Host, command: &str) -> Result<Value> {
+pub(super) fn give_order(ctx: &mut Context, host: &Host, command: &str) -> Result<Value> {
     let output =
         host.inside(&["sh", "-c", &format!("muster --output json {command} --yes")], ctx.limit(180))?;
     let said = format!("{}{}", output.stderr, output.stdout);
@@ -111,5 +117,30 @@ fn receipts(ctx: &mut Context) -> Result<()> {
 
     let left = give_order(ctx, agent, "leave --wait --reason workshop")?;
     ensure!(left["state"] == "done" && agent.shell("systemctl is-active k3s-agent").is_err(), "{left}");
+    Ok(())
+}
+
+fn allow_founding(ctx: &mut Context) -> Result<()> {
+    const NEVER: &str = "/etc/muster/conf.d/71-never.toml";
+    let lab =
+        ctx.cluster().file("/etc/muster/conf.d/70-expired.toml", "founding-until = '2020-01-01'\n").off()?;
+    let host = &lab.hosts[0];
+    // No cluster is created from this era, so the annulment has nothing to protect.
+    host.write(NEVER, "founding = 'never'\n")?;
+    lab.start(&lab.hosts)?;
+    ctx.until("Muster looks for a cluster", 60, || Ok(host.shell("muster why | grep ': seeking'").ok()))?;
+
+    let annulled = give_order(ctx, host, "founding annul --wait")?;
+    ensure!(annulled["id"]["kind"] == "annul" && annulled["state"] == "done", "{annulled}");
+
+    // The annulment has also allowed a new cluster until the next boot.
+    host.shell(&format!("rm {NEVER} /run/muster/open-founding.json && systemctl restart muster"))?;
+    ctx.says(host, "founding-closed", 60)?;
+    let opened = give_order(ctx, host, "founding open --wait")?;
+    ensure!(opened["id"]["kind"] == "open" && opened["state"] == "done", "{opened}");
+    host.shell("kubectl get nodes")?;
+
+    let retried: Value = serde_json::from_str(&host.shell("muster retry --output json")?)?;
+    ensure!(retried["id"]["kind"] == "retry" && retried["state"] == "done", "{retried}");
     Ok(())
 }

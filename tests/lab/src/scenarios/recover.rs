@@ -232,7 +232,8 @@ pub(super) fn split(ctx: &mut Context) -> Result<()> {
     let shown = one.shell(&format!("muster fold --into {}; true", stays.name))?;
     ensure!(shown.contains("namespaces") && shown.contains("Nothing was done"), "{shown}");
     let began = Instant::now();
-    one.shell(&format!("muster fold --into {} --yes", stays.name))?;
+    let folded = super::orders::give_order(ctx, &one, &format!("fold --into {} --wait", stays.name))?;
+    ensure!(folded["state"] == "done", "{folded}");
     ctx.until("what the server that goes over had is moved aside", 60, || {
         Ok(one.path("/var/lib/rancher/k3s-discarded-1").exists().then_some(()))
     })?;

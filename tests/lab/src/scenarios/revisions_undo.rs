@@ -6,14 +6,14 @@ use serde_json::Value;
 use super::Scenario;
 use super::context::Context;
 use super::heal::role;
-use super::invite::run;
+use super::invite::{join, run};
 use super::revisions::{MANIFEST, config, invite_host, wait_for};
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "config-worker",
-        "a worker's objection and a pause refuse a change, and a worker's failure takes one back",
+        "a worker's objection refuses a change, and its failure takes one back; a pause holds one that did not name it",
         await_worker,
     )
     .long(),
@@ -40,10 +40,15 @@ fn await_worker(ctx: &mut Context) -> Result<()> {
     let worker = invite_host(ctx, &mut lab, "--worker")?;
 
     refuse_changes(ctx, &server, &worker)?;
+    change_around_a_pause(ctx, &server)?;
     let said =
         config(ctx, &server, "worker_seconds", "set k3s.agent-config.kubelet-arg+ no-such-flag=1", false)?;
     ensure!(said.contains("was taken back. node2"), "{said}");
-    wait_for(ctx, &worker, "muster health --ready", 60)
+    wait_for(ctx, &worker, "muster health --ready", 60)?;
+
+    run(&worker, "muster uninstall --yes")?;
+    join(ctx, &server, "--worker", &worker)?;
+    wait_for(ctx, &server, "muster config diff | grep 'No machine differs'", 90)
 }
 
 fn undo_late_failures(ctx: &mut Context) -> Result<()> {
@@ -85,12 +90,40 @@ fn refuse_changes(ctx: &mut Context, server: &Host, worker: &Host) -> Result<()>
         false,
     )?;
     ensure!(said.contains("node2 objects") && said.contains("own address"), "{said}");
+    Ok(())
+}
 
+fn change_around_a_pause(ctx: &mut Context, server: &Host) -> Result<()> {
+    const PLACED: &str = "/var/lib/rancher/k3s/server/manifests/app.yaml";
     server.write("/root/app.yaml", MANIFEST)?;
+
+    // The command is stopped after its preview, so that the pause comes before the change begins.
+    server.write(
+        "/root/put",
+        "muster config put /root/app.yaml --yes >/root/said 2>&1 &\n\
+         until grep -q 'checks the change' /root/said; do sleep 0.05; done\n\
+         kill -STOP $!; muster pause; kill -CONT $!; wait $!; echo exit $? >>/root/said\n",
+    )?;
+    server.shell("systemd-run --quiet sh /root/put")?;
+    wait_for(ctx, server, "grep 'the cluster is paused' /root/said", 120)?;
+    server.shell(&format!("test ! -e {PLACED} && muster resume"))?;
+    wait_for(ctx, server, &format!("grep -x 'exit 0' /root/said && test -e {PLACED}"), 120)?;
+    ctx.fact("held", server.shell("cat /root/said")?);
+
+    let backups: Value = serde_json::from_str(&server.shell("muster backup list --output json")?)?;
+    let history: Value = serde_json::from_str(&server.shell("muster config history --output json")?)?;
+    let id = backups[0]["id"].as_str().context("no backup")?;
+    server.shell(&format!("grep 'Backup {id} is from before' /root/said"))?;
+    let taken = backups[0]["taken_unix"].as_i64().context("the backup has no time")?;
+    ensure!(Some(taken) <= history[0]["at_unix"].as_i64(), "the latest backup has the change: {backups}");
+
+    let preview = server.shell("muster recover --from latest; true")?;
+    ensure!(preview.contains("What stays: the settings") && preview.contains("etcd revision"), "{preview}");
+
     server.shell("muster pause")?;
-    let said = config(ctx, server, "paused_seconds", "put /root/app.yaml", false)?;
-    ensure!(said.contains("muster resume"), "{said}");
-    server.shell("test ! -e /var/lib/rancher/k3s/server/manifests/app.yaml && muster resume").map(drop)
+    let said = config(ctx, server, "paused_seconds", "unset app.yaml", true)?;
+    ensure!(said.contains("The cluster is paused"), "{said}");
+    server.shell(&format!("test ! -e {PLACED} && muster resume")).map(drop)
 }
 
 fn change_without_a_person(ctx: &Context, server: &Host) -> Result<()> {

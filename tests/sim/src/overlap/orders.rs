@@ -120,6 +120,9 @@ impl World {
 
     /// Issues the receipts of a tick, and lets the commands that watch this machine read them.
     pub fn check_receipts(&mut self, number: u8, seen: &Observed, report: &Report) {
+        #[cfg(test)]
+        self.follow_revision(number, seen, report);
+
         let Some(overlap) = &mut self.overlap else { return };
         let mut receipts = issue_receipts(seen, &self.settings[usize::from(number) - 1], report, &[]);
         if self.control == Control::NoReceipts {
@@ -163,7 +166,7 @@ impl World {
         }
     }
 
-    fn build_status(&mut self, number: u8, seen: &Observed, report: &Report) -> Status {
+    pub fn build_status(&mut self, number: u8, seen: &Observed, report: &Report) -> Status {
         let k3s = self.releases.as_mut().map(|releases| releases.said(number)).unwrap_or_default();
         let record = report.plan.commit.as_deref().unwrap_or(&seen.record);
         let settings = &self.settings[usize::from(number) - 1];

@@ -26,7 +26,7 @@ pub(in crate::decide) fn is_left(seen: &Observed, role: Role, certificate: &Cert
     // learner and before it ran as one, that learner stays and no other machine can join until etcd's leader
     // removes it.
     let for_long = seen.age(seen.watch.settled_since) >= SERVER_GONE_TIMEOUT;
-    for_long && fresh && !serves(seen, *through) && seen.target(certificate).is_some()
+    for_long && fresh && !has_joined_as_server(seen, *through) && seen.target(certificate).is_some()
 }
 
 /// Why k3s is sent to another server while it joins.
@@ -44,7 +44,10 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(through) = &seen.k3s.configured_server else { return None };
     let well = seen.k3s.ready == Known::Yes(true);
-    if role != Role::Agent || well || serves(seen, *through) || gone_for(seen, *through) < SERVER_GONE_TIMEOUT
+    if role != Role::Agent
+        || well
+        || has_joined_as_server(seen, *through)
+        || gone_for(seen, *through) < SERVER_GONE_TIMEOUT
     {
         return None;
     }
@@ -77,7 +80,7 @@ fn at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
 
 /// Whether a live server is at this address. A machine that is joining does not count: it cannot let others
 /// in.
-fn serves(seen: &Observed, address: IpAddr) -> bool {
+fn has_joined_as_server(seen: &Observed, address: IpAddr) -> bool {
     at(seen, address)
         .any(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.phase != Phase::Joining)
 }
