@@ -14,7 +14,7 @@ use super::heal::{
 };
 use super::pause::PauseTimer;
 use super::pod_test::{PodReading, PodTest};
-use super::since::{Departures, Since, Watcher};
+use super::since::{Departures, Since, TerminatedPollers, Watcher};
 use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::backup::BackupsSeen;
 use crate::config::Settings;
@@ -124,6 +124,7 @@ pub struct Memory {
     watcher: Watcher,
     since: Since,
     departures: Departures,
+    terminated: TerminatedPollers,
     serving_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
@@ -144,6 +145,7 @@ impl Memory {
             watcher: Watcher::new(now),
             since,
             departures: Departures::default(),
+            terminated: TerminatedPollers::default(),
             serving_since: None,
             adopting: (None, now),
             pause: PauseTimer::default(),
@@ -164,6 +166,7 @@ impl Memory {
     /// Adds ages and verdicts to the readings.
     pub fn observe(&mut self, readings: Readings, settings: &Settings) -> Observed {
         let Readings { now, record, mut peers, k3s, discovery, mut heal, .. } = readings;
+        self.terminated.mark_as_silent(&heal.instances, &mut peers);
         self.departures.drop_claims(&record, &mut peers);
         let mut seen = Observed {
             watch: self.watcher.update(now, &peers, &record, &k3s, &heal.wal, readings.dice),

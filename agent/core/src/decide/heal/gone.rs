@@ -35,6 +35,10 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
 
         let nodes = heal.listed_nodes().filter(|node| node.is_left_behind()).chain(heal.silent_nodes());
         wanted.extend(nodes.filter_map(|node| node.instance.clone()));
+
+        // A machine that polls may still count as live here when the healer announces that it is gone.
+        let announced = seen.other_servers().flat_map(|claim| &claim.departed);
+        wanted.extend(announced.filter_map(|id| seen.peers.peers.get(id)?.claim.instance.clone()));
     }
 
     // Hundreds of agents that ask only for their advice would use up the rate limit of the cloud's API.

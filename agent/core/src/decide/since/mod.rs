@@ -4,6 +4,7 @@ mod cluster;
 mod departures;
 mod joining;
 mod progress;
+mod terminated;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use std::time::Duration;
 pub use cluster::Since;
 pub use departures::Departures;
 pub use joining::Watcher;
+pub use terminated::TerminatedPollers;
 
 /// Records when each key first appeared, and forgets the keys that are gone.
 fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl IntoIterator<Item = K>) {

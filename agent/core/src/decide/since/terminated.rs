@@ -1,0 +1,59 @@
+//! Counts a machine that polls as silent once its cloud has terminated it. Its next poll would be overdue only
+//! after several minutes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::gossip::PeerView;
+use crate::types::{Instance, InstancesSeen};
+
+/// The terminated instances that still count as live in gossip. The lookups forget an instance sooner.
+#[derive(Debug, Default)]
+pub struct TerminatedPollers(BTreeSet<Instance>);
+
+impl TerminatedPollers {
+    pub fn mark_as_silent(&mut self, instances: &InstancesSeen, view: &mut Arc<PeerView>) {
+        let pollers = view.peers.values().filter(|peer| peer.live && peer.quiet);
+        let recorded = pollers.filter_map(|peer| peer.claim.instance.as_ref());
+        self.0 =
+            recorded.filter(|one| self.0.contains(one) || instances.is_terminated(one)).cloned().collect();
+        if self.0.is_empty() {
+            return;
+        }
+
+        for peer in Arc::make_mut(view).peers.values_mut() {
+            if peer.quiet && peer.claim.instance.as_ref().is_some_and(|one| self.0.contains(one)) {
+                peer.live = false;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::testing::peer;
+    use crate::types::Fate;
+
+    #[test]
+    fn a_poller_is_silent_from_the_clouds_report_on_unless_its_disk_runs_in_another_instance() {
+        let mut terminated = TerminatedPollers::default();
+        let mut is_live = |instance: &str, fate: Option<Fate>| {
+            let mut worker = peer(7, [10, 0, 0, 7].into(), true);
+            worker.quiet = true;
+            worker.claim_mut().instance = Some(instance.into());
+            let peers = [(worker.claim.owner.clone(), worker)].into();
+            let mut view = Arc::new(PeerView { peers, ..PeerView::default() });
+
+            let mut instances = InstancesSeen::default();
+            instances.fates.extend(fate.map(|fate| (instance.into(), fate)));
+            terminated.mark_as_silent(&instances, &mut view);
+            view.live().count() == 1
+        };
+
+        assert!(is_live("aws i-7", Some(Fate::Unlisted)));
+        assert!(!is_live("aws i-7", Some(Fate::Terminated)));
+        assert!(!is_live("aws i-7", None));
+        assert!(is_live("aws i-8", None));
+    }
+}
