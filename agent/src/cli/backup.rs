@@ -17,6 +17,7 @@ use crate::database;
 use crate::decide::cluster_of;
 use crate::edge::http::Http;
 use crate::edge::{clock, systemd};
+use crate::engine::upgrade::fetch::stage_rehearsed;
 use crate::identity::BackupKey;
 use crate::k3s::config::spec::Passwords;
 use crate::k3s::release::Arch;
@@ -376,14 +377,20 @@ pub(super) fn rehearse_release(
         let wanted = WantedBinary { settings: k3s, any_here: false, target: &target, lock: &lock, arch };
         let progress = tokio::sync::watch::Sender::new(Default::default());
         println!("Muster downloads k3s {} for a rehearsal.", k3s.version);
-        runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
-        anyhow::Ok((scratch, target))
+        let verified = runtime()?.block_on(fetch::install(&wanted, &RunBinary, &progress))?;
+        anyhow::Ok((scratch, verified))
     };
     match fetched() {
-        Ok((_scratch, binary)) => {
+        Ok((scratch, verified)) => {
+            let binary = scratch.path().join("k3s");
             let mut rehearsal = Rehearsal::of(settings, &ctx.load()?.revision);
-            rehearsal.binary = Some(binary);
+            rehearsal.binary = Some(binary.clone());
             rehearse(ctx, settings, &rehearsal).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
+
+            let paths = crate::k3s::Paths::of(settings);
+            if let Err(cause) = runtime()?.block_on(stage_rehearsed(k3s, &paths, &binary, &verified)) {
+                paragraph!("The download was not kept, so a server repeats it: {cause:#}.");
+            }
         }
         Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
     }

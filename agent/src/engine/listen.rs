@@ -7,6 +7,7 @@
 //! GET /token       the token that followed another one  handover
 //! GET /revisions   the cluster's settings               revisions::exchange
 //! GET /programs/X  a new Muster                         self_upgrade
+//! GET /k3s/X       k3s, or its image archive            k3s::release::share
 //! GET /backups/ID  a backup                             backup::exchange
 //! ```
 
@@ -22,6 +23,7 @@ use crate::balance::Ready;
 use crate::config::Settings;
 use crate::edge::http::serve::{Handler, HttpServer, now};
 use crate::host::HELD_BY_K3S;
+use crate::k3s::release::share::Share;
 use crate::revisions::exchange::Exchange;
 
 /// Starts the listener. Must be called within a runtime.
@@ -32,6 +34,7 @@ pub(super) fn begin(
     arrival: ArrivalProbe,
     relay: &Arc<LeaseRelay>,
     tokens: &Arc<Handover>,
+    share: Arc<Share>,
 ) -> HttpServer {
     let port = settings.gossip_port;
     // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
@@ -47,6 +50,7 @@ pub(super) fn begin(
         let other = other.or_else(|| arrival.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
         let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
+        let other = other.or_else(|| share.answer(request).map(now));
         other.unwrap_or_else(|| backups(request))
     });
     HttpServer::start(SocketAddr::new(any, port), answers, AT_MOST)

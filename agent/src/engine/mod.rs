@@ -163,6 +163,7 @@ impl World for Real {
         OwnFacts {
             identity_hashes: self.duplicates.hashes,
             k3s_version: Some(self.k3s.version()),
+            shares: self.k3s.share_files(role),
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             receipts: self.reporter.receipts.clone(),
             pods_by_route: self.k3s.pods_by_route,

@@ -99,7 +99,9 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let relay = Arc::new(LeaseRelay::new(settings));
     let relay_client = RelayClient::new(settings, &http, relay_signer);
     let rotation = Rotation::new(settings, &http, token_signer);
-    let served = listen::begin(settings, address, &ready, group.probe.clone(), &relay, &rotation.handover);
+    let share = Arc::clone(&k3s.share);
+    let served =
+        listen::begin(settings, address, &ready, group.probe.clone(), &relay, &rotation.handover, share);
     let backups = Backups::new(settings, &name, &http, &init, &wake, served);
     let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
     super::address::programs::stop_unwanted(settings, &init).await;

@@ -72,6 +72,7 @@ impl Real {
         self.steer_pod_tests(seen);
         self.k3s.check_files(seen.now, &seen.record);
         self.steer_revisions(seen);
+        self.k3s.follow_suppliers(seen, &self.settings);
         self.k3s.stage_images(seen.now);
         self.steer_pruner(seen);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));

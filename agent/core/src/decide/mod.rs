@@ -50,6 +50,7 @@ mod settled;
 pub mod shortcoming;
 mod since;
 pub mod standstill;
+pub mod suppliers;
 pub mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -6,7 +6,7 @@ use crate::config::Settings;
 use crate::decide::{
     Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
 };
-use crate::gossip::{Claim, Fitness, RestartClaim, Role, TokenClaim};
+use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::order::{Receipt, older};
@@ -17,6 +17,7 @@ use crate::types::{Known, Phase};
 pub struct OwnFacts {
     pub identity_hashes: IdentityHashes,
     pub k3s_version: Option<String>,
+    pub shares: Option<Box<SharedFiles>>,
     pub muster_version: Option<String>,
     /// The receipts of the previous tick.
     pub receipts: Vec<Receipt>,
@@ -76,6 +77,7 @@ pub fn build_claim(
         ready: fact(&seen.k3s.ready).or(begun.then_some(false)).filter(|_| in_cluster),
         identity_hashes: own.identity_hashes,
         k3s_version: own.k3s_version,
+        shares: own.shares,
         muster_version: own.muster_version,
         refusal: older::write_refusal(&seen.node.name, &own.receipts),
         receipts: own.receipts.iter().map(Receipt::for_claim).collect(),

@@ -356,6 +356,9 @@ pub struct Claim {
     /// The k3s release that it runs, or will run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
+    /// Published by servers, since 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shares: Option<Box<super::SharedFiles>>,
     /// Its version of Muster. 0.1.0 and the first 0.2.0 do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster_version: Option<String>,
@@ -447,6 +450,7 @@ impl Claim {
             identity_hashes: IdentityHashes::default(),
             asks: None,
             k3s_version: None,
+            shares: None,
             muster_version: None,
             refusal: None,
             receipts: Vec::new(),

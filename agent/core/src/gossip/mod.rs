@@ -4,6 +4,7 @@ mod claim;
 mod departure;
 pub mod recovery_signature;
 mod service;
+mod shared_files;
 pub mod signed;
 #[doc(hidden)]
 pub mod testing;
@@ -15,5 +16,6 @@ pub use claim::{
 };
 pub use departure::Departure;
 pub use service::Service;
+pub use shared_files::{ReleaseFile, SharedFiles};
 pub use signed::Signer;
 pub use view::{Echo, GossipCounters, MOST_MEMBERS, Peer, PeerView, SPARES};

@@ -6,6 +6,7 @@ mod permanent;
 pub(super) mod repair;
 pub(super) mod revisions;
 mod seen;
+mod sharing;
 pub(super) mod supervisors;
 mod sync;
 
@@ -13,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::host::pods;
 use super::tasks;
@@ -23,6 +24,7 @@ use crate::config::{K3sSettings, Settings};
 use crate::decide::change::{KeysSeen, RENEW_BEFORE};
 use crate::decide::heal::ReleaseSeen;
 use crate::decide::release::{OwnRelease, choose, requested};
+use crate::decide::suppliers::Suppliers;
 use crate::decide::{Fault, K3sFileFault, Obstacle};
 use crate::edge::http::Http;
 use crate::edge::net::netif;
@@ -44,6 +46,7 @@ use crate::k3s::facts::{K3sFacts, MissingMount};
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::probe::Probe;
 use crate::k3s::release::fetch::RunBinary;
+use crate::k3s::release::share::Share;
 use crate::k3s::secrets::{encryption, key_file};
 use crate::k3s::service::foreign_service;
 use crate::k3s::service::last_run::{LastRun, Reading, log_identity};
@@ -73,6 +76,8 @@ pub(super) struct K3s {
     probe: Probe,
     fetch: Fetch,
     pub(super) images: Images,
+    suppliers: watch::Sender<Suppliers>,
+    pub(super) share: Arc<Share>,
     file_sync: tasks::Probe<sync::FileSync>,
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when that check has run, and what it reads.
@@ -128,6 +133,7 @@ impl K3s {
         let password = Some(passwords.server.clone());
         let (services, version) = (Arc::clone(&init), Arc::new(RunBinary));
         let probe = Probe::new(paths.clone(), node.to_owned(), password, services, version, Arc::clone(http));
+        let suppliers = watch::Sender::default();
         Self {
             last_good: LastGood::load(&paths),
             revisions: revisions::ClusterSettings::new(settings),
@@ -138,8 +144,10 @@ impl K3s {
             init,
             settings: settings.k3s.clone(),
             probe,
-            fetch: Fetch::new(Arc::clone(wake)),
-            images: Images::new(Arc::clone(wake)),
+            fetch: Fetch::new(Arc::clone(wake), suppliers.subscribe()),
+            images: Images::new(Arc::clone(wake), suppliers.subscribe()),
+            suppliers,
+            share: Arc::default(),
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             checked: None,

@@ -1,5 +1,6 @@
 //! Fetches the k3s binary in the background.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::edge::{clock, task};
 use crate::engine::tasks::Job;
 use crate::k3s::Paths;
 use crate::k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
+use crate::k3s::release::peers::Peers;
 use crate::k3s::release::{Arch, self_verified};
 use crate::k3s::upgrade::{kept, unpacked};
 use crate::types::{Upgrade, Why};
@@ -26,9 +28,12 @@ const BACK_OFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_s
 pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
 
 pub(crate) struct Fetch {
-    /// Its result is the release that is in place.
-    job: Job<anyhow::Result<String>>,
+    /// Its result is the release that is in place; `None` if the attempt was withdrawn.
+    job: Job<anyhow::Result<Option<String>>>,
     progress: watch::Sender<Progress>,
+    peers: Peers,
+    /// Tells the running attempt that another release is wanted.
+    withdrawn: Arc<Notify>,
     wake: Arc<Notify>,
     binary: Binary,
     /// The release that is in place, or was tried.
@@ -46,10 +51,12 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    pub(crate) fn new(wake: Arc<Notify>) -> Self {
+    pub(crate) fn new(wake: Arc<Notify>, peers: Peers) -> Self {
         Self {
             job: Job::default(),
             progress: watch::Sender::new(Progress::default()),
+            peers,
+            withdrawn: Arc::default(),
             wake,
             binary: Binary::Wanted,
             version: String::new(),
@@ -79,7 +86,23 @@ impl Fetch {
         if other && !matches!(self.binary, Binary::Fetching { .. }) {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
+        if other && !matches!(aim, Aim::First(_)) {
+            self.withdrawn.notify_one();
+        }
         self.aim = Some(aim);
+    }
+
+    /// Ends the back-off if the condition holds for the release that was tried.
+    pub(crate) fn retry_if(&mut self, condition: impl Fn(&str) -> bool) {
+        if condition(&self.version) {
+            self.again = Duration::ZERO;
+        }
+    }
+
+    /// The release that this server stages, until the first attempt ends.
+    pub(crate) fn staging(&self) -> Option<&str> {
+        let Some(Aim::Prepare(release)) = &self.aim else { return None };
+        (self.failures == 0 && self.prepared().is_none()).then_some(release)
     }
 
     pub(crate) fn note_request(&mut self, requested: Option<&Upgrade>) {
@@ -152,7 +175,10 @@ impl Fetch {
         let result = self.job.poll();
         let lost = || !self.job.runs() && matches!(self.binary, Binary::Fetching { .. });
         match result.or_else(|| lost().then(|| Err(anyhow!("the attempt ended without a result")))) {
-            Some(Ok(version)) => (self.binary, self.version, self.failures) = (Binary::Ready, version, 0),
+            Some(Ok(None)) => (self.binary, self.failures) = (Binary::Wanted, 0),
+            Some(Ok(Some(version))) => {
+                (self.binary, self.version, self.failures) = (Binary::Ready, version, 0)
+            }
             Some(Err(cause)) => {
                 let pause = BACK_OFF.0.saturating_mul(1 << self.failures.min(8)).min(BACK_OFF.1);
                 self.failures += 1;
@@ -215,18 +241,25 @@ impl Fetch {
             Ok::<bool, FsError>(false)
         };
         let (paths, has_replaced_broken) = (paths.clone(), Arc::clone(&self.has_replaced_broken));
+        let peers = self.peers.clone();
+        self.withdrawn = Arc::default();
+        let withdrawal = await_withdrawal(Arc::clone(&self.withdrawn), progress.subscribe());
         self.job.begin(&self.wake, async move {
             if tokio::task::spawn_blocking(before).await?? {
                 RunBinary.relabel(&target).await;
                 tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
-                return Ok(k3s.version);
+                return Ok(Some(k3s.version));
             }
             let arch = Arch::here().context("k3s is not released for this machine's processor")?;
             let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
             let is_broken = !staged
                 && fs::known_there(&target).assume_absent("it then counts as no repair").is_some()
                 && RunBinary.version_line(&target).await.is_err();
-            let installed = fetch::install(&wanted, &RunBinary, &progress).await?;
+            let installed = tokio::select! {
+                biased;
+                () = withdrawal => return Ok(None),
+                installed = fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress) => installed?,
+            };
             if is_broken && matches!(installed, Installed::Done { .. }) {
                 has_replaced_broken.store(true, Ordering::Relaxed);
             }
@@ -234,7 +267,7 @@ impl Fetch {
             if !staged {
                 task::spawn(unpacked::unpack_first(paths));
             }
-            Ok(installed.version().to_owned())
+            Ok(Some(installed.version().to_owned()))
         });
     }
 
@@ -246,8 +279,42 @@ impl Fetch {
     }
 }
 
+/// Stages a binary that has passed its rehearsal, so that no machine downloads it again.
+pub(crate) async fn stage_rehearsed(
+    settings: &K3sSettings,
+    paths: &Paths,
+    binary: &Path,
+    verified: &Installed,
+) -> anyhow::Result<()> {
+    let sha256 = Some(verified.sha256().to_string());
+    let wanted = WantedBinary {
+        settings: &K3sSettings {
+            sources: vec![BinarySource::Path(binary.into())],
+            sha256,
+            ..settings.clone()
+        },
+        any_here: false,
+        target: &kept::path(&paths.binary, &settings.version),
+        lock: &paths.state_dir.join(INSTALL_LOCK),
+        arch: Arch::here().context("k3s is not released for this machine's processor")?,
+    };
+
+    fetch::install(&wanted, &RunBinary, &watch::Sender::default()).await?;
+    Ok(())
+}
+
+/// A copy from the local disk is never interrupted, because its thread would keep writing.
+async fn await_withdrawal(withdrawn: Arc<Notify>, mut progress: watch::Receiver<Progress>) {
+    withdrawn.notified().await;
+    let _ = progress.wait_for(Progress::is_remote).await;
+}
+
 fn text(progress: &Progress) -> String {
     const MIB: u64 = 1 << 20;
+    if let Some(reason) = &progress.waits {
+        return reason.clone();
+    }
+
     match progress.total {
         Some(total) if total > 0 => {
             let percent = progress.done.saturating_mul(100) / total;
@@ -262,10 +329,14 @@ mod tests {
     use super::*;
     use crate::types::Rule;
 
+    fn no_peers() -> Peers {
+        watch::Sender::default().subscribe()
+    }
+
     /// The host is judged by it, before anything is downloaded.
     #[test]
     fn a_new_clusters_release_is_known_unless_a_file_brings_another_one() {
-        let mut fetch = Fetch::new(Arc::default());
+        let mut fetch = Fetch::new(Arc::default(), no_peers());
         fetch.aim(Aim::First("v1.36.3+k3s1".into()));
         let here = tempfile::tempdir().unwrap();
         let file = here.path().join("k3s");
@@ -280,7 +351,7 @@ mod tests {
     #[tokio::test]
     async fn the_cause_of_a_failure_stays_until_a_later_attempt_receives_something() {
         let wake = Arc::new(Notify::new());
-        let mut fetch = Fetch::new(Arc::clone(&wake));
+        let mut fetch = Fetch::new(Arc::clone(&wake), no_peers());
         let fetching = || Binary::Fetching { progress: String::new() };
         let failed = |is_due| Binary::Failed { cause: "no source".into(), is_due };
         fetch.binary = fetching();
@@ -297,7 +368,7 @@ mod tests {
 
     #[test]
     fn another_release_is_wanted_at_once_and_what_is_kept_is_ready() {
-        let mut fetch = Fetch::new(Arc::default());
+        let mut fetch = Fetch::new(Arc::default(), no_peers());
         let have = |version: &str| Aim::Have(version.to_owned());
         fetch.aim(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
@@ -319,7 +390,7 @@ mod tests {
     #[test]
     fn another_release_is_verified_by_the_sum_of_its_request() {
         let ours = K3sSettings { sha256: Some("configured".into()), ..crate::k3s::testing::settings() };
-        let mut fetch = Fetch::new(Arc::default());
+        let mut fetch = Fetch::new(Arc::default(), no_peers());
         let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::types::ClusterId::from_digest(&[1; 32]));
         request.sums.insert(Arch::here().unwrap().to_string(), "requested".into());
         fetch.note_request(Some(&request));

@@ -15,6 +15,7 @@ use crate::k3s::Paths;
 use crate::k3s::release::Arch;
 use crate::k3s::release::archive;
 use crate::k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
+use crate::k3s::release::peers::Peers;
 use crate::types::Why;
 
 /// The time between two attempts.
@@ -25,6 +26,7 @@ const CATCH_UP_RETRY_AFTER: Duration = Duration::from_secs(600);
 pub(crate) struct Images {
     job: Job<anyhow::Result<()>>,
     wake: Arc<Notify>,
+    peers: Peers,
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
     /// Whether the cluster runs that release already.
@@ -34,8 +36,8 @@ pub(crate) struct Images {
 }
 
 impl Images {
-    pub(crate) fn new(wake: Arc<Notify>) -> Self {
-        Self { job: Job::default(), wake, lacks: None, catches_up: false, failed: None }
+    pub(crate) fn new(wake: Arc<Notify>, peers: Peers) -> Self {
+        Self { job: Job::default(), wake, peers, lacks: None, catches_up: false, failed: None }
     }
 
     /// The newest release whose images are here; `None` on a machine without an archive. `upgraded_to` is
@@ -68,6 +70,13 @@ impl Images {
         self.lacks.as_deref()
     }
 
+    /// Forgets the last failure if the condition holds for the release that is missing.
+    pub(crate) fn retry_if(&mut self, condition: impl Fn(&str) -> bool) {
+        if self.lacks().is_some_and(condition) {
+            self.failed = None;
+        }
+    }
+
     pub(crate) fn is_in_first_attempt(&self) -> bool {
         self.lacks.is_some() && self.failed.is_none()
     }
@@ -86,18 +95,21 @@ impl Images {
         if self.failed.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < delay) {
             return;
         }
-        let (lock, data_dir, runs) =
-            (paths.state_dir.join(INSTALL_LOCK), paths.data_dir.clone(), runs.to_owned());
+
+        let lock = paths.state_dir.join(INSTALL_LOCK);
+        let paths = paths.clone();
+        let runs = runs.to_owned();
+        let peers = self.peers.clone();
         self.job.begin(&self.wake, async move {
             let arch = Arch::here().context("k3s is not released for this machine's processor")?;
             if crate::edge::fs::known_metadata(&binary).into_result()?.is_none() {
                 let wanted =
                     WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
                 let progress = watch::Sender::new(Progress::default());
-                fetch::install(&wanted, &RunBinary, &progress).await?;
+                fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress).await?;
             }
             let sum = fetch::sum_of_file(&binary).await?.unwrap_or_default();
-            archive::stage(&settings, arch, &sum, &data_dir, &runs).await
+            archive::stage(&settings, Some(&peers), arch, &sum, &paths, &runs).await
         });
     }
 
@@ -122,8 +134,15 @@ mod tests {
     fn an_upgrade_waits_while_the_archives_cannot_be_listed() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
-        let here =
-            || Images::new(Arc::default()).observe(Duration::ZERO, &paths, Some("old"), Some("new"), None);
+        let here = || {
+            Images::new(Arc::default(), watch::Sender::default().subscribe()).observe(
+                Duration::ZERO,
+                &paths,
+                Some("old"),
+                Some("new"),
+                None,
+            )
+        };
         assert_eq!(here(), None);
         fs::create_directory(&paths.data_dir.join("agent"), 0o700).unwrap();
         fs::write_atomic(&paths.data_dir.join("agent/images"), b"", 0o600).unwrap();

@@ -1,5 +1,5 @@
 //! Gets a new k3s or a new Muster ready on this machine.
 
-pub(super) mod fetch;
+pub(crate) mod fetch;
 pub(super) mod images;
 pub(crate) mod self_upgrade;

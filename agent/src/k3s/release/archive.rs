@@ -8,10 +8,13 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
 use super::fetch::{bring, checksum_file, sum_of_file};
+use super::peers::{self, Peers};
 use super::transfer::{AttemptError, Progress, write_error};
-use super::{Arch, Location, candidate, sum_of};
+use super::{Arch, Location, Origin, Sha256, candidate, list_origins, sum_of, verified};
 use crate::config::{BinarySource, K3sSettings};
+use crate::decide::suppliers::Need;
 use crate::edge::fs;
+use crate::k3s::Paths;
 use crate::types::Known;
 
 const STEM: &str = "k3s-airgap-images";
@@ -38,31 +41,65 @@ pub fn is_of(name: &str, release: &str) -> bool {
     [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(ends_there))
 }
 
-/// Fetches the archive of `settings.version` from the source whose checksum file lists `binary_sum`. Muster's
+pub(super) fn locate_staged(data_dir: &Path, release: &str, name: &str) -> PathBuf {
+    directory(data_dir).join(format!("{OURS}{release}-{name}"))
+}
+
+fn list_forms(arch: Arch) -> [String; 3] {
+    EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}"))
+}
+
+/// A verified archive. It is outside the directory, so that k3s never sees half of it.
+struct Fetched {
+    part: PathBuf,
+    name: String,
+    sha256: Sha256,
+}
+
+/// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Muster's
 /// older archives are deleted, except that of the release that `runs`.
 pub async fn stage(
     settings: &K3sSettings,
+    peers: Option<&Peers>,
     arch: Arch,
     binary_sum: &str,
-    data_dir: &Path,
+    paths: &Paths,
     runs: &str,
 ) -> anyhow::Result<()> {
+    let data_dir = &paths.data_dir;
+    let release = &settings.version;
+    let need = Need { release, names: &list_forms(arch), binary: arch.asset(), binary_sum: Some(binary_sum) };
+
     let mut failures = Vec::new();
-    for source in &settings.sources {
-        match attempt(source, settings, arch, binary_sum, data_dir).await {
-            Ok(()) => {
-                let is_old = |name: &&String| {
-                    name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, &settings.version)
-                };
-                for name in names(data_dir).assume_absent("they then stay").iter().flatten().filter(is_old) {
-                    let _ = fs::remove(&directory(data_dir).join(name));
-                }
-                return Ok(());
-            }
-            Err(error) => failures.push(error.to_string()),
+    for origin in list_origins(&settings.sources, peers) {
+        let result = match origin {
+            Origin::Source(source) => attempt(source, settings, arch, binary_sum, data_dir).await.map(Some),
+            Origin::Servers(peers) => take_from_servers(peers, &need, data_dir).await,
+        };
+        let Ok(Some(fetched)) = result.inspect_err(|error| failures.push(error.to_string())) else {
+            continue;
+        };
+
+        verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
+        fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
+
+        let is_old = |name: &&String| name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, release);
+        for name in names(data_dir).assume_absent("they then stay").iter().flatten().filter(is_old) {
+            let _ = fs::remove(&directory(data_dir).join(name));
         }
+        return Ok(());
     }
     anyhow::bail!(failures.join("; "))
+}
+
+async fn take_from_servers(
+    peers: &Peers,
+    need: &Need<'_>,
+    data_dir: &Path,
+) -> Result<Option<Fetched>, AttemptError> {
+    let part = data_dir.join("agent/.muster-images-shared.part");
+    let offer = peers::fetch_file(peers, need, &part, &watch::Sender::new(Progress::default())).await?;
+    Ok(offer.map(|offer| Fetched { part, name: offer.name, sha256: offer.sha256 }))
 }
 
 async fn attempt(
@@ -71,7 +108,7 @@ async fn attempt(
     arch: Arch,
     binary_sum: &str,
     data_dir: &Path,
-) -> Result<(), AttemptError> {
+) -> Result<Fetched, AttemptError> {
     let binary =
         candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
@@ -86,10 +123,9 @@ async fn attempt(
         return Err(refuse("it is that of another release"));
     }
     let mut failure = None;
-    for name in EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}")) {
+    for name in list_forms(arch) {
         let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
         let from = binary.artefact.beside(&name);
-        // Outside the directory, so that k3s never sees half of it.
         let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
         if let Err(error) = bring(&from, &part, &watch::Sender::new(Progress::default())).await {
             failure.get_or_insert(error);
@@ -101,8 +137,7 @@ async fn attempt(
             let _ = fs::remove(&part);
             return Err(AttemptError::Sum { place: from.to_string(), wanted, found });
         }
-        let target = directory(data_dir).join(format!("{OURS}{}-{name}", settings.version));
-        return fs::rename(&part, &target).map_err(|error| write_error(&target, error.io()));
+        return Ok(Fetched { part, name, sha256: wanted });
     }
     let unlisted =
         || AttemptError::NoSum { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
@@ -132,6 +167,11 @@ mod tests {
         fs::write_atomic(path, text.as_bytes(), 0o644).unwrap();
     }
 
+    async fn stage_new(settings: &K3sSettings, root: &Path) -> anyhow::Result<()> {
+        let paths = Paths { data_dir: root.into(), state_dir: root.into(), ..Paths::under(root) };
+        stage(settings, None, Arch::Amd64, &sum(NEW), &paths, OLD).await
+    }
+
     /// A machine with the operator's archive, and a directory for each of two releases.
     fn machine() -> (tempfile::TempDir, K3sSettings) {
         let root = tempfile::tempdir().unwrap();
@@ -156,7 +196,7 @@ mod tests {
         for release in ["v1.35.1+k3s1", OLD] {
             put(&directory(root.path()).join(own(release)), "");
         }
-        stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap();
+        stage_new(&settings, root.path()).await.unwrap();
         let mut names = names(root.path()).required("").unwrap();
         names.sort();
         assert_eq!(names, [ARCHIVE.to_owned(), own(OLD), own(NEW)]);
@@ -170,7 +210,7 @@ mod tests {
     async fn an_archive_with_another_sum_is_refused() {
         let (root, settings) = machine();
         put(&root.path().join(NEW).join(ARCHIVE), "changed");
-        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err().to_string();
+        let error = stage_new(&settings, root.path()).await.unwrap_err().to_string();
         assert!(error.contains("has SHA-256"), "{error}");
         assert_eq!(names(root.path()).required("").unwrap(), [ARCHIVE]);
     }
@@ -180,7 +220,7 @@ mod tests {
         let (root, mut settings) = machine();
         settings.sources = vec![BinarySource::Url(format!("https://127.0.0.1:{}", testing::closed_port()))];
         settings.sha256 = Some(sum(NEW));
-        let error = stage(&settings, Arch::Amd64, &sum(NEW), root.path(), OLD).await.unwrap_err().to_string();
+        let error = stage_new(&settings, root.path()).await.unwrap_err().to_string();
         assert!(error.contains("set k3s.checksums"), "{error}");
     }
 

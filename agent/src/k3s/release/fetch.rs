@@ -15,10 +15,12 @@ use backon::{ExponentialBuilder, Retryable};
 use ring::digest::{Context, SHA256};
 use tokio::sync::watch;
 
+use super::peers::{self, Peers};
 pub use super::transfer::{AttemptError, Progress};
 use super::transfer::{blocking, copy, download, get, read_error, unreadable, write_error};
-use super::{Arch, Download, Location, Sha256, candidate, check_elf, sum_of, verified};
+use super::{Arch, Download, Location, Origin, Sha256, candidate, check_elf, list_origins, sum_of, verified};
 use crate::config::{BinarySource, K3sSettings};
+use crate::decide::suppliers::{Need, Offer};
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs::{self, FsError};
 use crate::k3s::facts::parse_version;
@@ -47,7 +49,7 @@ pub enum Installed {
 }
 
 impl Installed {
-    fn sha256(&self) -> &Sha256 {
+    pub(crate) fn sha256(&self) -> &Sha256 {
         let (Self::AlreadySo { sha256, .. } | Self::Done { sha256, .. }) = self;
         sha256
     }
@@ -137,6 +139,16 @@ pub async fn install(
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
+    install_with_peers(wanted, None, ask, progress).await
+}
+
+/// Like [`install`], with the cluster's servers as a further source.
+pub(crate) async fn install_with_peers(
+    wanted: &WantedBinary<'_>,
+    peers: Option<&Peers>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, InstallError> {
     if wanted.settings.sources.is_empty() {
         return Err(InstallError::NoSource);
     }
@@ -145,16 +157,38 @@ pub async fn install(
     let _lock = lock(wanted.lock)?;
     fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
     let in_place = find_verified(wanted, ask).await;
+
+    let peers = peers.filter(|_| in_place.is_none());
+    // The sources judge a binary that may be the right one: the servers may run another build.
+    let has_release = peers.is_some() && version_of(wanted.target, "", wanted, false, ask).await.is_ok();
+    let mut origins = list_origins(&wanted.settings.sources, peers.filter(|_| !has_release));
+    origins.extend(peers.filter(|_| has_release).map(Origin::Servers));
+
     let mut attempts = Vec::new();
-    for source in &wanted.settings.sources {
-        let name = match source {
-            BinarySource::Path(path) => path.display().to_string(),
-            BinarySource::Url(url) => url.clone(),
+    for origin in origins {
+        let name = match origin {
+            Origin::Source(BinarySource::Path(path)) => path.display().to_string(),
+            Origin::Source(BinarySource::Url(url)) => url.clone(),
+            Origin::Servers(_) => peers::NAME.to_owned(),
         };
         progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
-        match attempt(source, wanted, in_place.as_ref(), ask, progress).await {
-            Ok(installed) => {
-                verified::remember_sum(fs::directory_of(wanted.lock), installed.sha256());
+
+        let result = match origin {
+            Origin::Source(source) => {
+                attempt(source, wanted, in_place.as_ref(), ask, progress).await.map(Some)
+            }
+            Origin::Servers(peers) => take_from_servers(peers, wanted, ask, progress).await,
+        };
+        match result {
+            Ok(None) => {}
+            Ok(Some(installed)) => {
+                let state_dir = fs::directory_of(wanted.lock);
+                verified::remember_file(
+                    state_dir,
+                    installed.version(),
+                    wanted.arch.asset(),
+                    installed.sha256(),
+                );
                 link(wanted.target);
                 return Ok(installed);
             }
@@ -175,7 +209,8 @@ async fn find_verified(wanted: &WantedBinary<'_>, ask: &dyn AskVersion) -> Optio
     }
 
     let sha256 = Sha256::parse(&sum_of_file(wanted.target).await.ok()??)?;
-    if !verified::read_sums(fs::directory_of(wanted.lock)).contains(&sha256) {
+    if !verified::read_files(fs::directory_of(wanted.lock)).iter().any(|file| file.sha256 == sha256.as_str())
+    {
         return None;
     }
 
@@ -222,10 +257,58 @@ async fn attempt(
     }
     let path = part_path(wanted.target, &sha256);
     bring(&candidate.artefact, &path, progress).await?;
-    let verified = verify(&path, &place, &sha256, wanted, any, ask).await;
+    put_in_place(&path, place, sha256, wanted, any, ask).await
+}
+
+async fn take_from_servers(
+    peers: &Peers,
+    wanted: &WantedBinary<'_>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Option<Installed>, AttemptError> {
+    let pinned = read_pinned_sum(wanted).await?;
+    let binary = wanted.arch.asset();
+    let binary_sum = pinned.as_ref().map(Sha256::as_str);
+    let need = Need { release: &wanted.settings.version, names: &[binary.to_owned()], binary, binary_sum };
+
+    let path = wanted.target.with_file_name(".muster-k3s-shared.part");
+    let Some(Offer { sha256, .. }) = peers::fetch_file(peers, &need, &path, progress).await? else {
+        return Ok(None);
+    };
+
+    // A new file with the same content would still cause a restart of k3s.
+    if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
+        sweep(wanted.target);
+        let version = version_of(wanted.target, peers::NAME, wanted, false, ask).await?;
+        return Ok(Some(Installed::AlreadySo { sha256, version }));
+    }
+    let place = progress.borrow().source.clone();
+    put_in_place(&path, place, sha256, wanted, false, ask).await.map(Some)
+}
+
+/// The checksum from `k3s.sha256` or `k3s.checksums`. The servers cannot overrule it.
+async fn read_pinned_sum(wanted: &WantedBinary<'_>) -> Result<Option<Sha256>, AttemptError> {
+    let settings = wanted.settings;
+    let is_pinned = settings.sha256.is_some() || settings.checksums.is_some();
+    let Some(source) = settings.sources.first().filter(|_| is_pinned) else { return Ok(None) };
+
+    let download = candidate(source, super::is_directory(source), settings, wanted.arch);
+    wanted_sum(&download.map_err(AttemptError::Source)?).await.map(Some)
+}
+
+/// Verifies the part file at `path`, and renames it to the target.
+async fn put_in_place(
+    path: &Path,
+    place: String,
+    sha256: Sha256,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<Installed, AttemptError> {
+    let verified = verify(path, &place, &sha256, wanted, any, ask).await;
     // Do not resume from bytes that failed verification.
-    let version = verified.inspect_err(|_| _ = fs::remove(&path))?;
-    let placed = fs::sync_file(&path).and_then(|()| fs::rename(&path, wanted.target));
+    let version = verified.inspect_err(|_| _ = fs::remove(path))?;
+    let placed = fs::sync_file(path).and_then(|()| fs::rename(path, wanted.target));
     placed.map_err(|error| write_error(wanted.target, error.io()))?;
     ask.relabel(wanted.target).await;
     sweep(wanted.target);

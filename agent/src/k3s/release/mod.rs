@@ -3,10 +3,12 @@
 //!
 //! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the
 //! release site. Each must come with a checksum file, its own or the one from the settings. Nothing is
-//! installed without a SHA-256 that was known beforehand.
+//! installed without a SHA-256 that was known beforehand. The cluster's servers come before the first URL.
 
 pub mod archive;
 pub mod fetch;
+pub(crate) mod peers;
+pub(crate) mod share;
 pub(super) mod transfer;
 mod verified;
 
@@ -145,13 +147,30 @@ const KNOWN: [(&str, Arch, &str); 2] = [
 /// The checksum that is known independently of the source. It comes from the configuration or, for a download
 /// without an operator's checksum file, from this program.
 fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
-    let built_in = || {
-        let known = KNOWN.iter().find(|(version, of, _)| *version == settings.version && *of == arch);
-        known.and_then(|(_, _, sum)| Sha256::parse(sum))
-    };
     let own = settings.sha256.as_deref().and_then(Sha256::parse);
     let apart = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
-    own.or_else(|| built_in().filter(|_| apart))
+    own.or_else(|| find_built_in_sum(&settings.version, arch).filter(|_| apart))
+}
+
+fn find_built_in_sum(release: &str, arch: Arch) -> Option<Sha256> {
+    let known = KNOWN.iter().find(|(version, of, _)| *version == release && *of == arch);
+    known.and_then(|(_, _, sum)| Sha256::parse(sum))
+}
+
+/// A place where a file may come from.
+enum Origin<'a> {
+    Source(&'a BinarySource),
+    Servers(&'a peers::Peers),
+}
+
+/// The sources in their order, with the servers before the first one that needs the uplink.
+fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>) -> Vec<Origin<'a>> {
+    let mut origins: Vec<Origin> = sources.iter().map(Origin::Source).collect();
+    if let Some(peers) = peers {
+        let local = sources.iter().take_while(|source| matches!(source, BinarySource::Path(_))).count();
+        origins.insert(local, Origin::Servers(peers));
+    }
+    origins
 }
 
 /// Network sources that supply their own checksum. Anyone who controls one has root on every machine.

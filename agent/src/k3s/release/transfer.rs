@@ -13,9 +13,9 @@ use super::{ElfError, Sha256, SourceError};
 use crate::edge::http::{web, why_failed};
 
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most bytes of a binary: several times the largest release.
-const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
+pub(super) const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
 const MAX_RESUMES: usize = 5;
 
@@ -28,6 +28,15 @@ pub struct Progress {
     pub done: u64,
     /// The total bytes, once known.
     pub total: Option<u64>,
+    /// Why nothing is being transferred.
+    pub waits: Option<String>,
+}
+
+impl Progress {
+    /// Whether the source in use is another machine.
+    pub(crate) fn is_remote(&self) -> bool {
+        !self.source.is_empty() && !self.source.starts_with('/')
+    }
 }
 
 /// Why one source failed. The target is untouched.

@@ -55,7 +55,8 @@ pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
     fs::create_dir_all(&staged)?;
     fs::write(&sums, runtime.block_on(fetch::checksum_file(&source))?)?;
     let settings = K3sSettings { checksums: Some(BinarySource::Path(sums)), ..settings.clone() };
-    runtime.block_on(archive::stage(&settings, arch, &sha256(program)?, directory, &settings.version))?;
+    let paths = muster::k3s::Paths::new(directory, directory);
+    runtime.block_on(archive::stage(&settings, None, arch, &sha256(program)?, &paths, &settings.version))?;
     archive::names(directory)
         .assume_absent("the archive is then downloaded again")
         .unwrap_or_default()

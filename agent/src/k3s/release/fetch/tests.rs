@@ -4,7 +4,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
+use crate::decide::suppliers::{Supplier, Suppliers};
 use crate::edge::fs::write_atomic;
+use crate::edge::http::serve::{self, HttpServer};
+use crate::gossip::{ReleaseFile, SharedFiles};
 use crate::k3s::testing::{self, Reply, Server, closed_port, reply};
 
 const VERSION: &str = "v1.33.1+k3s1";
@@ -396,4 +399,87 @@ async fn only_a_verified_binary_of_the_wanted_release_needs_no_source() {
     host.settings.sha256 = None;
     write_atomic(&host.target(), &elf(62, 99), 0o755).unwrap();
     assert!(host.install(&ask).await.is_err());
+}
+
+/// Installs next to servers that all offer `binary`, are busy at first, and then send one of `bodies` each.
+async fn install_from_servers(
+    host: &Host,
+    binary: &[u8],
+    bodies: &[&[u8]],
+) -> Result<Installed, InstallError> {
+    let file = ReleaseFile { release: VERSION.into(), name: "k3s".into(), sha256: sum(binary) };
+    let mut listeners = Vec::new();
+    let mut suppliers = Suppliers::default();
+
+    for body in bodies.iter().map(|body| body.to_vec()) {
+        let requests = AtomicUsize::new(0);
+        let handler: serve::Handler = std::sync::Arc::new(move |_| {
+            serve::now(match requests.fetch_add(1, Ordering::Relaxed) {
+                0 => serve::response(hyper::StatusCode::SERVICE_UNAVAILABLE, ""),
+                _ => serve::response(hyper::StatusCode::OK, body.clone()),
+            })
+        });
+        let listener = HttpServer::start(([127, 0, 0, 1], 0).into(), handler, serve::AT_MOST);
+        let shares = SharedFiles { files: vec![file.clone()], fetches: None };
+        let address = listener.address().await;
+        suppliers.servers.push(Supplier { name: String::new(), address, shares, goes_first: true });
+        listeners.push(listener);
+    }
+
+    let wanted = WantedBinary {
+        settings: &host.settings,
+        any_here: false,
+        target: &host.target(),
+        lock: &host.lock(),
+        arch: Arch::Amd64,
+    };
+    let peers = watch::Sender::new(suppliers).subscribe();
+    install_with_peers(&wanted, Some(&peers), &RunsIfThere, &watch::Sender::new(Progress::default())).await
+}
+
+struct RunsIfThere;
+
+#[async_trait]
+impl AskVersion for RunsIfThere {
+    async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
+        Ok(if path.is_file() { RIGHT } else { "" }.to_owned())
+    }
+
+    async fn relabel(&self, _: &Path) {}
+}
+
+#[tokio::test]
+async fn a_servers_damaged_copy_is_refused_and_another_server_supplies_the_binary() {
+    let mut host = Host::new(Vec::new());
+    host.source("opt", b"", "");
+    let binary = elf(62, 600_000);
+    let damaged = &binary[..500_000];
+
+    let error = install_from_servers(&host, &binary, &[damaged]).await.unwrap_err().to_string();
+    assert!(error.contains("[the cluster's servers]") && error.contains("has SHA-256"), "{error}");
+    assert!(host.names().is_empty());
+
+    install_from_servers(&host, &binary, &[damaged, &binary, damaged]).await.unwrap();
+    assert_eq!(host.installed().unwrap(), binary);
+
+    fs::remove(&host.lock().with_file_name("k3s-verified")).unwrap();
+    let again = install_from_servers(&host, &binary, &[&binary]).await.unwrap();
+    assert!(matches!(again, Installed::AlreadySo { .. }));
+}
+
+#[tokio::test]
+async fn the_servers_do_not_overrule_the_operators_checksum() {
+    let mut host = Host::new(Vec::new());
+    let binary = elf(62, 10);
+    let sums = host.source("opt", b"", &sum(b"another build")).join("sha256sum-amd64.txt");
+
+    host.settings.sha256 = Some(sum(b"another build"));
+    install_from_servers(&host, &binary, &[&binary]).await.unwrap_err();
+
+    host.settings.sha256 = None;
+    host.settings.checksums = Some(BinarySource::Path(sums.clone()));
+    install_from_servers(&host, &binary, &[&binary]).await.unwrap_err();
+
+    write_atomic(&sums, sum(&binary).as_bytes(), 0o644).unwrap();
+    install_from_servers(&host, &binary, &[&binary]).await.unwrap();
 }

@@ -1,0 +1,31 @@
+//! Connects the downloads of k3s with gossip: what this server offers, and what the others do.
+
+use super::K3s;
+use crate::config::Settings;
+use crate::decide::Observed;
+use crate::decide::suppliers::Suppliers;
+use crate::gossip::{Role, SharedFiles};
+use crate::k3s::release::Arch;
+
+impl K3s {
+    pub(crate) fn share_files(&self, role: Role) -> Option<Box<SharedFiles>> {
+        let arch = Arch::here().filter(|_| role == Role::Server)?;
+        let installed = self.installed().or(self.running.runs.as_deref()).unwrap_or_default();
+        let archive = self.images.lacks().filter(|_| self.images.is_in_first_attempt());
+
+        Some(Box::new(SharedFiles {
+            files: self.share.offer_files(&self.paths, installed, arch),
+            fetches: self.fetch.staging().or(archive).map(str::to_owned),
+        }))
+    }
+
+    pub(crate) fn follow_suppliers(&mut self, seen: &Observed, settings: &Settings) {
+        let has_discovery = !settings.seeds.is_empty() || settings.discovery.looks();
+        let suppliers = Suppliers::find(&seen.node.id, &seen.record, &seen.peers, has_discovery);
+        let before = self.suppliers.send_replace(suppliers);
+
+        let is_news = |release: &str| self.suppliers.borrow().has_new_offer(&before, release);
+        self.fetch.retry_if(is_news);
+        self.images.retry_if(is_news);
+    }
+}
