@@ -65,6 +65,7 @@ mod unattended;
 mod unit;
 mod unreadable;
 mod upgrade;
+mod uplink;
 mod volumes;
 mod workload;
 
@@ -242,6 +243,7 @@ const FILES: &[&[Scenario]] = &[
     revisions_undo::SCENARIOS,
     encryption::SCENARIOS,
     upgrade::SCENARIOS,
+    uplink::SCENARIOS,
     database::SCENARIOS,
     orders::SCENARIOS,
     routine::SCENARIOS,

@@ -267,8 +267,7 @@ fn interrupted(ctx: &mut Context) -> Result<()> {
     let old_image = ctx.add_host(&mut lab, 4, "node4")?;
     old_image.write(SOURCES, sources)?;
     old_image.start()?;
-    ctx.says(&old_image, "k3s-unavailable", 60)?;
-    put(&old_image, good)?;
+    // None of its sources has the release, so it takes it from the servers.
     reaches(ctx, &lab, good, 180)?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }

@@ -195,7 +195,8 @@ impl Fleet {
             Image::Usual => Ok(()),
             Image::Worker => configure("role = \"agent\"\n"),
             Image::WrongToken => host.write_mode(conf::TOKEN_FILE, layer::token(), 0o600),
-            Image::WithoutK3s => configure("[k3s]\nsources = [\"/opt/nothing\"]\n"),
+            // Neither a source nor a server has a k3s with this checksum.
+            Image::WithoutK3s => configure(&format!("[k3s]\nsha256 = \"{}\"\n", "0".repeat(64))),
             Image::TooSmall => configure("[host]\nmin-memory-mib = 1000000\n"),
         }
     }
