@@ -20,6 +20,7 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(12);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
+const LISTS_PER_ROUND: usize = 3;
 
 /// One agent's healing state. A restart clears it.
 #[derive(Debug, Default)]
@@ -43,6 +44,8 @@ pub struct Healer {
     pub floating: Floating,
     /// Whether its server asks for the turn to restart.
     pub wants_turn: bool,
+    /// The survey's requests to the API, and the Nodes in the answers.
+    pub api_load: usize,
     turns: LeaseTracker,
     running: Option<LeaseTracker>,
     ask: BTreeSet<IpAddr>,
@@ -197,7 +200,12 @@ impl World {
         let nodes = match self.api(number) {
             Some(cluster) => {
                 let names = &self.machines[usize::from(number) - 1].healer.names;
-                Known::Yes(self.etcds[cluster].kube.servers(names))
+                let nodes = self.etcds[cluster].kube.servers(names);
+                let unlisted =
+                    names.iter().filter(|name| !nodes.iter().any(|node| node.server && node.name == **name));
+                let load = LISTS_PER_ROUND + unlisted.count() + nodes.len();
+                self.machine(number).healer.api_load += load;
+                Known::Yes(nodes)
             }
             None => Known::unknown("the servers' Nodes", "no answer"),
         };
@@ -265,6 +273,7 @@ impl World {
             LeaseAction::Create => Some(None),
             LeaseAction::Take(seen) | LeaseAction::Renew(seen) => Some(Some(seen)),
         };
+        self.machine(number).healer.api_load += 1 + usize::from(over.is_some());
         if let Some(over) = over {
             // Three outcomes: refused because another machine wrote first, written with the reply lost, or
             // written.

@@ -42,6 +42,7 @@ fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<()> {
 
     let sizes = decade::play(seed, months, machines_a_month)?;
     println!("largest ledger: {} bytes; largest claim: {} bytes", sizes.ledger_bytes, sizes.claim_bytes);
+    println!("most requests and listed Nodes in an idle minute: {}", sizes.api_load);
     gossip.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

@@ -18,10 +18,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("discarded-bounded", "a machine rejoins twice: the older copy of its data is deleted, and data of unknown origin stays", discarded).long(),
 ];
 
-const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
+pub(super) const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
 
 /// Gives a host the first day's archive, and a source with a later release. Returns that release.
-fn put_release(host: &Host) -> Result<&'static str> {
+pub(super) fn put_release(host: &Host) -> Result<&'static str> {
     let release = put_relabelled(host, "", true)?;
     let (_, sums) = k3s_names();
     let archive = sums.replace("sha256sum", "k3s-airgap-images").replace(".txt", ".tar");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::context::Context;
 use super::heal::role;
 use super::workload::attach_volume;
-use super::{Scenario, backups, upgrade, volumes};
+use super::{Scenario, ageing, backups, health_k3s, upgrade, volumes};
 use crate::bucket::Bucket;
 use crate::cloud::{Cloud, Lifecycle};
 use crate::host::Host;
@@ -33,7 +33,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "an upgraded cluster loses its server, and returns from its first image, next to an agent and a silent balancer",
         lose_cluster,
     )
-    .long(),
+    .long().with_next_release(),
+    Scenario::new("gone-source", "no source has the k3s that a restore needs, and the server warns", lose_source).nightly(),
     Scenario::new(
         "gone-to-zero",
         "the only server powers off while a client writes, and a new machine restores every acknowledged write",
@@ -221,8 +222,12 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
     let group = Group::form(ctx, 1, 1, "")?;
     let [server, agent] = &group.lab.hosts[..] else { anyhow::bail!("two hosts are needed") };
 
-    let release = upgrade::put_relabelled(agent, &ctx.binaries.version, true)?;
-    upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
+    let release = upgrade::good(ctx);
+    let put_release = |host: &Host| match host.real {
+        true => upgrade::put(host, &release),
+        false => ageing::put_release(host).map(drop),
+    };
+    all(&group.lab.hosts, put_release)?;
     server.shell(&format!("muster upgrade k3s {release} --yes --no-rehearsal"))?;
     let runs_release = |host: &Host| host.status().is_some_and(|status| status.k3s.version == release);
     ctx.until("the server runs the next release", 300, || Ok(runs_release(server).then_some(())))?;
@@ -235,7 +240,7 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
     let replaced = std::slice::from_ref(server);
     group.terminate(replaced)?;
     group.launch(ctx, replaced, "founding = \"never\"\n[api]\naddresses = [\"https://10.77.0.99:6443\"]")?;
-    upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
+    put_release(server)?;
 
     let began = Instant::now();
     group.age_heartbeat();
@@ -248,7 +253,20 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
         role(agent) == "agent" && !agent.path("/var/lib/rancher/k3s-discarded-1").exists(),
         "the agent lost its pods"
     );
+
+    if !ctx.binaries.real {
+        let has_archive = format!("grep -q 'new images' {}/*", ageing::IMAGES);
+        ctx.until("the server has the release's images", 30, || Ok(server.shell(&has_archive).ok()))?;
+    }
     Ok(())
+}
+
+fn lose_source(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 1, 0, "")?;
+    let server = &group.lab.hosts[0];
+
+    server.shell(&format!("mount -t tmpfs none {} && systemctl restart muster", crate::conf::K3S_SOURCE))?;
+    health_k3s::told(ctx, server, "k3s-sources-stale", "k3s.sources", 90)
 }
 
 fn switch_off(ctx: &mut Context) -> Result<()> {

@@ -2,6 +2,7 @@
 //! from the first day's image. Every fourth month k3s and Muster are upgraded.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use muster_core::types::MusterStage;
@@ -16,12 +17,18 @@ use crate::world::World;
 
 const MAX_LEDGER_BYTES: usize = 4_096;
 const MAX_CLAIM_BYTES: usize = 2_048;
+/// Three servers survey 20 times a minute: a Lease, three lists and three Nodes. One renews the Lease. That makes
+/// 440, and the rest is for a lost write.
+const MAX_API_LOAD: usize = 480;
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The largest sizes that occurred.
 #[derive(Debug, Default)]
 pub struct Sizes {
     pub ledger_bytes: usize,
     pub claim_bytes: usize,
+    /// The requests to the API in an idle minute, and the Nodes in the answers. Every act counts as a request.
+    pub api_load: usize,
 }
 
 pub fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<Sizes> {
@@ -38,13 +45,27 @@ pub fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<Sizes> 
             sizes.claim_bytes = sizes.claim_bytes.max(serde_json::to_vec(claim)?.len());
             sizes.ledger_bytes = sizes.ledger_bytes.max(serde_json::to_vec(&machine.record)?.len());
         }
-        let is_bounded = sizes.ledger_bytes <= MAX_LEDGER_BYTES && sizes.claim_bytes <= MAX_CLAIM_BYTES;
+        sizes.api_load = sizes.api_load.max(world.measure_api_load());
+
+        let is_bounded = sizes.api_load <= MAX_API_LOAD
+            && sizes.ledger_bytes <= MAX_LEDGER_BYTES
+            && sizes.claim_bytes <= MAX_CLAIM_BYTES;
         ensure!(is_bounded, "month {month}: {sizes:?}");
     }
+    ensure!(world.violation.is_none(), "{:?}", world.violation);
     Ok(sizes)
 }
 
 impl World {
+    fn measure_api_load(&mut self) -> usize {
+        let effects = self.effects;
+        self.machines.iter_mut().for_each(|machine| machine.healer.api_load = 0);
+        until(self, IDLE_PERIOD, World::check_outcome, |_| false);
+
+        let surveys: usize = self.machines.iter().map(|machine| machine.healer.api_load).sum();
+        surveys + (self.effects - effects) as usize
+    }
+
     fn play_month(&mut self, month: usize, machines: usize) -> Result<()> {
         self.complete(Procedure::Token)?;
         if month.is_multiple_of(4) {
