@@ -44,6 +44,7 @@ impl Real {
         self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers, self.reset.release.as_deref());
         self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
+        self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
         let host = self.host_seen(now, &peers, &record);
         let mut faults = Vec::new();
         let mut discovery = self.discovery.seen();

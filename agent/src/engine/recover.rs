@@ -15,7 +15,7 @@ use super::k3s::K3s;
 use super::tasks::Job;
 use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
-use crate::decide::{K3sSeen, K3sWanted, tasks};
+use crate::decide::{Binary, K3sSeen, K3sWanted, tasks};
 use crate::edge::fs::state::StateFile;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
@@ -24,6 +24,7 @@ use crate::gossip::{PeerView, Role};
 use crate::k3s::Paths;
 use crate::k3s::config::place;
 use crate::k3s::data::reset::{self, ResetFiles, wal};
+use crate::k3s::step::step;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, LogEnd, brief, chain, lock};
 
@@ -53,7 +54,7 @@ impl Taken {
     }
 }
 
-/// The installed k3s cannot start on a backup's data.
+/// The installed k3s is older than a backup's, or cannot start on its data.
 #[derive(Debug, thiserror::Error)]
 #[error("it was made with k3s {0}, which is installed first")]
 pub(super) struct NeedsRelease(pub(super) String);
@@ -66,9 +67,11 @@ pub(super) struct Reset {
     failure: Option<String>,
     /// The machine that has the right to restore the cluster.
     pub(super) restorer: Option<String>,
-    /// The release of the backup, if the installed one could not restore it.
+    /// The release of the backup, if it must replace the installed one.
     pub(super) release: Option<String>,
     awaits_release: bool,
+    /// Whether the backup's patch release could not be fetched.
+    pub(super) accepts_older_patch: bool,
     /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
     /// When etcd's log was last read, its end, and whether its member votes.
@@ -99,6 +102,18 @@ impl Reset {
         if self.job.begin(wake, work) {
             (self.begun, self.failure) = (Some(clock::since_boot()), None);
         }
+    }
+
+    /// A lost cluster does not wait for a source while the installed k3s can read its backup.
+    pub(super) fn give_up_patch_release(&mut self, binary: &Binary, k3s: &K3s) {
+        let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
+        let is_dispensable = |release: &mut String| has_failed && step(release, &k3s.version()).is_ok();
+        let Some(release) = self.release.take_if(is_dispensable) else { return };
+
+        tracing::warn!(release, "no source has the backup's k3s, so the installed one restores it");
+        self.accepts_older_patch = true;
+        self.awaits_release = false;
+        self.failure = None;
     }
 
     /// The reset's progress.

@@ -24,6 +24,7 @@ use crate::k3s::config::spec::Passwords;
 use crate::k3s::data::reset::{self, ResetFiles, restored};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::step::{Release, step};
 use crate::types::{Secret, lock};
 
 /// The inputs of a restore.
@@ -41,6 +42,7 @@ struct RestoreJob {
     history: PasswordHistory,
     /// The installed release of k3s.
     k3s: String,
+    accepts_older_patch: bool,
     paths: Paths,
     files: ResetFiles,
     /// The files for the reset: without `secrets-encryption`, and with it.
@@ -79,6 +81,7 @@ impl Real {
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
+            accepts_older_patch: self.reset.accepts_older_patch,
             rendered: [false, true].map(|encrypts| {
                 let spec = spec.clone().with_encryption(encrypts);
                 reset::files(&spec, &self.k3s.paths, &files, Some(&snapshot), self.k3s.init.kind())
@@ -181,7 +184,8 @@ impl RestoreJob {
             manifest.opens_with(&self.history),
             "backup {id} needs the k3s token that it was made with, and this machine has another"
         );
-        if crate::k3s::step::step(&about.k3s, &self.k3s).is_err() {
+        let is_behind = Release::parse(&self.k3s) < Release::parse(&about.k3s);
+        if step(&about.k3s, &self.k3s).is_err() || is_behind && !self.accepts_older_patch {
             RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
             bail!(NeedsRelease(about.k3s));
         }

@@ -13,6 +13,7 @@ use super::workload::attach_volume;
 use super::{Scenario, ageing, backups, health_k3s, upgrade, volumes};
 use crate::bucket::Bucket;
 use crate::cloud::{Cloud, Lifecycle};
+use crate::conf::K3S_SOURCE;
 use crate::host::Host;
 use crate::lab::{Lab, all};
 
@@ -34,7 +35,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         lose_cluster,
     )
     .long().with_next_release(),
-    Scenario::new("gone-source", "no source has the k3s that a restore needs, and the server warns", lose_source).nightly(),
+    Scenario::new("gone-source", "no source has the cluster's patch release: the server warns, and a restore uses the image's k3s", lose_source).nightly().stand_in_only("it makes up a release"),
     Scenario::new(
         "gone-to-zero",
         "the only server powers off while a client writes, and a new machine restores every acknowledged write",
@@ -262,11 +263,26 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
 }
 
 fn lose_source(ctx: &mut Context) -> Result<()> {
+    const PATCH: &str = "v1.36.99+k3s1";
     let group = Group::form(ctx, 1, 0, "")?;
     let server = &group.lab.hosts[0];
 
-    server.shell(&format!("mount -t tmpfs none {} && systemctl restart muster", crate::conf::K3S_SOURCE))?;
-    health_k3s::told(ctx, server, "k3s-sources-stale", "k3s.sources", 90)
+    upgrade::put(server, PATCH)?;
+    server.shell(&format!("mv {K3S_SOURCE}-v*/* {K3S_SOURCE}"))?;
+    server.shell(&format!("muster upgrade k3s {PATCH} --yes --no-rehearsal"))?;
+    upgrade::reaches(ctx, &group.lab, PATCH, 120)?;
+
+    server.shell(&format!("rm {K3S_SOURCE}/* && systemctl restart muster"))?;
+    health_k3s::told(ctx, server, "k3s-sources-stale", "k3s.sources", 120)?;
+
+    server.shell("kubectl label namespace default written=before")?;
+    backups::kept(ctx, &group.lab, &group.bucket, server)?;
+    stop_checker(ctx)?;
+    group.terminate(&group.lab.hosts)?;
+    group.age_heartbeat();
+    group.launch(ctx, &group.lab.hosts, "founding = \"never\"")?;
+    group.await_cluster(ctx)?;
+    read_label(server, "written").map(drop)
 }
 
 fn switch_off(ctx: &mut Context) -> Result<()> {
