@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::conf::Conf;
 use crate::host::Host;
 use crate::wait;
 
@@ -18,6 +19,12 @@ pub const OFF_NOTICE: &str =
 /// A line for a pod's shell that succeeds if cluster DNS has the address of the API's Service.
 pub const RESOLVES: &str =
     "timeout 2 nslookup -type=a kubernetes.default.svc.cluster.local. | grep -qF 10.43.0.1";
+
+/// Switches off the add-ons that the workloads do not need.
+pub fn keep_only_service_lb(conf: &mut Conf) {
+    conf.disable.retain(|add_on| !WITH_IMAGES.contains(&add_on.as_str()));
+    conf.disable.extend(WITH_IMAGES.map(str::to_owned));
+}
 
 /// Waits until the add-ons are ready, and a pod of the Deployment `web` resolves a name.
 ///

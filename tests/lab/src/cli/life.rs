@@ -25,6 +25,9 @@ pub(super) struct LifeArgs {
     /// Begin no step before the cluster has recovered from the last one.
     #[arg(long)]
     one_at_a_time: bool,
+    /// Run no add-on but ServiceLB, to save processor time. Names, local-path and metrics are not checked.
+    #[arg(long)]
+    only_service_lb: bool,
     #[command(flatten)]
     source: Source,
 }
@@ -55,8 +58,10 @@ impl LifeArgs {
         let schedule = if self.one_at_a_time { schedule.one_at_a_time() } else { schedule };
         let time = Duration::from_secs(self.minutes * 60);
         let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
-        let report =
-            runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| life::run(ctx, schedule, time));
+        let has_add_ons = !binaries.images.is_empty() && !self.only_service_lb;
+        let report = runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| {
+            life::run(ctx, schedule, time, has_add_ons)
+        });
         println!("{}", report.to_line());
         Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::pod_test::NEEDS_PODS;
 use super::{Context, Scenario};
-use crate::add_ons::WITH_IMAGES;
-use crate::conf::{Conf, K3S_SOURCE};
+use crate::add_ons::keep_only_service_lb;
+use crate::conf::K3S_SOURCE;
 use crate::damage::{self, Harm, KINDS, REMADE, REPAIRS};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -116,11 +116,7 @@ fn replace_program(ctx: &mut Context) -> Result<()> {
 }
 
 fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
-    let only_service_lb = |conf: &mut Conf| {
-        conf.disable.retain(|add_on| !WITH_IMAGES.contains(&add_on.as_str()));
-        conf.disable.extend(WITH_IMAGES.map(str::to_owned));
-    };
-    let plan = ctx.cluster().with_add_ons().with_workloads().configure(only_service_lb);
+    let plan = ctx.cluster().with_add_ons().with_workloads().configure(keep_only_service_lb);
     let lab = plan.losing_unsynced_data().up()?;
     let host = &lab.hosts[0];
     ctx.verify_workloads(host, &lab.hosts)?;

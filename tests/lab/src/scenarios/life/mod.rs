@@ -29,6 +29,7 @@ use self::watch::{Look, Shared};
 use super::Context;
 use super::address::ADDRESS;
 use super::heal::role;
+use crate::add_ons::keep_only_service_lb;
 use crate::conf::{self, K3S_SOURCE, NEXT_K3S_SOURCE};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -153,17 +154,18 @@ impl Life<'_> {
 /// # Errors
 /// A check fails permanently, the cluster does not recover from a step, or Muster hides a failure. The error
 /// lists the steps.
-pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration) -> Result<()> {
+pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: bool) -> Result<()> {
     let began = Instant::now();
     let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
     let plan = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits();
+    let plan = if has_add_ons { plan } else { plan.configure(keep_only_service_lb) };
     let lab = plan.with_add_ons().with_workloads().losing_unsynced_data().off()?;
     lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, SERVERS.into(), 90)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
     pods::apply(&servers[0], &client::workload())?;
-    let volumes = (!ctx.binaries.images.is_empty()).then(Volumes::default);
+    let volumes = has_add_ons.then(Volumes::default);
     if volumes.is_some() {
         pods::apply(&servers[0], &[volumes::stateful_set()])?;
     }
