@@ -240,7 +240,9 @@ async fn attempt(
         let state = init.state(service).await;
         let failure =
             state.yes().filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != before);
-        if sandbox_limits::ran_out_of_memory(Path::new("/"), service, failure) {
+        // While the count waits for a k3s that was killed, the unit has its result and is still starting.
+        let this_run = failure.or(state.yes().filter(|state| state.active == "activating"));
+        if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
             return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
         }
         if let Known::Yes(text) = fs::known_text(&counted) {

@@ -31,10 +31,10 @@ pub(super) fn choose_memory_mib(needed: u64, free: u64) -> u64 {
     needed.max(free / 4 * 3)
 }
 
-/// `failure` is the state of the service if this run has failed. Its cgroup is gone then.
-pub(super) fn ran_out_of_memory(root: &Path, service: &str, failure: Option<&UnitState>) -> bool {
+/// `this_run` is the state of the service, unless an earlier run may have left it. A failed one has no cgroup.
+pub(super) fn ran_out_of_memory(root: &Path, service: &str, this_run: Option<&UnitState>) -> bool {
     // With cgroup v1, systemd sees only the signal. A k3s that fails by itself ends with an exit code.
-    if failure.is_some_and(|state| matches!(&*state.result, "oom-kill" | "signal")) {
+    if this_run.is_some_and(|state| matches!(&*state.result, "oom-kill" | "signal")) {
         return true;
     }
 
