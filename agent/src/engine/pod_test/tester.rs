@@ -12,8 +12,9 @@ use crate::engine::heal::survey::Surveyor;
 use crate::k3s::kube::test_pod::{Progress, TestPod};
 use crate::types::brief;
 
-/// How long an obstacle may last. A healthy start has some, such as a network that is not up yet.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long an obstacle may last. A healthy start has some, such as a network that is not up yet. A stuck pod
+/// takes up to 35 s to open a test, and its report is due after 90 s.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
 /// After this time a new pod takes over, which has no back-off, and other machines get their turn.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -87,7 +87,7 @@ async fn read_helm_jobs(api: &KubeApi<'_>) -> Result<BTreeMap<String, bool>, Kub
 }
 
 fn find_stuck_pod(pods: &List, now_unix: i64) -> Option<String> {
-    const STUCK_AFTER_SECONDS: i64 = 10;
+    const STUCK_AFTER_SECONDS: i64 = 5;
     const REASONS: [&str; 4] =
         ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
 

@@ -145,6 +145,12 @@ fn break_machines(ctx: &mut Context) -> Result<()> {
 
         for (host, breakage) in hosts.iter().zip(round) {
             await_report(ctx, host, breakage.name, breakage.quote, began)?;
+            ensure!(
+                began.elapsed().as_secs() < 90,
+                "{} was reported after {:?}",
+                breakage.name,
+                began.elapsed()
+            );
             host.shell(breakage.cure)?;
         }
         await_passes(ctx, &hosts)?;
@@ -157,19 +163,19 @@ fn break_cluster(ctx: &mut Context) -> Result<()> {
     let [server, agent] = &hosts;
 
     server.shell(&format!("kubectl taint node {} dedicated=db:NoSchedule", server.name))?;
-    server.shell("kubectl -n kube-system create quota none --hard=pods=0 && systemctl restart muster")?;
-    ctx.until("the quota ends the test", 20, || {
-        Ok(server.journal(Some("muster"), &[])?.contains("the pod test is skipped").then_some(()))
-    })?;
-    await_passes(ctx, &hosts)?;
-    server.shell("kubectl -n kube-system delete quota none")?;
-
     pods::apply(server, &[build_closed_webhook("storage", "", "nodes", "UPDATE")])?;
     server.power_cut()?;
     server.start()?;
     await_report(ctx, server, "webhook_down", "storage.lab.invalid", Instant::now())?;
     server.shell("kubectl delete validatingwebhookconfiguration storage")?;
     await_passes(ctx, &hosts)?;
+
+    server.shell("kubectl -n kube-system create quota none --hard=pods=0 && systemctl restart muster")?;
+    ctx.until("the quota ends the test", 20, || {
+        Ok(server.journal(Some("muster"), &[])?.contains("the pod test is skipped").then_some(()))
+    })?;
+    await_passes(ctx, &hosts)?;
+    server.shell("kubectl -n kube-system delete quota none")?;
 
     // One Node takes all ranges, as hundreds of former machines would.
     agent.power_cut()?;
@@ -195,6 +201,11 @@ fn limit_sandbox(ctx: &mut Context) -> Result<()> {
     server.shell("muster backup drill latest")?;
 
     server.write(SMALL, "[Service]\nMemoryMax=40M\n")?;
+    // With cgroup v1, a nested systemd enforces no limit. The lab then sends the kernel's signal.
+    if server.shell("systemctl show -P MemoryCurrent muster")?.contains("not set") {
+        let kill = "until systemctl kill --kill-whom=main --signal=KILL muster-drill; do sleep 2; done";
+        server.shell(&format!("systemd-run sh -c '{kill}'"))?;
+    }
     let said = server.shell("! muster backup drill latest 2>&1")?;
     server.unlink(SMALL);
     ensure!(said.contains("memory"), "{said}");
