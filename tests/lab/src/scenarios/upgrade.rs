@@ -182,7 +182,7 @@ fn hold_for_job(ctx: &mut Context) -> Result<()> {
 
     let count_upgraded =
         || releases(&lab).unwrap_or_default().iter().filter(|runs| runs.starts_with(good)).count();
-    server.shell(&format!("muster upgrade k3s {good}"))?;
+    server.shell(&format!("muster upgrade k3s {good} --yes"))?;
     ctx.until("the server runs the release", 120, || Ok((count_upgraded() > 0).then_some(())))?;
     let options = json!({ "propagationPolicy": "Background" });
     send(server, "-X DELETE -H 'Content-Type: application/json'", &format!("{JOBS}/{NAME}"), &options)?;
