@@ -35,7 +35,7 @@ use crate::types::{Known, Rule, Secret};
 pub const SERVICE: &str = "muster-drill";
 /// A rehearsal has a sandbox of its own, because the agent may test a backup at the same time.
 const REHEARSAL: &str = "muster-rehearsal";
-/// Longest drill, after which systemd ends it.
+/// Longest drill of a small backup, after which systemd ends it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -121,16 +121,22 @@ pub async fn rehearse(
     let (Some(cause), took) = play(changed).await? else { return Ok(None) };
     let (failure, usual) = play(today).await?;
     failure.map_or(Ok(()), |cause| Err(anyhow!("the sandbox fails without the change, too: {cause}")))?;
-    let limit = timeout(settings, Some(changed));
+    let limit = find_rehearsal_timeout(settings);
     ensure!(took < limit || usual * 2 < limit, "this machine is too slow for it: {cause}");
     Ok(Some(cause))
 }
 
 /// A person waits for a rehearsal, so it gets only some times as long as the last drill took.
-fn timeout(settings: &Settings, rehearsal: Option<&Rehearsal>) -> Duration {
+fn find_rehearsal_timeout(settings: &Settings) -> Duration {
     let last = LAST.read(&settings.state_dir).assume_absent("the shortest time applies");
     let usual = Duration::from_secs(last.map_or(0, |last| last.seconds));
-    rehearsal.map_or(DRILL_TIMEOUT, |_| usual.saturating_mul(3).clamp(REHEARSAL_TIMEOUT, DRILL_TIMEOUT))
+    usual.saturating_mul(3).clamp(REHEARSAL_TIMEOUT, DRILL_TIMEOUT)
+}
+
+/// k3s copies and defragments the database before it serves, at a low priority.
+fn find_drill_timeout(sandbox: &Path) -> Duration {
+    let snapshot = fs::known_metadata(&sandbox.join("snapshot")).assume_absent("the shortest time applies");
+    DRILL_TIMEOUT + snapshot::estimate_copy_time(snapshot.map_or(0, |file| file.len()))
 }
 
 fn service(rehearsal: Option<&Rehearsal>) -> &'static str {
@@ -210,7 +216,8 @@ async fn attempt(
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
-    let (service, limit) = (service(rehearsal), timeout(settings, rehearsal));
+    let service = service(rehearsal);
+    let rehearsal_limit = rehearsal.map(|_| find_rehearsal_timeout(settings));
     let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
@@ -226,6 +233,7 @@ async fn attempt(
     })
     .await;
     let free = laid??;
+    let limit = rehearsal_limit.unwrap_or_else(|| find_drill_timeout(sandbox));
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
     // An old result must not count for this test.
@@ -438,7 +446,7 @@ ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server
 Restart=no
 ",
         data = unit_path(&paths.data_dir.join("data")),
-        bound = DRILL_TIMEOUT.as_secs(),
+        bound = find_drill_timeout(sandbox).as_secs(),
     )
 }
 
@@ -454,7 +462,7 @@ async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
     let wanted: Expected = serde_json::from_str(text)?;
     let paths = Paths::new(&sandbox.join("k3s"), sandbox);
     let http = Http::new();
-    let until = clock::since_boot() + DRILL_TIMEOUT;
+    let until = clock::since_boot() + find_drill_timeout(sandbox);
     let api = loop {
         let api = KubeApi::local(&http, K3sRole::Server, &paths, wanted.api);
         if let Known::Yes(api) = api

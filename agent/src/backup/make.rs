@@ -100,7 +100,7 @@ impl BackupMaker {
                 let copy = move || snapshot::copy_database(&database, &file).map(|()| file);
                 Some(tokio::task::spawn_blocking(copy).await??)
             }
-            None => Some(self.snapshot(http, scratch.path()).await?),
+            None => Some(self.snapshot(http, scratch.path(), size).await?),
         };
         let chance: [u8; 19] = clock::random()?;
         let about = About {
@@ -122,11 +122,11 @@ impl BackupMaker {
     }
 
     /// Downloads a snapshot of etcd into `scratch`.
-    async fn snapshot(&self, http: &Http, scratch: &Path) -> anyhow::Result<PathBuf> {
+    async fn snapshot(&self, http: &Http, scratch: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
         let etcd = EtcdApi::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
-        etcd.snapshot(fs::create_new(&file)?).await?;
+        etcd.snapshot(fs::create_new(&file)?, snapshot::estimate_copy_time(bytes)).await?;
         Ok(file)
     }
 

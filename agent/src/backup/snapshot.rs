@@ -8,6 +8,7 @@ use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
 use super::pack::HashingReader;
@@ -60,6 +61,12 @@ pub struct Summary {
     pub objects: BTreeMap<String, u64>,
     /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
     pub tokens: BTreeSet<String>,
+}
+
+/// The time that a slow and busy machine may need for a database of this size.
+pub(super) fn estimate_copy_time(bytes: u64) -> Duration {
+    const BYTES_PER_SECOND: u64 = 2 << 20;
+    Duration::from_secs(bytes / BYTES_PER_SECOND)
 }
 
 /// Checks the checksum at the end of a file. Returns the length of the database.

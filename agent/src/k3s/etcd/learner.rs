@@ -53,7 +53,7 @@ pub async fn promote(http: &Http, paths: &Paths, member: u64) -> anyhow::Result<
 
 async fn promote_at(http: &Http, paths: &Paths, at: &[SocketAddr], member: u64) -> anyhow::Result<()> {
     let peer = peer(http, paths, at).into_result()?.context("this server has no certificates for etcd")?;
-    peer.send(&format!("members/promote/{member}"), &serde_json::json!({}), None).await.map(drop)
+    peer.send(&format!("members/promote/{member}"), &serde_json::json!({})).await.map(drop)
 }
 
 #[cfg(test)]

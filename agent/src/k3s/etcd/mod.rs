@@ -26,7 +26,7 @@ use parts::Parts;
 const PORTS: [u16; 2] = [2382, 2379];
 /// A removal goes through the quorum.
 const DEADLINE: Duration = Duration::from_secs(8);
-/// Half a gigabyte takes half a minute.
+/// The time for the database's size is added to it.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// etcd on this machine.
@@ -88,10 +88,16 @@ impl<'a> EtcdApi<'a> {
     }
 
     /// Writes a snapshot of the database, with its checksum at the end, to a file. The caller must verify it.
-    pub async fn snapshot(&self, to: std::fs::File) -> anyhow::Result<()> {
+    pub async fn snapshot(&self, to: std::fs::File, copy_time: Duration) -> anyhow::Result<()> {
         let mut parts = Parts::new(std::io::BufWriter::with_capacity(1 << 20, to));
         let mut write = |bytes: &[u8]| parts.push(bytes).map(|()| Duration::ZERO);
-        self.send("v3/maintenance/snapshot", &json!({}), Some(&mut write)).await?;
+        self.send_within(
+            SNAPSHOT_TIMEOUT + copy_time,
+            "v3/maintenance/snapshot",
+            &json!({}),
+            Some(&mut write),
+        )
+        .await?;
         Ok(parts.finish()?)
     }
 
@@ -138,7 +144,7 @@ impl<'a> EtcdApi<'a> {
     }
 
     pub async fn members(&self) -> anyhow::Result<Vec<ListedMember>> {
-        let (_, answer) = self.send("v3/cluster/member/list", &json!({}), None).await?;
+        let (_, answer) = self.send("v3/cluster/member/list", &json!({})).await?;
         Ok(parse_members(&answer.body)?)
     }
 
@@ -196,21 +202,16 @@ impl<'a> EtcdApi<'a> {
     }
 
     async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
-        let (at, answer) = self.send(&format!("v3/{path}"), body, None).await?;
+        let (at, answer) = self.send(&format!("v3/{path}"), body).await?;
         serde_json::from_slice(&answer.body).map_err(|_| anyhow!("etcd at {at} does not answer in JSON"))
     }
 
-    /// Sends one request, to the first address that takes a connection. A `sink` gets a snapshot as it arrives.
-    async fn send(
-        &self,
-        path: &str,
-        body: &Value,
-        sink: Option<BodySink<'_>>,
-    ) -> anyhow::Result<(SocketAddr, HttpResponse)> {
-        let deadline = if sink.is_some() { SNAPSHOT_TIMEOUT } else { DEADLINE };
-        self.send_within(deadline, path, body, sink).await
+    /// Sends one request, to the first address that takes a connection.
+    async fn send(&self, path: &str, body: &Value) -> anyhow::Result<(SocketAddr, HttpResponse)> {
+        self.send_within(DEADLINE, path, body, None).await
     }
 
+    /// A `sink` gets a snapshot as it arrives.
     async fn send_within(
         &self,
         deadline: Duration,
