@@ -337,6 +337,10 @@ impl Door for One<'_> {
 
     async fn perform(&mut self, act: Admitted<Act>) -> Outcome {
         let act = act.into_inner();
+        let calls_api =
+            matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::Mark | Act::RecordInstance { .. });
+        self.world.machine(self.number).healer.api_load += usize::from(calls_api);
+
         let heals = matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::ResetEtcd { .. });
         let in_turn = matches!(
             act,

@@ -44,7 +44,7 @@ pub struct Healer {
     pub floating: Floating,
     /// Whether its server asks for the turn to restart.
     pub wants_turn: bool,
-    /// The survey's requests to the API, and the Nodes in the answers.
+    /// The agent's requests to the API, and the Nodes in the answers.
     pub api_load: usize,
     turns: LeaseTracker,
     running: Option<LeaseTracker>,

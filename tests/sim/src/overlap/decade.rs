@@ -27,7 +27,7 @@ const IDLE_PERIOD: Duration = Duration::from_secs(60);
 pub struct Sizes {
     pub ledger_bytes: usize,
     pub claim_bytes: usize,
-    /// The requests to the API in an idle minute, and the Nodes in the answers. Every act counts as a request.
+    /// The requests to the API in an idle minute, and the Nodes in the answers.
     pub api_load: usize,
 }
 
@@ -58,12 +58,10 @@ pub fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<Sizes> 
 
 impl World {
     fn measure_api_load(&mut self) -> usize {
-        let effects = self.effects;
         self.machines.iter_mut().for_each(|machine| machine.healer.api_load = 0);
         until(self, IDLE_PERIOD, World::check_outcome, |_| false);
 
-        let surveys: usize = self.machines.iter().map(|machine| machine.healer.api_load).sum();
-        surveys + (self.effects - effects) as usize
+        self.machines.iter().map(|machine| machine.healer.api_load).sum()
     }
 
     fn play_month(&mut self, month: usize, machines: usize) -> Result<()> {
