@@ -20,6 +20,9 @@ const MAX_CLAIM_BYTES: usize = 2_048;
 /// Three servers survey 20 times a minute: a Lease, three lists and three Nodes. One renews the Lease. That makes
 /// 440, and the rest is for a lost write.
 const MAX_API_LOAD: usize = 480;
+/// The simulator sometimes takes k3s's label from a server's Node. The servers then survey every second, and read
+/// that Node by its name.
+const MAX_ALERT_API_LOAD: usize = 4 * MAX_API_LOAD;
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The largest sizes that occurred.
@@ -45,7 +48,14 @@ pub fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<Sizes> 
             sizes.claim_bytes = sizes.claim_bytes.max(serde_json::to_vec(claim)?.len());
             sizes.ledger_bytes = sizes.ledger_bytes.max(serde_json::to_vec(&machine.record)?.len());
         }
-        sizes.api_load = sizes.api_load.max(world.measure_api_load());
+
+        let load = world.measure_api_load();
+        let mut nodes = world.etcds[world.current()].kube.nodes.values();
+        if nodes.any(|node| node.member.is_some() && node.unlabelled) {
+            ensure!(load <= MAX_ALERT_API_LOAD, "month {month}: the API's load is {load}");
+        } else {
+            sizes.api_load = sizes.api_load.max(load);
+        }
 
         let is_bounded = sizes.api_load <= MAX_API_LOAD
             && sizes.ledger_bytes <= MAX_LEDGER_BYTES
