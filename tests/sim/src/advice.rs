@@ -340,6 +340,7 @@ pub struct Words {
     /// The last reset of etcd's members: decision and attempt.
     pub reset: Option<(u64, u32)>,
     advised: BTreeMap<Command, Duration>,
+    pub unanswered: Option<crate::repair_orders::Unanswered>,
 }
 
 impl Words {

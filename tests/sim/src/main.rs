@@ -41,6 +41,7 @@ mod power;
 mod recovery;
 mod release;
 mod removal;
+mod repair_orders;
 mod report;
 #[cfg(test)]
 mod revisions;

@@ -488,6 +488,7 @@ impl Door for One<'_> {
         {
             self.world.broken(|| format!("a rule has planned {act:?} without asking the table: {refusal}"));
         }
+        self.world.check_repair_receipt(self.number, seen, report);
         self.world.check_receipts(self.number, seen, report);
     }
 

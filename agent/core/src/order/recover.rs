@@ -104,7 +104,11 @@ pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
         current,
         describe_work(status),
     );
-    let wait = if has_moved { describe_start(status) } else { describe_undelivered() };
+    let wait = if has_moved {
+        describe_start(status)
+    } else {
+        find_own_blocker(status, Cause::Machine, &[Rule::FoldAsks]).unwrap_or_else(describe_undelivered)
+    };
     Receipt::from_steps(
         OrderId::new(OrderKind::Fold, into),
         steps,

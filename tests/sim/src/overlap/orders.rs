@@ -15,12 +15,11 @@ use muster_core::types::{MusterRelease, Pause, Phase, Upgrade};
 
 use super::procedure::Procedure;
 use crate::control::Control;
+use crate::repair_orders::DELIVERY_LIMIT;
 use crate::world::World;
 
 /// How long an order may run without a new step. A trial of k3s takes up to five minutes.
 const STEP_LIMIT: Duration = Duration::from_secs(420);
-/// How long a running Muster may leave an order unanswered.
-const DELIVERY_LIMIT: Duration = Duration::from_secs(60);
 const READ_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
