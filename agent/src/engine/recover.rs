@@ -12,11 +12,11 @@ use tokio::sync::Notify;
 
 use super::Real;
 use super::k3s::K3s;
+use super::state_files::RESTORED_RELEASE;
 use super::tasks::Job;
 use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
 use crate::decide::{Binary, K3sSeen, K3sWanted, tasks};
-use crate::edge::fs::state::StateFile;
 use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::engine::Outcome;
@@ -27,10 +27,6 @@ use crate::k3s::data::reset::{self, ResetFiles, wal};
 use crate::k3s::step::step;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, LogEnd, brief, chain, lock};
-
-/// The release that a restore has needed instead of the one in this machine's image.
-pub(super) const RESTORED_RELEASE: StateFile<String> =
-    StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
 /// How often etcd's log is read while its member does not vote.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

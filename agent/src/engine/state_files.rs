@@ -4,10 +4,14 @@ pub(crate) use super::k3s::repair::REPAIRS;
 use std::path::Path;
 
 use crate::config::token::next_token_file;
-use crate::edge::fs::state::AnyStateFile;
+use crate::edge::fs::state::{AnyStateFile, StateFile};
 use crate::k3s::config::{last_good, permanent, started};
 use crate::k3s::data::data_mounts;
 use crate::types::Why;
+
+/// The release that a restore has needed instead of the one in this machine's image.
+pub(super) const RESTORED_RELEASE: StateFile<String> =
+    StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
 const ALL: &[&dyn AnyStateFile] = &[
     &next_token_file::FILE,
@@ -22,7 +26,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &started::RELEASES,
     &data_mounts::RECORD,
     &REPAIRS,
-    &super::recover::RESTORED_RELEASE,
+    &RESTORED_RELEASE,
     &super::database::REVISION,
     &super::group::ARRIVED,
     &super::restart::trial::WORKING,

@@ -9,15 +9,16 @@ use ring::digest::{Context, SHA256};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Sha256;
 use super::transfer::{
     AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, blocking, unreadable, write_error,
 };
-use super::{Sha256, share};
 use crate::backup::exchange::AT_MOST;
 use crate::decide::suppliers::{Need, Offer, Suppliers, Supply};
 use crate::edge::http::{Http, HttpRequest};
 use crate::edge::{clock, fs};
 
+pub(super) const PATH: &str = "/k3s/";
 /// The name of this source in messages.
 pub(super) const NAME: &str = "the cluster's servers";
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
@@ -92,7 +93,7 @@ async fn download(
     part: &Path,
     progress: &watch::Sender<Progress>,
 ) -> Result<Transfer, AttemptError> {
-    let place = format!("http://{server}{}{wanted}", share::PATH);
+    let place = format!("http://{server}{PATH}{wanted}");
     let file = fs::remove(part).and_then(|()| fs::create_new(part));
     let mut file = file.map_err(|error| write_error(part, error.io()))?;
     progress.send_replace(Progress { source: format!("the server {}", server.ip()), ..Progress::default() });

@@ -14,6 +14,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::MissedTickBehavior;
 
+use super::peers::PATH;
 use super::transfer::STALL_TIMEOUT;
 use super::{Arch, archive, find_built_in_sum, verified};
 use crate::edge::http::serve::{Body, response};
@@ -23,7 +24,6 @@ use crate::k3s::Paths;
 use crate::k3s::upgrade::kept;
 use crate::types::lock;
 
-pub(super) const PATH: &str = "/k3s/";
 /// Further machines get 503, and ask another server.
 const MAX_TRANSFERS: usize = 2;
 const CHUNK_BYTES: usize = 256 << 10;
