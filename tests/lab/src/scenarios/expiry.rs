@@ -8,7 +8,7 @@ use super::Scenario;
 use super::ageing::add_agent;
 use super::context::Context;
 use super::heal::role;
-use super::health_k3s::{gone, told};
+use super::health_k3s::{finding, gone, told};
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -80,6 +80,7 @@ fn ca_ends(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
 
     told(ctx, &server, "ca-ends", "renew-the-cas", 30)?;
+    ensure!(finding(&server, "certificate-ends")?.is_none(), "a CA counts as a leaf");
     let log = server.shell("muster log")?;
     ensure!(!log.contains("restart"), "k3s was restarted for a CA: {log}");
 

@@ -216,6 +216,7 @@ mod tests {
             (json!({"certificates": {"a.crt": NOW - 60}}), Some("certificate-ends")),
             (json!({"certificates": {"server-ca.crt": NOW + 366 * 86_400}}), None),
             (json!({"certificates": {"server-ca.crt": NOW + 364 * 86_400}}), Some("ca-ends")),
+            (json!({"certificates": {"server-ca.nochain.crt": NOW + 10 * 86_400}}), Some("ca-ends")),
             (json!({"certificates": {"root-ca.crt": NOW + 10 * 86_400}}), Some("ca-ends")),
         ] {
             let text = vitals.to_string();
