@@ -202,7 +202,7 @@ impl Assessment {
     fn certificates(&mut self, found: &Found, now_unix: i64) {
         let all = self.checked(&found.certificates).into_iter().flatten();
         let ending = all.filter(|one| one.ends - now_unix < RENEWED_WITHIN);
-        let (authorities, leaves): (Vec<_>, Vec<_>) = ending.partition(|one| one.path.ends_with("-ca.crt"));
+        let (authorities, leaves): (Vec<_>, Vec<_>) = ending.partition(|one| one.is_ca());
         for (group, next) in [
             (
                 authorities,
