@@ -22,6 +22,28 @@ use crate::types::{CaHash, Known, MemberSeen, Secret};
 /// How long an answer counts, and how often a configured API address is asked while a founding is possible.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
+/// The longest pause between two requests for the members. It ends before the last answer expires.
+const LONGEST_PAUSE: Duration = Duration::from_secs(4);
+
+/// A pause after a request with a password. k3s checks each with scrypt, so a machine that asks on every tick
+/// keeps a small server too busy to let anybody join.
+#[derive(Clone, Copy)]
+struct Pause {
+    server: IpAddr,
+    until: Duration,
+}
+
+impl Pause {
+    /// Leaves the server nine tenths of its time.
+    fn after_request(server: IpAddr, began: Duration, now: Duration) -> Self {
+        Self { server, until: now + (now.saturating_sub(began) * 9).min(LONGEST_PAUSE) }
+    }
+
+    fn holds_request(self, server: IpAddr, now: Duration) -> bool {
+        server == self.server && now < self.until
+    }
+}
+
 /// The latest answers, and when they came.
 #[derive(Default)]
 pub(crate) struct Supervisors {
@@ -29,6 +51,7 @@ pub(crate) struct Supervisors {
     checks: BTreeMap<IpAddr, (Duration, Known<CaBundle>)>,
     members: Option<(Duration, Known<Vec<MemberSeen>>)>,
     members_are_fresh: bool,
+    pause: Option<Pause>,
     api: BTreeMap<String, (Duration, Known<CaHash>)>,
 }
 
@@ -59,13 +82,19 @@ impl Supervisors {
         self.checks.values().filter_map(|(_, served)| served.yes())
     }
 
-    /// Asks a server for its etcd members, verified against the CA of the certificate.
+    /// Asks a server for its etcd members, verified against the CA of the certificate. During a [`Pause`], it
+    /// returns the last answer, which does not count as fresh.
     pub(crate) async fn ask_members(
         &mut self,
         address: IpAddr,
         is_ours: impl Fn(&CaHash) -> bool,
         password: &Secret,
     ) -> Known<Vec<MemberSeen>> {
+        let began = clock::since_boot();
+        if self.pause.is_some_and(|pause| pause.holds_request(address, began)) {
+            return self.members(began);
+        }
+
         let api = SupervisorApi::new(&self.http);
         let base = server_url(address);
         let members = match api.cacerts(&base).await {
@@ -79,7 +108,10 @@ impl Supervisors {
             Known::Absent => Known::unknown(base, "nothing listens there"),
             Known::Unknown(unread) => Known::Unknown(unread),
         };
-        self.members = Some((clock::since_boot(), members.clone()));
+
+        let now = clock::since_boot();
+        self.pause = Some(Pause::after_request(address, began, now));
+        self.members = Some((now, members.clone()));
         self.members_are_fresh = true;
         members
     }
@@ -135,5 +167,25 @@ impl Supervisors {
     /// The CAs that are served at the configured API addresses.
     pub(crate) fn api(&self) -> BTreeMap<String, Known<CaHash>> {
         self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_server_is_asked_less_often_but_before_its_answer_expires() {
+        let server = IpAddr::from([10, 0, 0, 1]);
+        let at = Duration::from_millis;
+
+        let usual = Pause::after_request(server, at(0), at(100));
+        assert!(usual.holds_request(server, at(999)));
+        assert!(!usual.holds_request(server, at(1_000)));
+        assert!(!usual.holds_request([10, 0, 0, 2].into(), at(100)));
+
+        let overloaded = Pause::after_request(server, at(0), at(3_000));
+        assert!(overloaded.holds_request(server, at(6_000)));
+        assert!(!overloaded.holds_request(server, at(2_999) + ANSWER_LIFETIME));
     }
 }
