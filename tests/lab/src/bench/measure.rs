@@ -14,6 +14,9 @@ use crate::{process, wait};
 /// Clock ticks per second, as `/proc` counts them on every current Linux.
 const TICKS: f64 = 100.0;
 
+/// A new cluster still has news after its Nodes are Ready, and gossip rests only 10 s after the last.
+pub(super) const SETTLE: Duration = Duration::from_secs(60);
+
 /// The costs of an idle cluster.
 #[derive(Debug, Default)]
 pub(super) struct Idle {
@@ -26,8 +29,8 @@ pub(super) struct Idle {
 }
 
 /// Lets a cluster settle and then watches it.
-pub(super) fn idle(lab: &Lab, settle: Duration, watch: Duration) -> Result<Idle> {
-    pause("the cluster settles", settle)?;
+pub(super) fn idle(lab: &Lab, watch: Duration) -> Result<Idle> {
+    pause("the cluster settles", SETTLE)?;
     lab.net().load_rules(&meters(&lab.numbers()))?;
     let agents = agents(lab)?;
     let ticks =
@@ -44,6 +47,19 @@ pub(super) fn idle(lab: &Lab, settle: Duration, watch: Duration) -> Result<Idle>
         gossip_bytes: (bytes_after - bytes_before) as f64 / seconds / lab.hosts.len() as f64,
     };
     Ok(idle)
+}
+
+/// The bytes of gossip that a host sends in a second, as the mean of the hosts, for each of `count` windows.
+pub(super) fn sample_gossip(lab: &Lab, window: Duration, count: usize) -> Result<Vec<f64>> {
+    lab.net().load_rules(&meters(&lab.numbers()))?;
+
+    let sample = |_| {
+        let before = sent(lab)?;
+        let began = Instant::now();
+        pause("gossip is counted", window)?;
+        Ok((sent(lab)? - before) as f64 / began.elapsed().as_secs_f64() / lab.hosts.len() as f64)
+    };
+    (0..count).map(sample).collect()
 }
 
 fn pause(what: &str, time: Duration) -> Result<()> {

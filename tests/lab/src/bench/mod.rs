@@ -4,6 +4,7 @@ pub mod carry;
 mod crowd;
 pub mod founding;
 pub mod gossip;
+pub mod group;
 pub mod healing;
 mod host;
 mod measure;
@@ -198,7 +199,7 @@ impl Bench<'_> {
                 let rows = crate::view::rows(&lab);
                 Ok(crate::view::missing(&rows, usize::from(SERVERS)).is_none().then_some(()))
             })?;
-            measure::idle(&lab, Duration::from_secs(10), Duration::from_secs(60))
+            measure::idle(&lab, Duration::from_secs(60))
         });
         sweep::remove(&name)?;
         result

@@ -32,7 +32,7 @@ pub(super) fn form(lab: &Lab, within: Duration) -> Result<(f64, Vec<(String, f64
     };
     for (before, host) in lab.hosts.iter().enumerate() {
         host.write_mode("/etc/rancher/k3s/token", &token, 0o600)?;
-        host.write_mode("/etc/rancher/k3s/config.yaml", config(lab, host, founder), 0o600)?;
+        host.write_mode("/etc/rancher/k3s/config.yaml", config(lab, host, founder, "server"), 0o600)?;
         host.shell("systemctl start --no-block k3s.service")?;
         // The founder must be ready for the second, and the second must vote before the third: one learner at
         // a time.
@@ -56,16 +56,30 @@ pub(super) fn form(lab: &Lab, within: Duration) -> Result<(f64, Vec<(String, f64
     Ok((began.elapsed().as_secs_f64(), steps))
 }
 
-fn config(lab: &Lab, host: &Host, founder: &Host) -> String {
+/// Writes `k3s.service` and its configuration, with which a host joins a running server as `server` or `agent`.
+pub(super) fn install_service(lab: &Lab, host: &Host, server: &Host, role: &str) -> Result<()> {
+    let file = if role == "agent" { "agent-token" } else { "token" };
+    let token = server.shell(&format!("cat /var/lib/rancher/k3s/server/{file}"))?;
+
+    host.write_mode("/etc/rancher/k3s/token", token, 0o600)?;
+    host.write_mode("/etc/rancher/k3s/config.yaml", config(lab, host, server, role), 0o600)?;
+    host.write("/etc/systemd/system/k3s.service", UNIT.replace("k3s server", &format!("k3s {role}")))
+}
+
+fn config(lab: &Lab, host: &Host, founder: &Host, role: &str) -> String {
     let mut text = format!("token-file: /etc/rancher/k3s/token\nnode-ip: {}\n", host.address());
     if host.index == founder.index {
         text.push_str("cluster-init: true\n");
     } else {
         writeln!(text, "server: https://{}:6443", founder.address()).unwrap_or_default();
     }
-    text.push_str("write-kubeconfig-mode: \"0600\"\n");
-    if lab.real {
+    if role == "server" {
+        text.push_str("write-kubeconfig-mode: \"0600\"\n");
+    }
+    if lab.real && role == "server" {
         text.push_str("disable: [coredns, traefik, servicelb, local-storage, metrics-server]\n");
+    }
+    if lab.real {
         let minor = lab.version.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
         if cgroup::mode() == cgroup::Mode::V1 && minor.is_some_and(|minor| minor >= 35) {
             text.push_str("kubelet-arg: [fail-cgroupv1=false]\n");

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::{Output, Source, prepare};
+use crate::bench::group::{self, GroupBench};
 use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
 use crate::scenarios::{
     ADDRESS_BENCH, BACKUP_BENCH, Context, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, large_database, runner,
@@ -61,6 +62,21 @@ enum What {
         /// Leave out the idle cluster.
         #[arg(long)]
         no_idle: bool,
+    },
+    /// A group's daily events, each next to its baseline: workers come and go, and all servers are replaced.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Group {
+        #[command(flatten)]
+        source: Source,
+        /// These rows alone.
+        #[arg(long, value_delimiter = ',', value_enum)]
+        only: Vec<group::Row>,
+        /// Runs of each row on each side.
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        runs: u32,
+        /// The earlier `muster` binary, for the idle traffic.
+        #[arg(long, value_name = "PATH")]
+        baseline: Option<PathBuf>,
     },
     /// A vacancy and a restore until three servers vote, next to an earlier Muster.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
@@ -182,6 +198,21 @@ impl BenchArgs {
                 };
                 let result = bench.run()?;
                 let text = table(&result);
+                (result, text)
+            }
+            What::Group { source, only, runs, baseline } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let baseline = baseline.as_deref();
+                let bench = GroupBench {
+                    binaries: &binaries,
+                    rootfs: &rootfs,
+                    only,
+                    runs: *runs,
+                    baseline,
+                    tell: &tell,
+                };
+                let result = bench.run()?;
+                let text = group::render_table(&result);
                 (result, text)
             }
             What::Rejoin { source, baseline, runs } => {
