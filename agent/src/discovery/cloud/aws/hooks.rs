@@ -120,7 +120,7 @@ impl SpotNotice {
         let Some(end) = &self.time else { return SPOT_NOTICE };
 
         // Times in this format sort like their texts.
-        let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) >= *end;
+        let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) + "Z" >= *end;
         (0..SPOT_NOTICE.as_secs()).find(has_ended).map_or(SPOT_NOTICE, Duration::from_secs)
     }
 }
