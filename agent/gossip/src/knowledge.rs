@@ -71,6 +71,8 @@ struct KnownPeer {
     address: Option<SocketAddr>,
     /// The order in which it fell silent. The earliest are forgotten first.
     silent: u64,
+    /// The same order, for its first value. A newcomer's claim arrives before it counts as live.
+    first_heard: u64,
 }
 
 pub(super) struct Knowledge {
@@ -188,7 +190,7 @@ impl Knowledge {
         if owner == self.own {
             return self.hear_own(&claim, text);
         }
-        let entry = self.entries.entry(owner).or_default();
+        let entry = self.ensure_entry(owner);
         if let Some(known) = &entry.claim {
             let order = (claim.generation, claim.counter).cmp(&(known.generation, known.counter));
             if order.is_eq() && entry.text == hash(text) {
@@ -230,13 +232,20 @@ impl Knowledge {
         if owner == self.own {
             return OfferResult::Known;
         }
-        let entry = self.entries.entry(owner).or_default();
+        let entry = self.ensure_entry(owner);
         if entry.candidates.contains(&parameters) {
             return OfferResult::Known;
         }
         entry.candidates.push_front(parameters);
         entry.candidates.truncate(MAX_CANDIDATES);
         OfferResult::New
+    }
+
+    fn ensure_entry(&mut self, owner: NodeId) -> &mut KnownPeer {
+        self.entries.entry(owner).or_insert_with(|| {
+            self.silenced += 1;
+            KnownPeer { first_heard: self.silenced, ..KnownPeer::default() }
+        })
     }
 
     fn has_room_for(&mut self, owner: &NodeId) -> bool {
@@ -283,7 +292,8 @@ impl Knowledge {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
         let going = self.entries.iter().filter(|(_, entry)| !entry.live);
-        let mut going: Vec<(u64, NodeId)> = going.map(|(id, entry)| (entry.silent, id.clone())).collect();
+        let mut going: Vec<(u64, NodeId)> =
+            going.map(|(id, entry)| (entry.silent.max(entry.first_heard), id.clone())).collect();
         going.sort();
 
         let voters = going.iter().rev().map(|(_, id)| id).filter(|id| counts(&self.entries[*id]));

@@ -38,12 +38,12 @@ pub fn run(seed: u64, years: usize, machines: usize) -> ExitCode {
 fn play(seed: u64, months: usize, machines_a_month: usize) -> Result<()> {
     println!("{} machines, {} upgrades, {months} token changes", months * machines_a_month, months / 4);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build()?;
-    let gossip = std::thread::spawn(move || runtime.block_on(play_gossip(months, machines_a_month)));
+    runtime.block_on(play_gossip(months, machines_a_month))?;
 
     let sizes = decade::play(seed, months, machines_a_month)?;
     println!("largest ledger: {} bytes; largest claim: {} bytes", sizes.ledger_bytes, sizes.claim_bytes);
     println!("most requests and listed Nodes in an idle minute: {}", sizes.api_load);
-    gossip.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    Ok(())
 }
 
 async fn start_machine(number: usize, rank: usize, network: &MemoryNetwork) -> Result<Gossip> {
@@ -76,12 +76,17 @@ async fn play_gossip(months: usize, machines_a_month: usize) -> Result<()> {
             let rank = if place < DEAD_VOTERS_A_MONTH { 0 } else { MEMBERS };
             machines.push(start_machine(SERVERS + month * machines_a_month + place, rank, &network).await?);
         }
-        sleep(MACHINE_LIFE).await;
 
-        for machine in machines {
+        // As the agent does, a machine repeats a greeting that gets no answer.
+        let greeters = machines.iter().map(|machine| (machine.greeter(), machine.view())).collect();
+        let greeting = tokio::spawn(large::greet_seeds(greeters, 1));
+        sleep(MACHINE_LIFE).await;
+        greeting.abort();
+
+        for (place, machine) in machines.into_iter().enumerate() {
             ensure!(
                 view.borrow().peers.contains_key(machine.node_id()),
-                "month {month}: a new machine is unknown"
+                "month {month}: the new machine {place} is unknown"
             );
             machine.shutdown().await;
         }

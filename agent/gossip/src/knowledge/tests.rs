@@ -175,6 +175,23 @@ fn the_voters_of_past_years_are_forgotten_too() {
     assert!(!knowledge.entries.contains_key(&id(9)) && knowledge.entries.contains_key(&id(10)));
 }
 
+#[test]
+fn a_newcomer_is_kept_although_the_list_of_silent_nodes_is_full() {
+    let mut knowledge = knowledge();
+    for n in 0..MAX_SILENT {
+        let id = NodeId::from_digest(&[&n.to_be_bytes()[..], &[0; 24]].concat());
+        knowledge.entries.insert(id, KnownPeer { live: true, ..KnownPeer::default() });
+    }
+    knowledge.set_live(&HashSet::new(), &BTreeMap::new());
+
+    let id = signer(2).node_id().clone();
+    knowledge.offer(id.as_str(), CLAIM, &signed_claim(2, &claim(&id, 1, 1)));
+    place(&mut knowledge, 2, false);
+    place(&mut knowledge, 2, true);
+
+    assert!(knowledge.view().peers[&id].live);
+}
+
 proptest! {
     #[test]
     fn signed_nonsense_does_not_panic(key in "[cpx]", text in ".{0,200}") {
