@@ -285,7 +285,9 @@ pub async fn test_etcd(shared: &Shared) -> Result<(), String> {
     if !status.errors.is_empty() {
         logs::warn(format!("Errors present on etcd cluster: {}", status.errors.join(",")));
     }
-    client.defragment(LIMIT).await.map_err(|e| format!("failed to defragment etcd database: {e}"))?;
+    // k3s sets no limit here, and gigabytes take minutes.
+    let defragmented = client.defragment(Duration::from_secs(3_600)).await;
+    defragmented.map_err(|e| format!("failed to defragment etcd database: {e}"))?;
     for (member, alarm) in client.alarms(LIMIT).await.map_err(|e| format!("etcd alarm list failed: {e}"))? {
         if member != status.member_id {
             continue;
