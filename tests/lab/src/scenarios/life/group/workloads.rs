@@ -63,9 +63,10 @@ impl Group<'_> {
             let collection = locate_collection(object)?;
             let name = object["metadata"]["name"].as_str().context("an object without a name")?;
 
-            let mut status = self.write_object(&collection, WriteMode::Create, object)?;
-            if status == 409 {
-                status = self.write_object(&format!("{collection}/{name}"), WriteMode::Merge, object)?;
+            // Creating a Service twice is no conflict, but invalid: its node port is taken.
+            let mut status = self.write_object(&format!("{collection}/{name}"), WriteMode::Merge, object)?;
+            if status == 404 {
+                status = self.write_object(&collection, WriteMode::Create, object)?;
             }
             ensure!(matches!(status, 200 | 201), "write {collection}/{name}: status {status}");
         }
