@@ -232,7 +232,7 @@ async fn remove(
 ) -> anyhow::Result<()> {
     Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
-    fs::remove(&crate::k3s::data::damage::password_copy(paths))?;
+    crate::k3s::data::damage::forget_password(paths)?;
     fs::remove(&crate::k3s::config::containerd::drop_in(paths))?;
     init.reload().await?;
     let mut reports = host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;

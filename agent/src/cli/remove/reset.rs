@@ -146,7 +146,7 @@ fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted) -> anyhow::Result<Vec
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
     // A copy of a machine must not be able to take the original's Node.
-    fs::remove(&crate::k3s::data::damage::password_copy(paths))?;
+    crate::k3s::data::damage::forget_password(paths)?;
     discard::perform(&moves)?;
     Ok(moves)
 }

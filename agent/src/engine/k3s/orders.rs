@@ -38,8 +38,8 @@ impl K3s {
             Err(_) if runs => return Ok(Outcome::AlreadySo),
             Err(fault) => return Err(fault.into()),
         };
-        if spec.role == K3sRole::Server && !runs {
-            damage::restore_password(&self.paths)?;
+        if !runs {
+            damage::restore_password(&self.paths, spec.role)?;
         }
         let mut files = render::files(spec, &self.paths);
         let unit = render::service_file(self.init.kind(), spec, &self.paths);

@@ -165,7 +165,8 @@ impl K3s {
         if is_ready
             && checks
             && is_new
-            && let Err(error) = damage::copy_password(paths)
+            && let Some(role) = role
+            && let Err(error) = damage::copy_password(paths, role)
         {
             tracing::warn!(error = %chain(&error), "the node's password could not be copied");
         }

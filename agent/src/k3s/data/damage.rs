@@ -31,7 +31,7 @@ use super::reset::wal;
 use crate::backup::bolt::{Bolt, BoltError};
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::fs::{self, FsError};
-use crate::k3s::Paths;
+use crate::k3s::{K3sRole, Paths};
 use crate::types::Unread;
 pub use muster_core::k3s::damage::{DamageSeen, DamagedFile, time_to_load};
 
@@ -200,25 +200,48 @@ fn is_pem(bytes: &[u8]) -> bool {
     is_text(bytes) && begun > 0 && whole == begun
 }
 
-pub fn password_copy(paths: &Paths) -> PathBuf {
+fn password_copy(paths: &Paths) -> PathBuf {
     paths.node_password().with_file_name("password-copy")
+}
+
+/// Exists while the copy belongs to a Node that has only been an agent's.
+fn agent_mark(paths: &Paths) -> PathBuf {
+    paths.node_password().with_file_name("password-of-agent")
+}
+
+pub fn forget_password(paths: &Paths) -> Result<(), FsError> {
+    fs::remove(&agent_mark(paths))?;
+    fs::remove(&password_copy(paths))?;
+    Ok(())
 }
 
 /// Keeps a copy of the password with which this node is Ready. With a new one, the cluster would accept the
 /// machine only after its Node was deleted.
-pub fn copy_password(paths: &Paths) -> Result<(), FsError> {
+pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
+    let Some(own) = read(&paths.node_password())? else { return Ok(()) };
+    if password(paths)?.is_some() {
+        return Ok(());
+    }
+
     let copy = password_copy(paths);
-    match read(&paths.node_password())? {
-        Some(own) if read(&copy)?.as_ref() != Some(&own) && password(paths)?.is_none() => {
-            fs::write_atomic(&copy, &own, 0o600)
-        }
-        _ => Ok(()),
+    if read(&copy)?.as_ref() != Some(&own) {
+        fs::write_atomic(&copy, &own, 0o600)?;
+    }
+    match role {
+        K3sRole::Agent => fs::write_atomic(&agent_mark(paths), b"", 0o600),
+        K3sRole::Server => fs::remove(&agent_mark(paths)).map(drop),
     }
 }
 
-/// Gives a server that joins again the password with which its Node is known. An agent gets a new one, so that
-/// a Node with a server's labels is replaced.
-pub fn restore_password(paths: &Paths) -> Result<(), FsError> {
+/// Gives a machine that joins again the password with which its Node is known. A former server that joins as an
+/// agent gets a new one, so that the Node with a server's labels is replaced.
+pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
+    if role == K3sRole::Server {
+        fs::remove(&agent_mark(paths))?;
+    } else if fs::known_there(&agent_mark(paths)).into_result()?.is_none() {
+        return Ok(());
+    }
+
     let path = paths.node_password();
     if fs::known_there(&path).into_result()?.is_none()
         && let Some(password) = original(paths, &path)?

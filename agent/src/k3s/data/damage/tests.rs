@@ -54,7 +54,7 @@ fn server(root: &Path) -> (Paths, Vec<PathBuf>) {
     let sums = format!("{}  k3s\n", checksum(&files[7]).unwrap());
     put(&files[7].with_file_name(".sha256sums"), sums.as_bytes());
     put(&paths.node_password(), b"0123456789abcdef\n");
-    copy_password(&paths).unwrap();
+    copy_password(&paths, K3sRole::Server).unwrap();
     let databases = [META, ETCD_DATABASE].map(|path| paths.data_dir.join(path));
     databases.iter().for_each(|path| database(path, 5));
     files.extend(databases.into_iter().chain([paths.node_password()]));
@@ -180,7 +180,7 @@ fn an_unreadable_file_is_neither_whole_nor_damaged_and_a_users_file_is_not_read(
     put(&paths.data_dir.join(ETCD_NAME), b"node1-0a1b2c3d");
     unreadable(&copy, &|| {
         fs::remove(&paths.node_password()).unwrap();
-        assert!(restore_password(&paths).is_err());
+        assert!(restore_password(&paths, K3sRole::Server).is_err());
     });
 }
 
@@ -207,12 +207,12 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     [&files[0], &files[11], &paths.data_dir.join(META), &paths.node_password()]
         .iter()
         .for_each(|path| put(path, b"\0"));
-    copy_password(&paths).unwrap();
+    copy_password(&paths, K3sRole::Server).unwrap();
     move_aside(&paths, &damaged(&paths, ALL)).unwrap();
     assert_eq!(damaged(&paths, ALL), []);
     assert_eq!(**read(&paths.node_password()).unwrap().unwrap(), *b"0123456789abcdef\n");
     fs::remove(&paths.node_password()).unwrap();
-    restore_password(&paths).unwrap();
+    restore_password(&paths, K3sRole::Server).unwrap();
     assert_eq!(**read(&paths.node_password()).unwrap().unwrap(), *b"0123456789abcdef\n");
     let aside = paths.data_dir.with_file_name("k3s-discarded-1");
     assert!([&aside, &paths.data_dir].iter().all(|place| read(&place.join(layer)).unwrap().is_none()));
@@ -220,4 +220,27 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
         assert!(read(&aside.join(kept)).unwrap().is_some(), "{kept}");
     }
     assert!(read(&paths.data_dir.join(volume)).unwrap().is_some() && read(&files[1]).unwrap().is_some());
+}
+
+#[test]
+fn a_machine_that_joins_again_keeps_its_node_unless_a_server_becomes_an_agent() {
+    use K3sRole::{Agent, Server};
+    let keeps_node = |served_as, joins_as: &[K3sRole]| {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        put(&paths.node_password(), b"0123456789abcdef\n");
+        copy_password(&paths, served_as).unwrap();
+
+        for role in joins_as {
+            fs::remove(&paths.node_password()).unwrap();
+            restore_password(&paths, *role).unwrap();
+        }
+        read(&paths.node_password()).unwrap().is_some()
+    };
+
+    assert!(keeps_node(Agent, &[Agent]));
+    assert!(keeps_node(Agent, &[Server]));
+    assert!(keeps_node(Server, &[Server]));
+    assert!(!keeps_node(Server, &[Agent]));
+    assert!(!keeps_node(Agent, &[Server, Agent]), "a failed promotion may have labelled the Node");
 }
