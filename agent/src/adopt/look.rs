@@ -37,7 +37,7 @@ pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Re
 }
 
 /// A k3s with expired certificates keeps running, and refuses its own administrator.
-fn explain_silent_api(paths: &Paths) -> String {
+pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
     let now = crate::edge::clock::wall_seconds();
     let certificates = crate::host::certificates(&paths.data_dir);
     let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
@@ -50,13 +50,13 @@ fn explain_silent_api(paths: &Paths) -> String {
             "the certificate {path} has expired. To renew it, restart k3s on one machine after the other, \
              servers first. Kubernetes cannot be read until then"
         ),
-        None => "k3s must run on this server (see: systemctl status k3s)".to_owned(),
+        None => format!("k3s must run on this {role} (see: systemctl status {})", role.service()),
     }
 }
 
 pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     let api = local_api(http, paths, K3sRole::Server)?;
-    let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths))?;
+    let nodes = api.nodes("").await.with_context(|| explain_silent_api(paths, K3sRole::Server))?;
     let has_etcd_role = nodes.iter().any(|node| node.roles.iter().any(|role| role == "etcd"));
     let machines: Vec<Machine> = nodes.into_iter().map(machine).collect();
     let is_there = |file: &str| fs::known_there(&paths.data_dir.join("server/db").join(file)).into_result();
@@ -113,14 +113,14 @@ mod tests {
         let paths = Paths::under(root.path());
         let tls = paths.data_dir.join("server/tls");
         fs::create_directory(&tls, 0o700).unwrap();
-        assert!(explain_silent_api(&paths).starts_with("k3s must run"));
+        assert!(explain_silent_api(&paths, K3sRole::Server).starts_with("k3s must run"));
 
         let mut expired = rcgen::CertificateParams::default();
         expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
         let pem = expired.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
         for (file, cure) in [("client-admin.crt", "restart k3s"), ("client-ca.crt", "Replace it")] {
             fs::write_volatile(&tls.join(file), pem.as_bytes(), 0o600).unwrap();
-            let said = explain_silent_api(&paths);
+            let said = explain_silent_api(&paths, K3sRole::Server);
             assert!(said.contains(file) && said.contains(cure), "{said}");
         }
     }

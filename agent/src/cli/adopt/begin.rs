@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{FIRST_SERVER_LEASE, undo};
 use crate::adopt::flags::K3sFlags;
-use crate::adopt::look::{local_api, look, with_its_data};
+use crate::adopt::look::{explain_silent_api, local_api, look, with_its_data};
 use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
 use crate::cli::terminal::screen::Detail;
 use crate::cli::{DONE, Invocation, required, runtime, up};
@@ -56,9 +56,7 @@ async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Insta
         let name = service::node_name(&paths.data_dir)?;
         let node =
             local_api(http, &paths, role)?.node(&name).await.required(&format!("there is no Node {name}"));
-        let node = node.with_context(|| {
-            format!("k3s must work here first (see: systemctl status {})", role.service())
-        })?;
+        let node = node.with_context(|| explain_silent_api(&paths, role))?;
         let flags =
             K3sFlags::of(&node).with_context(|| format!("the Node {name} does not list k3s's flags"))?;
         let pem =

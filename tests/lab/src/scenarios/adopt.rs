@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::invite::{join, run};
 use super::packages::pid;
-use super::{Context, Scenario, encryption, heal, upgrade, workload};
+use super::{Context, Scenario, encryption, expiry, heal, upgrade, workload};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::probe;
@@ -45,6 +45,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("adopt-k3sup", "the same with units like k3sup's", |ctx| survives(ctx, Tool::K3sup)).nightly().with_next_release(),
     Scenario::new("adopt-ansible", "the same with files like k3s-ansible's", |ctx| survives(ctx, Tool::Ansible)).nightly().with_next_release(),
     Scenario::new("adopt-damaged-ledger", "a watched k3s still starts after muster uninstall has met a damaged ledger", damaged_ledger),
+    Scenario::new("adopt-expired", "`muster adopt` names an expired certificate, with and without --yes", name_expired_certificate),
     Scenario::new("adopt-early-restore", "a restore stops no k3s while another server is only watched", early_restore).long(),
 ];
 
@@ -138,6 +139,21 @@ kubelet-arg: [{kubelet}]
         server.write(&format!("{CONFIG}.d/lab.yaml"), text)?;
     }
     Ok(lab)
+}
+
+fn name_expired_certificate(ctx: &mut Context) -> Result<()> {
+    let lab = bare(ctx, 1)?;
+    let server = &lab.hosts[0];
+    install(server, "--cluster-init", "")?;
+    ctx.until("the Node exists", 30, || Ok(server.shell("kubectl get node node1").ok()))?;
+    expiry::expire(server, server, "server/tls/client-admin")?;
+    ctx.until("k3s refuses the certificate", 10, || Ok(server.shell("muster adopt; test $? = 1").ok()))?;
+
+    for command in ["muster adopt", "muster adopt --yes"] {
+        let said = server.shell(&format!("! {command} 2>&1"))?;
+        ensure!(said.contains("client-admin.crt") && said.contains("restart"), "{command}: {said}");
+    }
+    Ok(())
 }
 
 /// Waits until the report has just these risks, and returns it.

@@ -31,7 +31,7 @@ k3s kubectl -n kube-system annotate secret k3s-serving listener.cattle.io/static
 const DATA: &str = "/var/lib/rancher/k3s";
 
 /// Signs a client certificate again, so that it ends now. k3s signs for whole days only.
-fn expire(server: &Host, host: &Host, name: &str) -> Result<()> {
+pub(super) fn expire(server: &Host, host: &Host, name: &str) -> Result<()> {
     let path = format!("{DATA}/{name}.crt");
     let request = host.shell(&format!(
         "openssl x509 -x509toreq -copy_extensions copy -ext keyUsage,extendedKeyUsage -in {path} -key {DATA}/{name}.key"
