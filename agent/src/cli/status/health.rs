@@ -71,13 +71,15 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
     let mut parked_since = None;
     loop {
         let seen = seen(path).await;
-        let health = judge(&seen, asked.ready);
+        let mut health = judge(&seen, asked.ready);
+        if asked.ready && asked.wait.is_some() && matches!(seen, StatusRead::WithoutPods { .. }) {
+            health.code = WAITING;
+        }
+
         let now = clock::since_boot();
         parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
         let parked = parked_since.map(|since| now.saturating_sub(since));
-        let awaits_pod = asked.ready && matches!(seen, StatusRead::WithoutPods { .. });
-        if health.code == DONE && !awaits_pod || !keeps_waiting(asked.wait, now.saturating_sub(began), parked)
-        {
+        if health.code == DONE || !keeps_waiting(asked.wait, now.saturating_sub(began), parked) {
             return (seen, health);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -244,6 +246,20 @@ mod tests {
         let line = "node1: serving: machine-unwell: node1 is not well".into();
         assert_eq!(serving("node1"), Health { code: DONE, line });
         assert_eq!(judge(&word(Phase::Parked, 0), true).line, "node1: parked: some-rule: detail");
+    }
+
+    #[tokio::test]
+    async fn a_pending_pod_test_fails_a_wait_and_not_a_single_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("status.json");
+        let pending = Why::new(Rule::PodTest, "pending", "").about("node1");
+        let mut status = stuck("lab", "node1", vec![pending], clock::wall_seconds());
+        status.phase = Phase::Serving;
+        fs::write_atomic(&path, &serde_json::to_vec(&status).unwrap(), 0o644).unwrap();
+
+        for (wait, code) in [(None, DONE), (Some(Duration::ZERO), WAITING)] {
+            assert_eq!(awaited(&path, HealthQuery { ready: true, wait }).await.1.code, code);
+        }
     }
 
     #[test]
