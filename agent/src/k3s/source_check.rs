@@ -22,6 +22,7 @@ pub(crate) async fn check_sources(configured: &K3sSettings, release: &str, insta
             Err(error) => failures.push(error.to_string()),
         }
     }
+    failures.dedup();
     bail!(failures.join("; "))
 }
 

@@ -22,7 +22,7 @@ use crate::order::{Receipt, older};
 use crate::report::discarded::{self, DiscardedDir};
 use crate::report::file::{status_path, write_status};
 use crate::report::{Discarded, Status, Timeline, status};
-use crate::types::{Phase, Why, lock};
+use crate::types::{Phase, Rule, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -75,12 +75,13 @@ impl Reporter {
         let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
             *shape != key || *why != plan.why || now.saturating_sub(*at) >= STATUS_INTERVAL
         });
-        let first_rule =
-            |why: &[Why]| why.first().map(|why| (why.rule.clone(), without_durations(&why.detail)));
+        let first_rule = |why: &[Why]| {
+            pick_logged_reason(why).map(|why| (why.rule.clone(), without_durations(&why.detail)))
+        };
         let other_reason =
             self.last.as_ref().is_none_or(|(_, _, why, _)| first_rule(why) != first_rule(&plan.why));
         if (entered || other_reason)
-            && let Some(why) = plan.why.first()
+            && let Some(why) = pick_logged_reason(&plan.why)
         {
             tracing::info!(phase = %plan.phase, rule = %why.rule, "{}", why.detail);
         }
@@ -301,9 +302,28 @@ fn without_durations(detail: &str) -> String {
     left.map(|(_, word)| *word).collect::<Vec<_>>().join(" ")
 }
 
+/// A departing server serves while it waits. Its log may be all that is left of it afterwards.
+fn pick_logged_reason(reasons: &[Why]) -> Option<&Why> {
+    let first = reasons.first()?;
+    if first.rule != Rule::Serving {
+        return Some(first);
+    }
+
+    let departure = reasons.iter().find(|why| why.is_any(&[Rule::LeavingWaits, Rule::LeaveRefused]));
+    Some(departure.unwrap_or(first))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_that_waits_to_leave_logs_that() {
+        let reasons = [Rule::Serving, Rule::PodTest, Rule::LeavingWaits].map(|rule| Why::new(rule, "", ""));
+
+        assert_eq!(pick_logged_reason(&reasons).unwrap().rule, Rule::LeavingWaits);
+        assert_eq!(pick_logged_reason(&reasons[..2]).unwrap().rule, Rule::Serving);
+    }
 
     #[test]
     fn what_only_lasts_longer_is_no_other_reason() {

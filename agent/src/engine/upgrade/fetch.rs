@@ -320,6 +320,7 @@ fn text(progress: &Progress) -> String {
             let percent = progress.done.saturating_mul(100) / total;
             format!("{} of {} MiB ({percent} %) from {}", progress.done / MIB, total / MIB, progress.source)
         }
+        _ if progress.source.is_empty() => "looking for k3s".to_owned(),
         _ => format!("{} MiB from {}", progress.done / MIB, progress.source),
     }
 }
