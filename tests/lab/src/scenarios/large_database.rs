@@ -12,21 +12,27 @@ use crate::host::Host;
 
 const QUOTA: u64 = 8 << 30;
 const BATCH_MEGABYTES: u64 = 20;
+/// The lab's usual 5 s would replace a server that the writes have only slowed down.
+const GRACE: &str = "[healing]\ngrace-s = 60\n";
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// With one server there is no replacement.
 pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<()> {
     ctx.syncs = true;
     let settings = settings_with_quota(ctx, QUOTA);
-    let lab =
-        ctx.cluster().servers(servers).agents((servers > 1).into()).file(conf::DROP_IN, settings).up()?;
+    let plan = ctx.cluster().servers(servers).agents((servers > 1).into()).file(conf::DROP_IN, settings);
+    let lab = plan.file("/etc/muster/conf.d/99-grace.toml", GRACE).up()?;
     let voting: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
     let server = voting[0];
 
     for written in (0..megabytes).step_by(BATCH_MEGABYTES as usize) {
-        write_objects(server, &format!("{written}-$n"), BATCH_MEGABYTES.min(megabytes - written))?;
+        let count = BATCH_MEGABYTES.min(megabytes - written);
+        ctx.until("etcd takes more data", 120, || {
+            Ok(write_objects(server, &format!("{written}-$n"), count).ok())
+        })?;
     }
     ctx.fact("megabytes", megabytes);
+    ctx.formed(&lab, &lab.hosts, servers.into(), 120)?;
 
     measure_command(ctx, server, "backup", "muster backup now")?;
     measure_command(ctx, server, "drill", "muster backup drill latest")?;
@@ -53,6 +59,7 @@ fn measure_command(ctx: &mut Context, host: &Host, name: &str, command: &str) ->
     let done = host.inside(&["sh", "-c", &watched], TIMEOUT)?;
     ensure!(done.success(), "{command}: {}", done.stderr);
 
+    eprintln!("{name}: {:.0?}, {} MiB", began.elapsed(), parse_peak_mib(&done.stdout)?);
     ctx.fact_seconds(&format!("{name}_seconds"), began);
     ctx.fact(&format!("{name}_peak_mib"), parse_peak_mib(&done.stdout)?);
     Ok(())
