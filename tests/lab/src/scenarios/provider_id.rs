@@ -18,8 +18,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 const DROP_IN: &str = "/var/lib/rancher/k3s/agent/etc/kubelet.conf.d/00-muster-provider-id.conf";
 
 fn keep_provider_ids(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().agents(1).configure(|conf| conf.founders = Some(1)).off()?;
+    let lab = ctx.cluster().agents(1).off()?;
     let [server, agent] = &lab.hosts[..] else { bail!("two hosts are needed") };
+    for host in &lab.hosts {
+        host.write("/etc/muster/conf.d/60-founder.toml", format!("founders = [\"{}\"]\n", server.address()))?;
+    }
+
     lab.start(&lab.hosts[..1])?;
     ctx.formed(&lab, &lab.hosts[..1], 1, 60)?;
     ctx.until("k3s has set its own provider ID", 30, || {
