@@ -167,8 +167,9 @@ async fn in_sandbox(
 /// The line with which k3s has ended, among those after `mark`.
 fn last_words(log: &str, mark: &str) -> Option<String> {
     let is_end = |line: &&str| {
-        logtext::classify(line)
-            .is_some_and(|found| matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFatal))
+        logtext::classify(line).is_some_and(|found| {
+            matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFilesNewer | Rule::K3sFatal)
+        })
     };
     let line = log.lines().rev().take_while(|line| !line.contains(mark)).filter(is_end).last();
     line.filter(|_| log.contains(mark)).map(logtext::clean)
@@ -260,9 +261,14 @@ async fn attempt(
             };
         }
         // systemd may wait for the count although k3s has ended.
-        if rehearsal.is_some()
-            && let Some(words) = init.tail(service, 1_000).await.yes().and_then(|log| last_words(log, &mark))
+        let may_have_ended = rehearsal.is_some() || this_run.is_some_and(|state| state.result == "exit-code");
+        if may_have_ended
+            && let Known::Yes(log) = init.tail(service, 1_000).await
+            && let Some(words) = last_words(&log, &mark)
         {
+            if sandbox_limits::has_torn_its_copy(&log, &mark) {
+                return Err(anyhow!("k3s crashed on its own temporary copy of the database").into());
+            }
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }
         if failure.is_some() {
