@@ -77,7 +77,8 @@ impl Sensor for FileCheck {
         let began = clock::since_boot();
         let found = find(&self.paths, self.scope).await;
         let took = clock::since_boot().saturating_sub(began);
-        let is_confirmed = found == self.last;
+        // The files of a k3s that starts keep changing. A return to the published result needs no second reading.
+        let is_confirmed = found == self.last || output.peek(|published| *published == found);
         if is_confirmed {
             output.publish(found.clone());
         }
