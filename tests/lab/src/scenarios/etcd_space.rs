@@ -24,7 +24,7 @@ const QUOTA: u64 = 32 << 20;
 const ETCDCTL: &str = "cd /var/lib/rancher/k3s/server/tls/etcd; ctl() { ETCDCTL_API=3 etcdctl --command-timeout 30s \
     --endpoints https://127.0.0.1:2379 --cacert server-ca.crt --cert client.crt --key client.key \"$@\"; }";
 
-pub(super) fn settings_with_quota(ctx: &Context, bytes: u64) -> String {
+fn settings_with_quota(ctx: &Context, bytes: u64) -> String {
     format!("{}etcd-arg = [\"quota-backend-bytes={bytes}\"]\n", quick(&ctx.conf().kubelet_args))
 }
 

@@ -3,14 +3,20 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 
 use super::context::Context;
-use super::etcd_space::{settings_with_quota, write_objects};
+use super::etcd_space::write_objects;
 use super::heal::{role, voters};
+use super::quick;
 use crate::conf;
 use crate::host::Host;
 
-const QUOTA: u64 = 8 << 30;
+const QUOTA: &str = "quota-backend-bytes=8589934592";
+/// etcd counts these in entries. With entries of a megabyte, its defaults keep all data in memory, and a
+/// compaction blocks it until k3s exits.
+const FLAGS_FOR_LARGE_OBJECTS: [&str; 3] =
+    ["snapshot-count=200", "snapshot-catchup-entries=500", "compaction-batch-limit=10"];
 const BATCH_MEGABYTES: u64 = 20;
 /// The lab's usual 5 s would replace a server that the writes have only slowed down.
 const GRACE: &str = "[healing]\ngrace-s = 60\n";
@@ -19,7 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(3_600);
 /// With one server there is no replacement.
 pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<()> {
     ctx.syncs = true;
-    let settings = settings_with_quota(ctx, QUOTA);
+    let mut flags = vec![QUOTA];
+    if ctx.binaries.real {
+        flags.extend(FLAGS_FOR_LARGE_OBJECTS);
+    }
+    let settings = format!("{}etcd-arg = {}\n", quick(&ctx.conf().kubelet_args), json!(flags));
     let plan = ctx.cluster().servers(servers).agents((servers > 1).into()).file(conf::DROP_IN, settings);
     let lab = plan.file("/etc/muster/conf.d/99-grace.toml", GRACE).up()?;
     let voting: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
