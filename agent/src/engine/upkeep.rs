@@ -53,6 +53,7 @@ impl Real {
                 .map(str::to_owned)
                 .collect(),
             misses_machines: seen.peers.peers.values().any(|peer| is_missed(&seen.heal, peer)),
+            has_cloud: seen.heal.instances.own.is_some(),
             forgets_agents: self.settings.healing.forget_agents.is_some(),
             pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),

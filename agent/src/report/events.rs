@@ -24,7 +24,7 @@ pub struct Event {
     pub unix: i64,
 }
 
-/// The reason of a remedy's Event. Labels are routine, and get none.
+/// The reason of a remedy's Event. Routine and preparatory steps get none.
 fn reason(remedy: &Remedy) -> Option<&'static str> {
     Some(match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } => "ServerRemoved",
@@ -35,7 +35,7 @@ fn reason(remedy: &Remedy) -> Option<&'static str> {
         Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",
         Remedy::Free { .. } => "VolumesFreed",
         Remedy::Forget { .. } => "MachineGone",
-        Remedy::Label { .. } => return None,
+        Remedy::Label { .. } | Remedy::MarkSilent { .. } => return None,
     })
 }
 

@@ -353,6 +353,7 @@ impl ClusterOps for InMemory<'_, '_> {
                 node.cordoned = true;
             }),
             NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
+            NodeChange::Silent => Outcome::Failed("the simulated kubelets have no Leases".to_owned()),
             // No history asks for labels.
             NodeChange::Labels(_) => Outcome::Done,
             NodeChange::Settle => {

@@ -86,6 +86,7 @@ pub struct SurveyReading {
     pub predates_remedy: bool,
     pub labelled: Option<Vec<Labelled>>,
     pub census: Option<Arc<super::heal::Census>>,
+    pub overdue: BTreeSet<String>,
     pub reach: BTreeMap<IpAddr, Reach>,
 }
 
@@ -260,6 +261,7 @@ impl HealReadings {
             predates_remedy: survey.predates_remedy,
             labelled: survey.labelled,
             census: survey.census,
+            overdue: survey.overdue,
             departed: Vec::new(),
             instances: self.instances,
             reach: survey.reach,

@@ -23,6 +23,8 @@ pub enum NodeChange<'a> {
     /// Removes Muster's order and cordon.
     Settle,
     Labels(&'a BTreeMap<String, String>),
+    /// Sets its Ready condition to Unknown. A kubelet that runs sets it back.
+    Silent,
     /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
     Gone(bool),
 }
@@ -80,6 +82,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     };
     if let Remedy::Remove { uid, .. }
     | Remedy::Demote { uid, .. }
+    | Remedy::MarkSilent { uid, .. }
     | Remedy::Free { uid, .. }
     | Remedy::Forget { uid, .. } = remedy
         && !uid.is_empty()
@@ -107,6 +110,11 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         }
         Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
+        Remedy::MarkSilent { .. } if node.is_left_behind() => Outcome::AlreadySo,
+        Remedy::MarkSilent { instance, .. } if node.instance.as_ref() != Some(instance) => {
+            Outcome::Refused(format!("node {name} is another instance now"))
+        }
+        Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::Silent).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
         Remedy::Forget { .. } if !node.is_left_behind() => {
@@ -251,6 +259,11 @@ mod tests {
         let free =
             |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
         let forget = |uid: &str| Remedy::Forget { name: name(), uid: uid.into() };
+        let mark =
+            |uid: &str| Remedy::MarkSilent { name: name(), uid: uid.into(), instance: "aws i-1".into() };
+        let on = |instance: &str| {
+            node(true, false).map(|node| NodeSeen { instance: Some(instance.into()), ..node })
+        };
         let unread = || Known::unknown("the Node", "no answer");
         let with = |ready| node(false, false).map(|node| NodeSeen { ready: Known::Yes(ready), ..node });
         // Columns: remedy, its Node, whether it was drained, expected steps.
@@ -288,6 +301,9 @@ mod tests {
             (forget("u1"), with(NodeReady::Unheard("silent".into())), false, &["delete u1"]),
             (forget("u0"), with(NodeReady::Unheard("silent".into())), false, &[]),
             (forget("u1"), with(NodeReady::NotReady), false, &[]),
+            (mark("u1"), on("aws i-1"), false, &["Silent"]),
+            (mark("u0"), on("aws i-1"), false, &[]),
+            (mark("u1"), on("aws i-2"), false, &[]),
             (Remedy::Readmit { name: name() }, node(true, false), false, &["Gone(false)"]),
         ];
         for (remedy, node, drained, wanted) in cases {

@@ -88,11 +88,14 @@ impl Real {
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
         // Hundreds of deletions must not hold up a change of the members.
-        if matches!(outcome, Outcome::Done) && !matches!(remedy, Remedy::Free { .. } | Remedy::Forget { .. })
+        if matches!(outcome, Outcome::Done)
+            && !matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. })
         {
             self.survey.record_remedy();
         }
-        if let Remedy::Free { name, .. } | Remedy::Forget { name, .. } = &remedy {
+        if let Remedy::MarkSilent { name, .. } | Remedy::Free { name, .. } | Remedy::Forget { name, .. } =
+            &remedy
+        {
             let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
             self.survey.amend_census(name, is_deleted);
         }
@@ -213,7 +216,7 @@ impl ClusterOps for Real {
         match change {
             NodeChange::Settle => self.survey.forget_drain(&node.name),
             NodeChange::Labels(_) => self.survey.forget_labels(),
-            NodeChange::Order(_) | NodeChange::Gone(_) => {}
+            NodeChange::Order(_) | NodeChange::Silent | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(UNCERTIFIED) {
@@ -223,6 +226,7 @@ impl ClusterOps for Real {
         let (name, uid) = (&node.name, &node.uid);
         let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
         let result = match change {
+            NodeChange::Silent => api.mark_silent(name, uid, &clock::wall_text()).await,
             NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
             // The healer lists Nodes by this label. The value leaves the Node's scheduling to the operator.
             NodeChange::Order(order) if !node.cordoned => {

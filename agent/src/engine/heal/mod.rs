@@ -3,6 +3,7 @@
 mod census;
 pub(super) mod cluster;
 pub(super) mod instances;
+mod kubelets;
 mod leadership;
 pub(crate) mod leave_order;
 pub(super) mod survey;

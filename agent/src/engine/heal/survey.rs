@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use super::census::{node_seen, take_census};
+use super::kubelets::KubeletLeases;
 use crate::decide::change::RebootHeld;
 use crate::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
 use crate::decide::{Drains, SurveyReading};
@@ -79,6 +80,8 @@ pub(crate) struct Questions {
     /// Whether a silent machine may have lost its Node.
     pub(crate) misses_machines: bool,
     pub(crate) forgets_agents: bool,
+    /// Whether a cloud can confirm the end of a machine.
+    pub(crate) has_cloud: bool,
     pub(crate) pod_networks: String,
     /// Whether this server asks for its turn to restart k3s.
     pub(crate) turn_wanted: bool,
@@ -103,6 +106,7 @@ impl Survey {
             questions: self.questions.subscribe(),
             lease: LeaseTracker::default(),
             turn: LeaseTracker::default(),
+            kubelets: KubeletLeases::default(),
         });
     }
 
@@ -154,6 +158,7 @@ impl Survey {
     /// Keeps a remedy from being repeated because of a census that predates it.
     pub(crate) fn amend_census(&self, name: &str, is_deleted: bool) {
         self.probe.output.amend(|last| {
+            last.found.overdue.remove(name);
             if is_deleted && let Known::Yes(nodes) = &mut last.found.nodes {
                 nodes.retain(|node| node.name != name);
             }
@@ -211,6 +216,7 @@ struct Round {
     questions: watch::Receiver<Questions>,
     lease: LeaseTracker,
     turn: LeaseTracker,
+    kubelets: KubeletLeases,
 }
 
 impl Sensor for Round {
@@ -225,9 +231,20 @@ impl Sensor for Round {
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
             names.extend(questions.ended.intersection(&census.names).take(MAX_ENDED_PER_ROUND).cloned());
         }
+        let watches_kubelets = questions.has_cloud && output.peek(|last| is_held(&last.found.lease));
+        let mut overdue = BTreeSet::new();
+        let read_nodes = async {
+            if watches_kubelets && let Known::Yes(api) = surveyor.kube() {
+                self.kubelets.refresh(&api).await;
+                overdue = self.kubelets.list_overdue(MAX_ENDED_PER_ROUND);
+            } else {
+                self.kubelets = KubeletLeases::default();
+            }
+            surveyor.nodes(&(&names | &overdue)).await
+        };
         let (lease, nodes, reach) = tokio::join!(
             surveyor.renew_lease(output, &mut self.lease),
-            surveyor.nodes(&names),
+            read_nodes,
             surveyor.reach_all(&questions.ask)
         );
         let turn = if questions.turn_wanted {
@@ -251,6 +268,7 @@ impl Sensor for Round {
                 || found.nodes != nodes
                 || found.reach != reach;
             (found.lease, found.turn, found.nodes, found.reach) = (lease, turn, nodes, reach);
+            found.overdue = overdue;
             last.began = began;
             changed
         });

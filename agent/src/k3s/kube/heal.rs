@@ -1,5 +1,6 @@
 //! The calls to the Kubernetes API that healing needs: the Lease, and marks on Nodes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -136,6 +137,43 @@ impl KubeApi<'_> {
         }
         let what = format!("the change of node {name}");
         self.put(WriteMode::Merge, &format!("/api/v1/nodes/{name}"), &fields, &what).await
+    }
+
+    /// The version of each kubelet's Lease, by the name of its Node.
+    pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
+        #[derive(Deserialize)]
+        struct List {
+            items: Vec<Item>,
+        }
+        #[derive(Deserialize)]
+        struct Item {
+            metadata: Identity,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Identity {
+            name: String,
+            resource_version: String,
+        }
+
+        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+        let list: List = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
+        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
+    }
+
+    /// Writes the condition that Kubernetes's node controller writes when a kubelet has been silent for too long.
+    pub async fn mark_silent(&self, name: &str, uid: &str, now: &str) -> Result<(), KubeError> {
+        let condition = json!({
+            "type": "Ready",
+            "status": "Unknown",
+            "reason": "NodeStatusUnknown",
+            "message": "Muster: the cloud has terminated this machine.",
+            "lastTransitionTime": now,
+        });
+        let patch = json!({ "metadata": { "uid": uid }, "status": { "conditions": [condition] } });
+
+        let path = format!("/api/v1/nodes/{name}/status");
+        self.put(WriteMode::StrategicMerge, &path, &patch, &format!("the status of node {name}")).await
     }
 
     /// Adds or removes the out-of-service taint, together with Muster's mark. Others write the list of taints

@@ -81,6 +81,7 @@ fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
         | Remedy::Settle { .. }
+        | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. } => Operation::Repair,
     }
 }

@@ -94,6 +94,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::Label { .. }
         | Remedy::Settle { .. }
         | Remedy::Forget { .. }
+        | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. } => return advice,
     };
     let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };

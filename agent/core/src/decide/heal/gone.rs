@@ -34,7 +34,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
 
         let nodes = heal.listed_nodes().filter(|node| node.is_left_behind()).chain(heal.silent_nodes());
-        wanted.extend(nodes.filter_map(|node| node.instance.clone()));
+        wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
 
         // A machine that polls may still count as live here when the healer announces that it is gone.
         let announced = seen.other_servers().flat_map(|claim| &claim.departed);
@@ -63,6 +63,25 @@ pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
     let is_terminated =
         claim.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
     !peer.live && (had_joined || is_terminated)
+}
+
+/// Saves most of a minute before the pods of a terminated agent start elsewhere. The disk of that instance may
+/// run in another one, so its kubelet and its Muster must be silent, too.
+pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
+    let mut unnoticed =
+        seen.heal.overdue_agents().filter(|node| !node.is_left_behind() && !seen.hears_machine_of(node));
+
+    unnoticed.find_map(|node| {
+        let instance = node.instance.clone()?;
+        let report = seen.heal.instances.confirm_end(Some(&instance))?;
+
+        let why = Why::new(
+            Rule::MachineGone,
+            format!("{} is gone: {report}", node.name),
+            "its pods start elsewhere",
+        );
+        Some((why, Remedy::MarkSilent { name: node.name.clone(), uid: node.uid.clone(), instance }))
+    })
 }
 
 /// The deletion of one Node. The Node of a member is left to the rules that guard the quorum.
@@ -161,6 +180,25 @@ mod tests {
             !is_deleted(Held { destroyed: false, ..FREED }, Fate::Exists, 60),
             "the taint is not Muster's"
         );
+    }
+
+    #[test]
+    fn a_ready_agent_is_marked_only_if_its_cloud_its_kubelet_and_its_muster_agree() {
+        let is_marked = |fate, name: &str, overdue: &str| {
+            let mut seen = with_silent_node(Held::default(), fate, 0);
+            let heal = heal_of(&mut seen);
+            let silent = heal.node("node7").unwrap().clone();
+            let ready = NodeSeen { ready: Known::Yes(NodeReady::Ready), name: name.into(), ..silent };
+            heal.nodes = Known::Yes(vec![ready]);
+            heal.overdue.insert(overdue.to_owned());
+            mark_silent(&seen).is_some()
+        };
+
+        assert!(is_marked(Fate::Terminated, "node7", "node7"));
+        assert!(!is_marked(Fate::Exists, "node7", "node7"));
+        assert!(!is_marked(Fate::Unlisted, "node7", "node7"));
+        assert!(!is_marked(Fate::Terminated, "node7", "node8"), "its kubelet renews its Lease");
+        assert!(!is_marked(Fate::Terminated, "node2", "node2"), "its Muster answers");
     }
 
     #[test]

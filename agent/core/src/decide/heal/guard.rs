@@ -78,6 +78,7 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
+        | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. }
         | Remedy::Settle { .. } => Vec::new(),
     }
@@ -142,6 +143,7 @@ pub fn holds(
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
+        | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. }
         | Remedy::Settle { .. } => Ok(()),
     }

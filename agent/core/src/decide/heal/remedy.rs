@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+use crate::types::Instance;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
 pub enum Remedy {
@@ -55,6 +57,8 @@ pub enum Remedy {
     Label { name: String, labels: BTreeMap<String, String> },
     /// Uncordon a machine that has carried out its order.
     Settle { name: String },
+    /// Tell Kubernetes that the kubelet of a terminated agent is silent, before it notices that itself.
+    MarkSilent { name: String, uid: String, instance: Instance },
     /// Have Kubernetes free the pods and volumes of a machine that is permanently gone.
     Free {
         name: String,
@@ -83,6 +87,7 @@ impl Remedy {
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),
             Remedy::Settle { name } => (name, "settle-order"),
+            Remedy::MarkSilent { name, .. } => (name, "mark-silent"),
             Remedy::Free { name, .. } => (name, "free-volumes"),
             Remedy::Forget { name, .. } => (name, "delete-node"),
             Remedy::Readmit { name } => (name, "readmit"),

@@ -194,6 +194,8 @@ pub struct HealSeen {
     pub labelled: Option<Vec<Labelled>>,
     /// The healer's last list of all Nodes.
     pub census: Option<std::sync::Arc<super::Census>>,
+    /// The Nodes whose kubelet has missed a renewal of its Lease. Only a healer in a cloud looks for them.
+    pub overdue: BTreeSet<String>,
     /// The departed machines that this server announces.
     pub departed: Vec<NodeId>,
     pub instances: InstancesSeen,
@@ -357,6 +359,10 @@ impl HealSeen {
     /// The Nodes; none while they cannot be read.
     pub fn listed_nodes(&self) -> impl Iterator<Item = &NodeSeen> {
         self.nodes.yes().into_iter().flatten()
+    }
+
+    pub fn overdue_agents(&self) -> impl Iterator<Item = &NodeSeen> {
+        self.listed_nodes().filter(|node| !node.server && !node.deleting && self.overdue.contains(&node.name))
     }
 
     /// The Nodes whose kubelet was silent in the last census.

@@ -1,0 +1,85 @@
+//! Finds the kubelets that have missed a renewal of their Lease. Kubernetes notices that only after 50 s.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::edge::clock;
+use crate::k3s::kube::KubeApi;
+use crate::types::chain;
+
+/// A kubelet renews its Lease every 10 s. After a longer silence, the census finds its Node.
+const OVERDUE: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(300);
+/// A long list is read less often.
+const PAUSE_PER_LEASE: Duration = Duration::from_millis(20);
+
+struct Renewal {
+    version: String,
+    /// On this machine's clock, because the kubelet's may be wrong.
+    first_seen: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct KubeletLeases {
+    renewals: BTreeMap<String, Renewal>,
+    listed: Duration,
+}
+
+impl KubeletLeases {
+    pub(super) async fn refresh(&mut self, api: &KubeApi<'_>) {
+        let now = clock::since_boot();
+        let count = u32::try_from(self.renewals.len()).unwrap_or(u32::MAX);
+        if now < self.listed + PAUSE_PER_LEASE * count {
+            return;
+        }
+
+        match api.list_kubelet_leases().await {
+            Ok(versions) => self.record_versions(versions, now),
+            Err(error) => {
+                tracing::debug!(error = %chain(&error), "the kubelets' Leases were not listed");
+                self.renewals.clear();
+            }
+        }
+    }
+
+    fn record_versions(&mut self, versions: BTreeMap<String, String>, now: Duration) {
+        self.listed = now;
+        self.renewals.retain(|name, renewal| versions.get(name) == Some(&renewal.version));
+
+        for (name, version) in versions {
+            self.renewals.entry(name).or_insert(Renewal { version, first_seen: now });
+        }
+    }
+
+    /// The names of the overdue Nodes that fell silent last.
+    pub(super) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
+        let measure_silence = |renewal: &Renewal| self.listed.saturating_sub(renewal.first_seen);
+
+        let mut overdue = Vec::from_iter(&self.renewals);
+        overdue.retain(|(_, renewal)| OVERDUE.contains(&measure_silence(renewal)));
+        overdue.sort_by_key(|(_, renewal)| measure_silence(renewal));
+        overdue.into_iter().take(limit).map(|(name, _)| name.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kubelet_is_overdue_from_a_missed_renewal_until_it_renews_or_the_census_takes_over() {
+        let mut leases = KubeletLeases::default();
+        let mut find_overdue = |seconds, a: &str, b: &str| {
+            let versions = [("a".to_owned(), a.to_owned()), ("b".to_owned(), b.to_owned())];
+            leases.record_versions(versions.into(), Duration::from_secs(seconds));
+            leases.list_overdue(1).pop_first()
+        };
+
+        assert_eq!(find_overdue(100, "1", "2"), None);
+        assert_eq!(find_overdue(111, "1", "3"), None);
+        assert_eq!(find_overdue(112, "1", "3").as_deref(), Some("a"));
+        assert_eq!(find_overdue(123, "1", "3").as_deref(), Some("b"), "an older silence hides no new one");
+        assert_eq!(find_overdue(124, "1", "4").as_deref(), Some("a"));
+        assert_eq!(find_overdue(400, "1", "5"), None);
+    }
+}
