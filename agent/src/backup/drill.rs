@@ -37,6 +37,8 @@ pub const SERVICE: &str = "muster-drill";
 const REHEARSAL: &str = "muster-rehearsal";
 /// Longest drill of a small backup, after which systemd ends it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
+/// A [`TornCopy`] is a matter of chance, so it gets further attempts.
+const MAX_ATTEMPTS: u8 = 3;
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
@@ -85,7 +87,17 @@ pub async fn run(
     init: &dyn Init,
 ) -> anyhow::Result<DrillResult> {
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
-    let tried = in_sandbox(settings, finder, id, peers, init, None).await;
+    let mut attempts = 0;
+    let tried = loop {
+        attempts += 1;
+        match in_sandbox(settings, finder, id, peers, init, None).await {
+            Err(Attempt::Unfit(cause)) if cause.is::<TornCopy>() && attempts < MAX_ATTEMPTS => {
+                tracing::warn!(%cause, "the drill starts again");
+            }
+            tried => break tried,
+        }
+    };
+
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
@@ -160,6 +172,8 @@ async fn in_sandbox(
     let tried = attempt(settings, finder, id, peers, init, &sandbox, rehearsal).await;
     // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
+    // A stop before the count has exited fails the unit, and systemd would call the machine degraded.
+    init.forget_failure(service(rehearsal)).await;
     fs::remove_tree(&sandbox)?;
     tried.and_then(|objects| Ok(stopped.map(|()| objects)?))
 }
@@ -188,6 +202,10 @@ enum Counted {
     Ok(u64),
     Err(String),
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("k3s crashed on its own temporary copy of the database")]
+struct TornCopy;
 
 /// Why an attempt counted no objects.
 enum Attempt {
@@ -267,7 +285,7 @@ async fn attempt(
             && let Some(words) = last_words(&log, &mark)
         {
             if sandbox_limits::has_torn_its_copy(&log, &mark) {
-                return Err(anyhow!("k3s crashed on its own temporary copy of the database").into());
+                return Err(TornCopy.into());
             }
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }

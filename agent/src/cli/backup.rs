@@ -302,8 +302,8 @@ fn print_omitted(manifest: &Manifest) {
 fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
     let drilled = bring_back(ctx, settings, id, |id| {
         paragraph!(
-            "Muster restores backup {id} in a sandbox, which takes a minute. Nothing in it reaches the \
-             cluster."
+            "Muster restores backup {id} in a sandbox, which takes a minute, or several with gigabytes of \
+             data. Nothing in it reaches the cluster."
         );
     })?;
     println!("{}", drilled_text(&drilled));

@@ -158,6 +158,8 @@ pub trait Init: Send + Sync {
     async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
         self.stop(service, within).await
     }
+    /// Clears the state `failed`, where the init system has one.
+    async fn forget_failure(&self, _service: &str) {}
     /// Makes the service reload its own files without a restart.
     async fn reread(&self, service: &str) -> Result<(), InitError>;
     /// Enables the service at boot.
@@ -228,9 +230,8 @@ impl Init for Systemd {
     }
 
     async fn start(&self, service: &str) -> Result<(), InitError> {
-        // A unit that failed too often refuses to start, so its state is reset first. That fails for a unit
-        // that was never loaded, which the start then reports.
-        let _ = exec::run("systemctl", &["reset-failed", &unit(service)], QUERY_TIMEOUT).await;
+        // A unit that failed too often refuses to start.
+        self.forget_failure(service).await;
         self.order("start", &["start", "--no-block", &unit(service)], COMMAND_TIMEOUT).await
     }
 
@@ -251,8 +252,13 @@ impl Init for Systemd {
         let _ =
             exec::run("systemctl", &["kill", "--kill-who=main", "--signal=KILL", &unit], QUERY_TIMEOUT).await;
         stop.await?;
-        let _ = exec::run("systemctl", &["reset-failed", &unit], QUERY_TIMEOUT).await;
+        self.forget_failure(service).await;
         Ok(())
+    }
+
+    async fn forget_failure(&self, service: &str) {
+        // This fails for a unit that is not loaded, which has no failure either.
+        let _ = exec::run("systemctl", &["reset-failed", &unit(service)], QUERY_TIMEOUT).await;
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {

@@ -46,6 +46,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const SHELF: &str = "/var/lib/muster/backups";
+/// The first attempt fails as k3s does on a torn copy. The second is stopped while its unit still starts.
+const UNLUCKY_DRILL: &str = r#"[Service]
+ReadWritePaths=/root
+ExecCondition=sh -c "test -e /root/torn || echo etcd-tmp/member/snap/db panic: freepages"
+ExecStartPre=sh -c "test -e /root/torn || { touch /root/torn; echo level=fatal msg=torn; sleep 2; exit 1; }"
+ExecStartPost=sleep 60
+"#;
 
 /// Takes a backup, and waits until `on` machines have it.
 fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
@@ -90,11 +97,18 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     ensure!(asks(&server)?.trim() == "200", "{} is not ready", server.name);
     ensure!(asks(agent)?.trim() == "503", "an agent is ready to be an API");
     // The agent machine restores the backup in isolation from the cluster.
+    if !ctx.binaries.real {
+        agent.write("/run/systemd/system/muster-drill.service.d/lab.conf", UNLUCKY_DRILL)?;
+    }
     let said = agent.shell("muster backup drill latest")?;
+    ensure!(ctx.binaries.real || agent.path("/root/torn").exists(), "the first attempt did not crash");
     ctx.fact("drill", said.lines().last().unwrap_or_default());
     let left =
         agent.shell("ls /var/lib/muster; systemctl is-active muster-drill; ip link show drill0; true")?;
-    ensure!(!left.contains("drill\n") && left.contains("inactive") && !left.contains("drill0:"), "{left}");
+    ensure!(
+        !left.contains("drill\n") && left.contains("inactive") && !left.contains("drill0:"),
+        "the drill has left something: {left:?}"
+    );
     ctx.until("every machine knows of it", 30, || {
         let knows = |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("; tested "));
         Ok(lab.hosts.iter().all(knows).then_some(()))
