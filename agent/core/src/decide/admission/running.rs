@@ -108,9 +108,17 @@ pub(crate) fn watched_elsewhere(name: &str) -> Why {
 }
 
 /// Of two servers that want to leave, one that is already being removed goes first, or else the lower identity.
+/// Two that have deleted their Nodes at the same moment go in the order of their names.
 fn server_leaves(seen: &Observed) -> Option<Why> {
-    let deleting =
-        seen.heal.listed_nodes().filter(|node| node.server && node.deleting).map(|node| &node.name);
+    let has_deleted_itself = seen.heal.requests.leave.is_some()
+        && seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    let is_behind = |name: &str| has_deleted_itself && *name > *seen.node.name;
+    let deleting = seen
+        .heal
+        .listed_nodes()
+        .filter(|node| node.server && node.deleting && !is_behind(&node.name))
+        .map(|node| &node.name);
+
     let is_ahead = |claim: &Claim| seen.heal.requests.leave.is_none() || claim.owner < seen.node.id;
     let asking = seen.other_servers().filter(|claim| claim.asks() == Some(Ask::Leaving) && is_ahead(claim));
     let is_other_member =

@@ -1,8 +1,8 @@
 //! Node 1 is a server that holds the Lease, next to the servers 2 and 3.
 
 use super::*;
-use crate::decide::heal::tests::healer;
-use crate::decide::heal::{HealSeen, LeaveRequest};
+use crate::decide::heal::tests::{healer, node};
+use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen};
 use crate::decide::tests::{claim, decide, heal_of, hears, server, settings, view};
 use crate::founding::testing::id;
 use crate::gossip::Role;
@@ -151,4 +151,27 @@ fn a_server_whose_k3s_has_ended_in_the_shutdown_learns_that_it_has_left() {
 
     let record = decide(&seen, &settings).commit.unwrap();
     assert!(matches!(record.data, crate::ledger::Data::Discarding { .. }));
+}
+
+#[test]
+fn of_two_servers_that_have_deleted_their_nodes_only_the_later_name_waits() {
+    let plan_next_to = |other: &str, has_deleted_itself: bool| {
+        let mut cluster = Cluster::powering_off();
+        cluster.settings.servers = 1;
+        cluster.peer(2).name = other.into();
+
+        let mut members = cluster.seen.own_members().to_vec();
+        members[1].node = other.into();
+        cluster.seen.k3s.members = Known::Yes(members);
+
+        let own = NodeSeen { deleting: has_deleted_itself, ..node(1) };
+        let theirs = NodeSeen { name: other.into(), deleting: true, ..node(2) };
+        heal_of(&mut cluster.seen).nodes = Known::Yes(vec![own, theirs, node(3)]);
+        heal_of(&mut cluster.seen).drained = Some("node1".into());
+        cluster.plan_after(1)
+    };
+
+    assert_eq!(plan_next_to("node2", true), [Remedy::Resign { name: "node1".into() }]);
+    assert_eq!(plan_next_to("node0", true), []);
+    assert_eq!(plan_next_to("node2", false), []);
 }
