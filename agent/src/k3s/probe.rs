@@ -41,6 +41,9 @@ const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
 /// An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
+/// Long enough for the answers of a k3s that works, because a person may have placed the tombstone.
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
+const TOMBSTONE: &str = "server/db/etcd/tombstone";
 
 /// Ports on loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -199,15 +202,19 @@ impl Probe {
                 learner: None,
             };
         }
-        // Until a learner votes, k3s leaves most requests unanswered, and each would wait for its timeout.
+        // Without a vote, k3s leaves most requests unanswered, and each would wait for its timeout.
         let learner = match self.learner(facts).await {
-            Some(learner) => learner,
+            Some(learner) => Some(learner),
             None => tokio::select! {
                 answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
-                learner = self.until_learner(facts) => learner,
+                learner = self.until_learner(facts) => Some(learner),
+                () = self.await_removal(), if role == K3sRole::Server => None,
             },
         };
-        let cause = "this server's etcd member does not vote yet";
+        let cause = match learner {
+            Some(_) => "this server's etcd member does not vote yet",
+            None => "this server's etcd member was removed",
+        };
         EndpointFacts {
             ping,
             ca: supervisor.cacerts_hash(&base).await,
@@ -215,7 +222,7 @@ impl Probe {
             etcd_healthy: Known::Yes(false),
             api_ready: Known::Yes(false),
             node: Known::unknown("this machine's Node", cause),
-            learner: Some(learner),
+            learner,
         }
     }
 
@@ -256,6 +263,16 @@ impl Probe {
         let age = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
         let node = node.map(|node| since_start(node, age, clock::wall_seconds()));
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
+    }
+
+    /// k3s writes a tombstone when its member is removed, and may run for ten seconds more.
+    async fn await_removal(&self) {
+        loop {
+            tokio::time::sleep(REMOVAL_INTERVAL).await;
+            if there(&self.paths.data_dir.join(TOMBSTONE)).yes().is_some() {
+                return;
+            }
+        }
     }
 
     async fn until_learner(&self, facts: &K3sFacts) -> Learner {
@@ -401,7 +418,7 @@ pub fn disk(paths: &Paths) -> DiskFacts {
     DiskFacts {
         wal: there(&db.join("etcd/member/wal")),
         sqlite: there(&db.join("state.db")),
-        tombstone: there(&db.join("etcd/tombstone")),
+        tombstone: there(&data.join(TOMBSTONE)),
         ca: ca_of_servers(paths).map(|bundle| bundle.hash().clone()),
         etcd_name: fs::known_text(&db.join("etcd/name")).map(|text| text.trim().to_owned()),
         kubelet_certificate: there(&data.join("agent/client-kubelet.crt")),

@@ -504,3 +504,21 @@ fn no_encoding_hides_a_key_from_the_gate() {
         assert_eq!(found.yes().unwrap()[0].keys, ["cluster-reset"], "{bytes:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_tombstone_ends_the_wait_for_a_silent_server() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = Paths::under(root.path());
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let init = Scripted { server: unit("active"), agent: unit("inactive"), tail: "" };
+    let (probe, _) = probe(&paths, init, Ports { supervisor: port, balancer: port, etcd_health: port });
+
+    let live = probe.read().await.live;
+    assert!(live.yes().unwrap().etcd_healthy.is_unknown());
+
+    put(&paths.data_dir.join(TOMBSTONE), "");
+    let live = probe.read().await.live;
+    assert_eq!(live.yes().unwrap().etcd_healthy, Known::Yes(false));
+    assert!(live.yes().unwrap().members.is_unknown(), "only another server can confirm the removal");
+}
