@@ -269,11 +269,23 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         settled_for: seen.age(seen.watch.settled_since),
         settle: Duration::from_millis(settings.timing.settle_ms),
         nominee_watched_for: seen.age(seen.watch.nominee_since),
-        patience: Duration::from_millis(settings.timing.nominee_patience_ms),
+        patience: choose_patience(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
         fresh_cluster: seen.fresh_cluster.clone(),
     }
+}
+
+/// A large backup may take every machine longer than the configured time. So each ballot of a restore gets more
+/// than the one before it, or the machines would interrupt each other forever.
+fn choose_patience(seen: &Observed, settings: &Settings) -> Duration {
+    const MAX_PERIODS: u64 = 30;
+
+    let periods = match &seen.record.register.promised {
+        Some(ballot) if restore::backup(seen, settings).is_some() => ballot.counter.clamp(1, MAX_PERIODS),
+        _ => 1,
+    };
+    Duration::from_millis(settings.timing.nominee_patience_ms * periods)
 }
 
 /// Warns that the group may grow too large, so that an operator can fix it early. It blocks nothing: the

@@ -222,3 +222,16 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
         assert_eq!(said.as_deref(), wanted, "{reset:?} {restorer:?}");
     }
 }
+
+#[test]
+fn each_ballot_of_a_restore_gets_more_time() {
+    let (mut seen, ours) = group("2026-12-18");
+    let mut find_patience = |counter, backup: Option<&str>| {
+        record(&mut seen).register.promised = Some(ballot(counter, 2));
+        record(&mut seen).restores = backup.map(str::to_owned);
+        terms(&seen, &ours).patience.as_secs()
+    };
+
+    assert_eq!(find_patience(3, None), 240);
+    assert_eq!([1, 3, u64::MAX].map(|counter| find_patience(counter, Some("large"))), [240, 720, 7_200]);
+}
