@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
-use super::messages::{PollReply, PollRequest, name_of};
+use super::messages::{Listed, PollReply, PollRequest, name_of};
 use crate::chitchat::transport::{Lane, SealedTransport, sleep_until};
 use crate::network::Wire;
 use crate::pace::{Dice, Renewal};
@@ -267,6 +267,7 @@ impl MemberPoller {
         if answer.quiet {
             // The responder is not a member, but knows where members were.
             answer.list.iter().filter(|one| !one.quiet).for_each(|one| self.remember(one.at));
+            self.forget_member(asked);
             return;
         }
         let known = self.servers();
@@ -290,6 +291,21 @@ impl MemberPoller {
         }
         self.repeat_unanswered().await;
         self.next = Instant::now() + self.jittered(self.pace());
+    }
+
+    /// A former member answers every poll, so no timeout would ever take it off the list.
+    fn forget_member(&self, at: SocketAddr) {
+        let mut members = self.shared.knowledge().members();
+        members.retain(|one| one.quiet || one.at != at);
+
+        let remaining: Vec<Listed> = members
+            .iter()
+            .map(|one| Listed { digest: name_of(&one.value), at: one.at, quiet: one.quiet })
+            .collect();
+        let has_changed = self.shared.knowledge().list(&remaining);
+        if has_changed {
+            self.shared.show();
+        }
     }
 
     /// Applies a reply. Returns whether it had news, and whether a listed claim is still missing.

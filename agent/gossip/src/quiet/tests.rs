@@ -263,3 +263,23 @@ async fn a_new_server_hears_of_a_quiet_machine_as_soon_as_that_hears_of_it() {
     let took = until(&fourth, "it knows the quiet machine", |view| live(view, true) == 1).await;
     assert!(took < Duration::from_secs(3), "{took:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_whose_only_member_stops_gossiping_finds_the_servers() {
+    let network = MemoryNetwork::default();
+    let former = node(&network, 10, Role::Agent, keys()).await;
+    former.speak(true);
+    let worker = node(&network, 11, Role::Agent, keys()).await;
+    let joining = Claim { phase: Phase::Joining, ..said(&worker, 11, Role::Agent, 2) };
+    worker.publish(&joining, &parameters()).unwrap();
+    worker.meet(at(10));
+    until(&worker, "it knows the member", |view| live(view, false) == 1).await;
+
+    former.speak(false);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let _servers = group(&network, 0).await;
+    worker.meet(at(1));
+
+    let took = until(&worker, "it knows the servers", |view| live(view, false) == 3).await;
+    assert!(took < Duration::from_secs(20), "{took:?}");
+}
