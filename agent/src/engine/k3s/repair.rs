@@ -77,19 +77,28 @@ impl Sensor for FileCheck {
         let began = clock::since_boot();
         let found = find(&self.paths, self.scope).await;
         let took = clock::since_boot().saturating_sub(began);
-        // The files of a k3s that starts keep changing. A return to the published result needs no second reading.
-        let is_confirmed = found == self.last || output.peek(|published| *published == found);
-        if is_confirmed {
-            output.publish(found.clone());
+
+        if output.peek(|published| self.confirm_reading(&found, published, took)) {
+            output.publish(found);
         }
-        self.last = found;
+        self.interval
+    }
+}
+
+impl FileCheck {
+    /// Returns whether a reading counts, and sets the pause before the next one.
+    fn confirm_reading(&mut self, found: &DamageSeen, published: &DamageSeen, took: Duration) -> bool {
+        // The files of a k3s that starts keep changing. A return to the published result needs no second reading.
+        let is_confirmed = *found == self.last || found == published;
+
+        self.last.clone_from(found);
         self.interval = match is_confirmed {
             false => CONFIRM_DELAY,
-            true if self.scope.ready && self.last.files.is_empty() => READY_INTERVAL,
+            true if self.scope.ready && found.files.is_empty() => READY_INTERVAL,
             // A k3s that starts needs the disk more.
             true => LONGEST_INTERVAL.min(self.interval * 2).max(took * 10),
         };
-        self.interval
+        is_confirmed
     }
 }
 
@@ -268,5 +277,22 @@ mod tests {
         assert_eq!(past(state.path(), WEEK + 100), repairs[3..]);
         crate::edge::fs::write_atomic(&REPAIRS.path(state.path()), b"", 0o600).unwrap();
         assert_eq!(times_damaged(&past(state.path(), WEEK)), 1, "an unreadable record is not an empty one");
+    }
+
+    #[test]
+    fn files_that_keep_changing_are_not_read_back_to_back() {
+        let whole = DamageSeen::default();
+        let changing = DamageSeen { is_log_in_doubt: true, ..DamageSeen::default() };
+        let took = Duration::from_secs(20);
+        let paths = Paths::under(std::path::Path::new("/unread"));
+        let mut check =
+            FileCheck { paths, scope: Scope::default(), last: whole.clone(), interval: CONFIRM_DELAY };
+
+        assert!(!check.confirm_reading(&changing, &whole, took));
+        assert!(check.confirm_reading(&whole, &whole, took));
+        assert_eq!(check.interval, took * 10);
+
+        assert!(!check.confirm_reading(&changing, &whole, took));
+        assert!(check.confirm_reading(&changing, &whole, took));
     }
 }
