@@ -1,9 +1,9 @@
 //! A client of the default namespace. Unlike kubectl, it takes almost no processor time from the hosts.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use muster::edge::http::{ClientCertificate, Credentials, Http, HttpRequest, WriteMode};
 use muster::types::Secret;
 use serde_json::{Value, json};
@@ -21,9 +21,17 @@ pub(super) struct Write {
     pub at: Instant,
 }
 
+/// The writes during an event.
+pub(super) struct Written<T> {
+    pub outcome: T,
+    pub writes: Vec<Write>,
+    pub longest_gap: Duration,
+}
+
 pub(super) struct Api {
     pub net: Net,
     admin: ClientCertificate,
+    requests: AtomicU64,
 }
 
 fn locate(server: &Host, resource: &str) -> String {
@@ -35,7 +43,8 @@ impl Api {
         let read = |kind: &str| {
             server.read_as_mounted(&format!("/var/lib/rancher/k3s/server/tls/client-admin.{kind}"))
         };
-        Ok(Self { net, admin: ClientCertificate::new(&read("crt")?, &Secret::new(read("key")?)) })
+        let admin = ClientCertificate::new(&read("crt")?, &Secret::new(read("key")?));
+        Ok(Self { net, admin, requests: AtomicU64::default() })
     }
 
     pub fn list(&self, server: &Host, resource: &str) -> Result<Vec<Value>> {
@@ -44,8 +53,33 @@ impl Api {
         Ok(serde_json::from_value(serde_json::from_slice::<Value>(&body)?["items"].take())?)
     }
 
+    /// Writes through each of the hosts until the event ends.
+    pub fn write_during<T>(&self, hosts: &[Host], event: impl FnOnce() -> Result<T>) -> Result<Written<T>> {
+        let stop = AtomicBool::new(false);
+        let mut writes = Vec::new();
+        let mut moments = vec![Instant::now()];
+
+        let outcome = std::thread::scope(|scope| {
+            let clients =
+                Vec::from_iter(hosts.iter().map(|host| scope.spawn(|| self.write_until(host, &stop))));
+            let outcome = event();
+            moments.push(Instant::now());
+
+            stop.store(true, Ordering::Relaxed);
+            for client in clients {
+                writes.extend(client.join().map_err(|_| anyhow!("a client panicked"))??);
+            }
+            outcome
+        })?;
+
+        moments.extend(writes.iter().map(|write| write.at));
+        moments.sort();
+        let longest_gap = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Ok(Written { outcome, writes, longest_gap })
+    }
+
     /// Keeps trying to write through a host, whether it is a server or not.
-    pub fn write_until(&self, host: &Host, stop: &AtomicBool) -> Result<Vec<Write>> {
+    fn write_until(&self, host: &Host, stop: &AtomicBool) -> Result<Vec<Write>> {
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let http = Http::new();
@@ -54,7 +88,8 @@ impl Api {
             let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 1 << 20) };
 
             let mut writes = Vec::new();
-            for number in (0_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            while !stop.load(Ordering::Relaxed) {
+                let number = self.requests.fetch_add(1, Ordering::Relaxed);
                 let name = format!("{}-{number}", host.name);
                 let object = json!({ "metadata": { "name": name } }).to_string();
                 let answer = runtime.block_on(http.write(WriteMode::Create, &request, object.into_bytes()));

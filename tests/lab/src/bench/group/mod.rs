@@ -1,6 +1,8 @@
 //! What the daily events of a group cost, each next to its baseline.
 
 mod api;
+mod downloads;
+mod learner;
 mod servers;
 mod workers;
 
@@ -36,6 +38,10 @@ pub enum Row {
     Formation,
     /// The gossip that an idle server sends. Needs --baseline.
     Idle,
+    /// The longest gap between writes while fifty newcomers download k3s, and without them.
+    Downloads,
+    /// A script's formation that restarts stalled learners, and one that does not. Needs a real k3s.
+    LearnerRestart,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +68,7 @@ struct Figures<'a> {
 
 impl Figures<'_> {
     fn record(&mut self, name: &'static str, side: Side, value: f64) {
-        (self.tell)(&format!("{name}, {side:?}: {value:.1}"));
+        (self.tell)(&format!("{name}, {side:?}: {value:.2}"));
         let samples = self.samples.entry(name).or_default();
         match side {
             Side::Baseline => samples.baseline.push(rounded(value)),
@@ -111,7 +117,14 @@ impl GroupBench<'_> {
                 })?;
             }
 
+            if rows.contains(&Row::Downloads) {
+                self.play(self.binaries, |ctx| downloads::measure(ctx, order_sides(run), &mut figures))?;
+            }
+
             for side in order_sides(run) {
+                if rows.contains(&Row::LearnerRestart) {
+                    self.play(self.binaries, |ctx| learner::measure(ctx, side, &mut figures))?;
+                }
                 if rows.contains(&Row::Servers) {
                     self.play(self.binaries, |ctx| servers::measure(ctx, side, &mut figures))?;
                 }
@@ -133,7 +146,7 @@ impl GroupBench<'_> {
         let mut rows = Vec::new();
         for row in if self.only.is_empty() { Row::value_variants() } else { self.only } {
             let flag = match row {
-                Row::NewWorker | Row::LostWorker if !self.binaries.real => "--k3s",
+                Row::NewWorker | Row::LostWorker | Row::LearnerRestart if !self.binaries.real => "--k3s",
                 Row::Idle if self.baseline.is_none() => "--baseline",
                 _ => {
                     rows.push(*row);

@@ -1,10 +1,9 @@
 //! Three running machines replace all three servers, while a client writes through each of the six.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::api::{Api, Write};
@@ -37,28 +36,11 @@ pub(super) fn measure(ctx: &mut Context, side: Side, figures: &mut Figures) -> R
     ctx.throughout(SETTLE_SECONDS, || Ok(()))?;
 
     let api = Api::new(group.lab.net(), &group.old[0])?;
-    let stop = AtomicBool::new(false);
-    let mut writes = Vec::new();
-    let mut moments = vec![Instant::now()];
-    let taken = std::thread::scope(|scope| {
-        let clients =
-            Vec::from_iter(group.lab.hosts.iter().map(|host| scope.spawn(|| api.write_until(host, &stop))));
-        let taken = group.replace_servers(ctx);
-        moments.push(Instant::now());
+    let written = api.write_during(&group.lab.hosts, || group.replace_servers(ctx))?;
+    group.verify_result(ctx, &api, &written.writes)?;
 
-        stop.store(true, Ordering::Relaxed);
-        for client in clients {
-            writes.extend(client.join().map_err(|_| anyhow!("a client panicked"))??);
-        }
-        taken
-    })?;
-    group.verify_result(ctx, &api, &writes)?;
-
-    moments.extend(writes.iter().map(|write| write.at));
-    moments.sort();
-    let gap = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-    figures.record("servers_replaced_seconds", side, taken.as_secs_f64());
-    figures.record("write_gap_seconds", side, gap.as_secs_f64());
+    figures.record("servers_replaced_seconds", side, written.outcome.as_secs_f64());
+    figures.record("write_gap_seconds", side, written.longest_gap.as_secs_f64());
     Ok(())
 }
 
