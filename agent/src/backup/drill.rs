@@ -37,8 +37,6 @@ pub const SERVICE: &str = "muster-drill";
 const REHEARSAL: &str = "muster-rehearsal";
 /// Longest drill of a small backup, after which systemd ends it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
-/// A [`TornCopy`] is a matter of chance, so it gets further attempts.
-const MAX_ATTEMPTS: u8 = 3;
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
@@ -87,17 +85,7 @@ pub async fn run(
     init: &dyn Init,
 ) -> anyhow::Result<DrillResult> {
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
-    let mut attempts = 0;
-    let tried = loop {
-        attempts += 1;
-        match in_sandbox(settings, finder, id, peers, init, None).await {
-            Err(Attempt::Unfit(cause)) if cause.is::<TornCopy>() && attempts < MAX_ATTEMPTS => {
-                tracing::warn!(%cause, "the drill starts again");
-            }
-            tried => break tried,
-        }
-    };
-
+    let tried = in_sandbox(settings, finder, id, peers, init, None).await;
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
@@ -203,10 +191,6 @@ enum Counted {
     Err(String),
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("k3s crashed on its own temporary copy of the database")]
-struct TornCopy;
-
 /// Why an attempt counted no objects.
 enum Attempt {
     /// This machine cannot test it now.
@@ -284,9 +268,6 @@ async fn attempt(
             && let Known::Yes(log) = init.tail(service, 1_000).await
             && let Some(words) = last_words(&log, &mark)
         {
-            if sandbox_limits::has_torn_its_copy(&log, &mark) {
-                return Err(TornCopy.into());
-            }
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }
         if failure.is_some() {
@@ -463,6 +444,8 @@ ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
 {links}ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
+# As in a restore: if the reset has not replaced these files, k3s does so at its start.
+ExecStartPre=-/usr/bin/env find {at}/k3s/server/tls {at}/k3s/server/cred -type f -exec touch -d @0 {{}} +
 ExecStartPre=/usr/bin/env echo {mark}
 ExecStart={k3s} server {files}
 ExecStartPost={muster} backup count {at}

@@ -48,31 +48,9 @@ pub(super) fn ran_out_of_memory(root: &Path, service: &str, this_run: Option<&Un
     })
 }
 
-/// k3s's restore copies the database while etcd writes to it, and the copy of a large one can be torn
-/// (`pkg/etcd/store/store.go`). The line `mark` follows the restore in the log.
-pub(super) fn has_torn_its_copy(log: &str, mark: &str) -> bool {
-    let Some((restore, _)) = log.rsplit_once(mark) else { return false };
-    let Some((_, since_copy)) = restore.rsplit_once("etcd-tmp/member/snap/db") else { return false };
-
-    since_copy.contains("panic: ") && !since_copy.contains("Opened etcd MVCC KV store")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_crash_of_the_restore_on_its_temporary_copy_says_nothing_about_the_backup() {
-        let opening = "Opening etcd MVCC KV backend database at /drill/k3s/server/db/etcd-tmp/member/snap/db";
-        let opened = "Opened etcd MVCC KV store";
-        let panic = "panic: freepages: failed to get all reachable pages";
-        let is_torn = |lines: &[&str]| has_torn_its_copy(&lines.join("\n"), "MARK");
-
-        assert!(is_torn(&[opening, panic, "MARK", opening, opened]));
-        assert!(!is_torn(&[opening, opened, panic, "MARK"]));
-        assert!(!is_torn(&[opening, opened, "MARK", opening, panic]));
-        assert!(!is_torn(&[panic, "MARK"]));
-    }
 
     #[test]
     fn a_large_backup_fits_and_a_quota_under_test_stays() {

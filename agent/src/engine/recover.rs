@@ -23,7 +23,7 @@ use crate::engine::Outcome;
 use crate::gossip::{PeerView, Role};
 use crate::k3s::Paths;
 use crate::k3s::config::place;
-use crate::k3s::data::reset::{self, ResetFiles, wal};
+use crate::k3s::data::reset::{self, ResetFiles, unfinished, wal};
 use crate::k3s::step::step;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::{Known, LogEnd, brief, chain, lock};
@@ -217,6 +217,10 @@ impl Real {
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
         self.reset.begin(&self.wake, async move {
+            if unfinished::finish_reset(&paths.data_dir, &log)? {
+                return Ok(());
+            }
+
             let prepared = tokio::task::spawn_blocking(move || {
                 let copied = reset::keep_snapshots(&paths, number)?;
                 if copied > 0 {

@@ -22,7 +22,7 @@ use crate::k3s::Paths;
 use crate::k3s::config::place;
 use crate::k3s::config::render::WantedFile;
 use crate::k3s::config::spec::Passwords;
-use crate::k3s::data::reset::{self, ResetFiles, restored};
+use crate::k3s::data::reset::{self, ResetFiles, restored, unfinished};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::step::{Release, step};
@@ -96,6 +96,10 @@ impl Real {
         let init = Arc::clone(&self.k3s.init);
         self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
+            if unfinished::finish_reset(&job.paths.data_dir, &log)? {
+                return Ok(());
+            }
+
             job.prepare().await?;
             start(init.as_ref(), &log).await
         });

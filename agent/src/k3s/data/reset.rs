@@ -1,6 +1,7 @@
 //! `k3s server --cluster-reset` makes this server etcd's only member. This module writes its files, keeps the
 //! snapshots, and judges the result.
 
+pub mod unfinished;
 pub mod wal;
 
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ pub const SERVICE: &str = "muster-reset";
 /// k3s's message when the reset is done.
 pub const DONE: &str = "Managed etcd cluster membership has been reset";
 /// Longest run, in seconds, after which the init system ends it.
-const TIMEOUT_SECONDS: u32 = 300;
+const TIMEOUT_SECONDS: u32 = 900;
 
 /// Files of one reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -251,7 +252,7 @@ mod tests {
             assert!(text.contains(
                 "/usr/local/bin/k3s server --cluster-reset --config /var/lib/muster/recovery-2-1.yaml"
             ));
-            assert!(text.contains("300") && text.contains("K3S_URL"), "{text}");
+            assert!(text.contains("900") && text.contains("K3S_URL"), "{text}");
             assert!(!text.contains("--token") && !text.contains("--server"), "{text}");
         }
     }

@@ -40,19 +40,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a backup is made, two others copy it, any machine checks and opens it; no secret of the cluster is in it",
         copies,
     ),
+    Scenario::new(
+        "restore-unfinished",
+        "k3s's reset fails at its last step, as with gigabytes of data; a restore and a drill succeed",
+        restore_with_failing_reset,
+    )
+    .real_only("the stand-in's reset makes no copy of the database"),
     Scenario::new("backup-order", "of backups in quick succession, the last one is the latest", order),
     Scenario::new("backup-omissions", "a backup names each file that it leaves out", omissions)
         .after("backup-order"),
 ];
 
 const SHELF: &str = "/var/lib/muster/backups";
-/// The first attempt fails as k3s does on a torn copy. The second is stopped while its unit still starts.
-const UNLUCKY_DRILL: &str = r#"[Service]
-ReadWritePaths=/root
-ExecCondition=sh -c "test -e /root/torn || echo etcd-tmp/member/snap/db panic: freepages"
-ExecStartPre=sh -c "test -e /root/torn || { touch /root/torn; echo level=fatal msg=torn; sleep 2; exit 1; }"
-ExecStartPost=sleep 60
-"#;
 
 /// Takes a backup, and waits until `on` machines have it.
 fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
@@ -97,11 +96,12 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
     ensure!(asks(&server)?.trim() == "200", "{} is not ready", server.name);
     ensure!(asks(agent)?.trim() == "503", "an agent is ready to be an API");
     // The agent machine restores the backup in isolation from the cluster.
-    if !ctx.binaries.real {
-        agent.write("/run/systemd/system/muster-drill.service.d/lab.conf", UNLUCKY_DRILL)?;
-    }
+    // Its sandbox is stopped while the unit still starts, as on a busy machine.
+    agent.write(
+        "/run/systemd/system/muster-drill.service.d/slow.conf",
+        "[Service]\nExecStartPost=sleep 60\n",
+    )?;
     let said = agent.shell("muster backup drill latest")?;
-    ensure!(ctx.binaries.real || agent.path("/root/torn").exists(), "the first attempt did not crash");
     ctx.fact("drill", said.lines().last().unwrap_or_default());
     let left =
         agent.shell("ls /var/lib/muster; systemctl is-active muster-drill; ip link show drill0; true")?;
@@ -203,13 +203,14 @@ pub(super) fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) 
 
 /// A cluster with a store, and a backup in it. Its Node of the first host has a label from before the backup.
 fn stored(ctx: &mut Context, hosts: u8) -> Result<(Lab, Bucket, Host)> {
-    let lab = ctx.cluster().servers(3).agents(hosts - 3).default_waits().off()?;
+    let servers = hosts.min(3);
+    let lab = ctx.cluster().servers(servers).agents(hosts - servers).default_waits().off()?;
     let bucket = Bucket::open(&lab.net())?;
     for host in &lab.hosts {
         tells(ctx, host, &bucket, "ask")?;
     }
     lab.start(&lab.hosts)?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    ctx.formed(&lab, &lab.hosts, servers.into(), 90)?;
     let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     Ok((lab, bucket, server))
 }
@@ -478,4 +479,42 @@ fn order(ctx: &mut Context) -> Result<()> {
     let names = (0..8).map(|_| taken(ctx, &lab, &lab.hosts[0], 1)).collect::<Result<Vec<_>>>()?;
     ensure!(names.is_sorted(), "an earlier backup counts as newer: {names:?}");
     Ok(())
+}
+
+fn restore_with_failing_reset(ctx: &mut Context) -> Result<()> {
+    let (lab, bucket, server) = stored(ctx, 1)?;
+    let read_ca = || server.shell("curl -fsk https://127.0.0.1:6443/cacerts");
+    let ca = read_ca()?;
+    server.shell("kubectl create secret generic before --from-literal=a=b")?;
+    kept(ctx, &lab, &bucket, &server)?;
+
+    server.power_cut()?;
+    let (_, violations) = ctx.checker.take().context("nobody watches")?.finish();
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
+    server.wipe()?;
+    tells(ctx, &server, &bucket, "ask")?;
+    // k3s cannot remove a mount point, so its copy of the database fails.
+    let blocked = "[Service]\nTemporaryFileSystem=/var/lib/rancher/k3s/server/db/etcd-tmp:ro\n";
+    server.write("/etc/systemd/system/muster-reset.service.d/fails.conf", blocked)?;
+    ctx.checker = Some(Checker::start(&lab.hosts));
+    server.start()?;
+    ctx.says(&server, "backups-found", 60)?;
+
+    // First on an empty disk, then on the living cluster.
+    for finished in 1..=2 {
+        let done = server.inside(&["muster", "recover", "--from", "latest", "--yes"], ctx.limit(60))?;
+        ensure!(done.success(), "{}{}", done.stdout, done.stderr);
+        ctx.until("the Secret is back", 30, || Ok(server.shell("kubectl get secret before").ok()))?;
+        ctx.formed(&lab, &lab.hosts, 1, 30)?;
+
+        let journal = server.journal(Some("muster.service"), &[])?;
+        ensure!(
+            journal.matches("its next start does the rest").count() == finished,
+            "the reset did not fail"
+        );
+        ensure!(read_ca()? == ca, "the cluster has another CA");
+        kept(ctx, &lab, &bucket, &server)?;
+        server.shell("kubectl delete secret before")?;
+    }
+    server.shell("muster backup drill latest").map(drop)
 }

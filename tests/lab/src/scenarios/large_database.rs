@@ -45,13 +45,15 @@ pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<
     ctx.formed(&lab, &lab.hosts, servers.into(), 120)?;
 
     measure_command(ctx, server, "backup", "muster backup now")?;
-    measure_command(ctx, server, "drill", "muster backup drill latest")?;
+    // The replacement is worth measuring even after a drill that fails.
+    let drilled = measure_command(ctx, server, "drill", "muster backup drill latest");
 
     if let Some(lost) = voting.get(1) {
         lost.power_cut()?;
         let began = Instant::now();
         let is_replaced = |names: &[String]| names.len() == voting.len() && !names.contains(&lost.name);
         voters(ctx, std::slice::from_ref(server), &is_replaced, "the spare votes", TIMEOUT.as_secs())?;
+        eprintln!("replacement: {:.0?}", began.elapsed());
         ctx.fact_seconds("replacement_seconds", began);
     }
 
@@ -59,7 +61,7 @@ pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<
         let peak = host.shell("grep VmHWM /proc/$(systemctl show -p MainPID --value muster)/status")?;
         ctx.fact(&format!("{}_service_peak_mib", host.name), parse_peak_mib(&peak)?);
     }
-    Ok(())
+    drilled
 }
 
 /// Records the time and the peak memory of a command, without the programs that it starts.
