@@ -419,6 +419,7 @@ mod tests {
                 "provider-id-kept",
                 "ca-ends",
                 "api-certificate",
+                "restore-unfinished",
                 "token-new-cas",
                 "budgets",
                 "cuts-image",
