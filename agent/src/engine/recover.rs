@@ -217,7 +217,7 @@ impl Real {
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
         self.reset.begin(&self.wake, async move {
-            if unfinished::finish_reset(&paths.data_dir, &log)? {
+            if unfinished::finish_reset(paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }
 

@@ -96,7 +96,7 @@ impl Real {
         let init = Arc::clone(&self.k3s.init);
         self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
-            if unfinished::finish_reset(&job.paths.data_dir, &log)? {
+            if unfinished::finish_reset(job.paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }
 

@@ -131,7 +131,7 @@ fn write_backdated(path: &Path, text: &str) -> Result<(), FsError> {
 }
 
 /// k3s refuses to start with a file that differs from the datastore's and is newer.
-fn backdate(path: &Path) -> Result<(), FsError> {
+pub(in crate::k3s) fn backdate(path: &Path) -> Result<(), FsError> {
     let set = |file: File| match file.metadata()?.modified()? {
         time if time == UNIX_EPOCH => Ok(()),
         _ => file.set_modified(UNIX_EPOCH).and_then(|()| file.sync_all()),

@@ -1,18 +1,16 @@
 //! Finishes a reset that k3s has given up after etcd was reset.
 //!
-//! With gigabytes of data, k3s's reset fails late, and so does every further attempt: it defragments twice at
+//! With gigabytes of data, k3s's reset can fail late, and so can every further attempt: it defragments twice at
 //! once until a request times out, or crashes on a copy that it took of the live database. What is left then is
 //! to write the CAs and credentials from etcd to the disk. An ordinary start of k3s does that, too, if the files
 //! on the disk are older than those in etcd (`pkg/cluster/bootstrap.go`).
 
-use std::fs::File;
-use std::path::Path;
-use std::time::SystemTime;
-
-use anyhow::Context as _;
+use std::path::{Path, PathBuf};
 
 use super::DONE;
-use crate::edge::fs;
+use crate::edge::fs::{self, FsError};
+use crate::k3s::release::transfer::blocking;
+use crate::k3s::secrets::key_file::backdate;
 
 /// etcd has committed an entry as its only member.
 const IS_ALONE: &str = "published local member to cluster";
@@ -28,7 +26,11 @@ const BOOTSTRAP_DIRECTORIES: [&str; 3] = ["server/tls", "server/tls/etcd", "serv
 ///
 /// # Errors
 /// A file cannot be read or changed. The call can be repeated.
-pub fn finish_reset(data_dir: &Path, log_file: &Path) -> anyhow::Result<bool> {
+pub async fn finish_reset(data_dir: PathBuf, log_file: PathBuf) -> Result<bool, FsError> {
+    blocking(move || finish_files(&data_dir, &log_file)).await
+}
+
+fn finish_files(data_dir: &Path, log_file: &Path) -> Result<bool, FsError> {
     let Some(bytes) = fs::read(log_file)? else { return Ok(false) };
     let log = String::from_utf8_lossy(&bytes);
     if !lacks_only_files(&log) {
@@ -37,8 +39,7 @@ pub fn finish_reset(data_dir: &Path, log_file: &Path) -> anyhow::Result<bool> {
 
     for directory in BOOTSTRAP_DIRECTORIES.map(|name| data_dir.join(name)) {
         for name in fs::known_names(&directory).into_result()?.unwrap_or_default() {
-            let path = directory.join(name);
-            backdate_file(&path).with_context(|| format!("cannot set the time of {}", path.display()))?;
+            backdate(&directory.join(name))?;
         }
     }
 
@@ -51,12 +52,6 @@ fn lacks_only_files(log: &str) -> bool {
     let Some((_, rest)) = log.rsplit_once(IS_ALONE) else { return false };
 
     !log.contains(DONE) && HAS_ADDRESS.iter().any(|line| rest.contains(line))
-}
-
-fn backdate_file(path: &Path) -> std::io::Result<()> {
-    let file = File::open(path)?;
-    file.set_modified(SystemTime::UNIX_EPOCH)?;
-    file.sync_all()
 }
 
 #[cfg(test)]
@@ -88,13 +83,13 @@ mod tests {
             fs::write_atomic(&ca, b"made by the reset", 0o600).unwrap();
             fs::write_atomic(&log, lines.join("\n").as_bytes(), 0o600).unwrap();
 
-            assert_eq!(finish_reset(data.path(), &log).unwrap(), is_finished, "{lines:?}");
+            assert_eq!(finish_files(data.path(), &log).unwrap(), is_finished, "{lines:?}");
 
             let modified = fs::known_metadata(&ca).yes().unwrap().modified().unwrap();
             let outcome = judge(fs::read_text(&log).unwrap().as_deref(), &Known::Yes(()));
-            assert_eq!(modified == SystemTime::UNIX_EPOCH, is_finished);
+            assert_eq!(modified == std::time::UNIX_EPOCH, is_finished);
             assert_eq!(outcome == ResetOutcome::Succeeded, is_finished);
-            assert!(!finish_reset(data.path(), &log).unwrap(), "a further attempt starts again");
+            assert!(!finish_files(data.path(), &log).unwrap(), "a further attempt starts again");
         }
     }
 }
