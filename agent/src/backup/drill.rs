@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
 use super::rehearsal::Rehearsal;
+use super::sandbox_lock::lock_sandbox;
 use super::{Finder, sandbox_limits, snapshot};
 use crate::config::Settings;
 use crate::edge::fs::state::StateFile;
@@ -84,6 +85,8 @@ pub async fn run(
     peers: &[SocketAddr],
     init: &dyn Init,
 ) -> anyhow::Result<DrillResult> {
+    let _lock = lock_sandbox(&settings.state_dir, SERVICE).await?;
+
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
     let tried = in_sandbox(settings, finder, id, peers, init, None).await;
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
@@ -109,6 +112,8 @@ pub async fn rehearse(
     init: &dyn Init,
     [changed, today]: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
+    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
+
     let play = async |rehearsal| {
         let began = clock::since_boot();
         let failure = match in_sandbox(settings, finder, id, &[], init, Some(rehearsal)).await {

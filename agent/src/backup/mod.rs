@@ -16,6 +16,7 @@ pub mod pack;
 pub mod rehearsal;
 pub mod rule;
 mod sandbox_limits;
+mod sandbox_lock;
 pub mod sizes;
 pub mod snapshot;
 pub mod store;

@@ -101,7 +101,15 @@ pub(super) fn copies(ctx: &mut Context) -> Result<()> {
         "/run/systemd/system/muster-drill.service.d/slow.conf",
         "[Service]\nExecStartPost=sleep 60\n",
     )?;
-    let said = agent.shell("muster backup drill latest")?;
+    // Another test holds the sandbox until the command says that it waits.
+    agent.shell(
+        "flock /var/lib/muster/muster-drill.lock \
+         setsid -f sh -c 'until grep -qs Waiting /run/drill-errors; do sleep 0.2; done' >/dev/null 2>&1",
+    )?;
+    let said = agent.shell("muster backup drill latest 2>/run/drill-errors");
+    let errors = agent.shell("cat /run/drill-errors")?;
+    ensure!(errors.contains("Another test uses the sandbox"), "the drill has not waited: {errors}");
+    let said = said.context(errors)?;
     ctx.fact("drill", said.lines().last().unwrap_or_default());
     let left =
         agent.shell("ls /var/lib/muster; systemctl is-active muster-drill; ip link show drill0; true")?;
