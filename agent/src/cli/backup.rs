@@ -340,7 +340,7 @@ pub(super) fn bring_back(
 /// Makes a backup, and tries a change on it. It fails only if the change is the cause of a failure.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
     if !rehearsal.starts_k3s() {
-        println!("The sandbox cannot rehearse this. The first server tries it.");
+        println!("The sandbox cannot rehearse this. It is tested on the first server.");
         return Ok(());
     }
     if !rehearsal.skipped.is_empty() {

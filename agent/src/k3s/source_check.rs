@@ -11,7 +11,7 @@ use crate::edge::fs;
 
 /// Succeeds if one source has `release`, whose binary is at `installed`.
 pub(crate) async fn check_sources(configured: &K3sSettings, release: &str, installed: &Path) -> Result<()> {
-    let sha256 = configured.sha256.clone().filter(|_| configured.version == release);
+    let sha256 = if configured.version == release { configured.sha256.clone() } else { None };
     let settings = K3sSettings { version: release.to_owned(), sha256, ..configured.clone() };
     let sum = sum_of_file(installed).await?.context("k3s is not installed")?;
 

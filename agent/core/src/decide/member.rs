@@ -179,7 +179,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 /// The ledger update with the facts that a serving member has learned.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let Case { seen, certificate, .. } = *case;
-    let upgrade = change::learns(seen, certificate).filter(|_| case.is_server());
+    let upgrade = if case.is_server() { change::learns(seen, certificate) } else { None };
     let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
     let ran = ran.filter(|_| seen.heal.restart.wellness.unwell.is_none());
     if upgrade.is_none() && ran.is_none() {

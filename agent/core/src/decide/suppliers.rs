@@ -74,8 +74,12 @@ impl Suppliers {
         let accept = |peer: &Peer| {
             let claim = &peer.claim;
             let is_trusted = !is_server || record.peers.get(&claim.owner).is_some_and(|known| known.voter);
+            if !is_trusted {
+                return None;
+            }
+
             Some(Supplier {
-                shares: claim.shares.as_deref().filter(|_| is_trusted)?.clone(),
+                shares: claim.shares.as_deref()?.clone(),
                 name: claim.name.clone(),
                 address: peer.gossip_address,
                 goes_first: !is_server || claim.owner < *own,

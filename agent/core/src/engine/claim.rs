@@ -85,7 +85,7 @@ pub fn build_claim(
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
             retired: !certified && is_token_retired(seen, settings),
-            password: change::passwords::running(seen).filter(|_| server).map(str::to_owned),
+            password: if server { change::passwords::running(seen).map(str::to_owned) } else { None },
             ..own.token
         },
         pods_by_route: own.pods_by_route,

@@ -66,7 +66,9 @@ fn outlook(ctx: &Invocation, paths: &Paths, found: &Found, refusals: &[String]) 
         let list = refusals.iter().map(|reason| wrap(&format!("{reason}."), "- ", "  ", screen::width()));
         return format!("\nMuster cannot adopt this cluster as it is:\n{}", list.collect::<String>());
     }
-    let (files, mut notes) = (only_on_servers(found, paths), String::new());
+
+    let files = only_on_servers(found, paths);
+    let mut notes = String::new();
     if !files.is_empty() {
         let text = format!(
             "After the take-over, any agent may become a server. Copy these files to every machine first: {}. For machines \

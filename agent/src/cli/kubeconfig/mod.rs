@@ -344,7 +344,8 @@ mod tests {
         for (sec1, ca_days, days, wanted) in [(true, 3650, 30, 30), (false, 3650, 1, 1), (true, 10, 30, 10)] {
             let authority = authority(ca_days, sec1);
             let client = authority.sign("jane", Some("ops"), NOW, days).unwrap();
-            let (own, ca) = (pem(&client.certificate).unwrap(), pem(&authority.client_ca).unwrap());
+            let own = pem(&client.certificate).unwrap();
+            let ca = pem(&authority.client_ca).unwrap();
             let (_, own) = x509_parser::parse_x509_certificate(&own.contents).unwrap();
             let (_, ca) = x509_parser::parse_x509_certificate(&ca.contents).unwrap();
             own.verify_signature(Some(ca.public_key())).unwrap();

@@ -9,9 +9,13 @@ use crate::k3s::release::Arch;
 
 impl K3s {
     pub(crate) fn share_files(&self, role: Role) -> Option<Box<SharedFiles>> {
-        let arch = Arch::here().filter(|_| role == Role::Server)?;
+        if role != Role::Server {
+            return None;
+        }
+
+        let arch = Arch::here()?;
         let installed = self.installed().or(self.running.runs.as_deref()).unwrap_or_default();
-        let archive = self.images.lacks().filter(|_| self.images.is_in_first_attempt());
+        let archive = if self.images.is_in_first_attempt() { self.images.lacks() } else { None };
 
         Some(Box::new(SharedFiles {
             files: self.share.offer_files(&self.paths, installed, arch),

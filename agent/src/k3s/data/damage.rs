@@ -148,7 +148,9 @@ fn key(path: PathBuf) -> Option<Checked> {
 }
 
 fn small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
-    let (data, kubelet) = (&paths.data_dir, paths.root.join(KUBELET));
+    let data = &paths.data_dir;
+    let kubelet = paths.root.join(KUBELET);
+
     let mut checks = each(&data.join("agent"), key);
     checks.extend(KUBELET_CHECKPOINTS.map(|name| small_file(kubelet.join(name), is_json)));
     if scope.server {

@@ -158,11 +158,13 @@ pub(crate) async fn install_with_peers(
     fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
     let in_place = find_verified(wanted, ask).await;
 
-    let peers = peers.filter(|_| in_place.is_none());
+    let peers = if in_place.is_none() { peers } else { None };
     // The sources judge a binary that may be the right one: the servers may run another build.
     let has_release = peers.is_some() && version_of(wanted.target, "", wanted, false, ask).await.is_ok();
-    let mut origins = list_origins(&wanted.settings.sources, peers.filter(|_| !has_release));
-    origins.extend(peers.filter(|_| has_release).map(Origin::Servers));
+    let mut origins = list_origins(&wanted.settings.sources, if has_release { None } else { peers });
+    if has_release {
+        origins.extend(peers.map(Origin::Servers));
+    }
 
     let mut attempts = Vec::new();
     for origin in origins {
@@ -289,8 +291,10 @@ async fn take_from_servers(
 /// The checksum from `k3s.sha256` or `k3s.checksums`. The servers cannot overrule it.
 async fn read_pinned_sum(wanted: &WantedBinary<'_>) -> Result<Option<Sha256>, AttemptError> {
     let settings = wanted.settings;
-    let is_pinned = settings.sha256.is_some() || settings.checksums.is_some();
-    let Some(source) = settings.sources.first().filter(|_| is_pinned) else { return Ok(None) };
+    if settings.sha256.is_none() && settings.checksums.is_none() {
+        return Ok(None);
+    }
+    let Some(source) = settings.sources.first() else { return Ok(None) };
 
     let download = candidate(source, super::is_directory(source), settings, wanted.arch);
     wanted_sum(&download.map_err(AttemptError::Source)?).await.map(Some)

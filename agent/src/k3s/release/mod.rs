@@ -149,7 +149,7 @@ const KNOWN: [(&str, Arch, &str); 2] = [
 fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
     let own = settings.sha256.as_deref().and_then(Sha256::parse);
     let apart = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
-    own.or_else(|| find_built_in_sum(&settings.version, arch).filter(|_| apart))
+    if apart { own.or_else(|| find_built_in_sum(&settings.version, arch)) } else { own }
 }
 
 fn find_built_in_sum(release: &str, arch: Arch) -> Option<Sha256> {

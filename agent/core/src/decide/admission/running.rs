@@ -184,7 +184,8 @@ fn passwords_change(seen: &Observed) -> Known<Why> {
 /// A live server that is down for its restart, or has not passed the checks after it.
 fn server_is_unwell(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
-        let (name, is_up) = (&claim.name, claim.is_ready());
+        let name = &claim.name;
+        let is_up = claim.is_ready();
         let next = match &claim.restart.unwell {
             _ if !is_up && quorum::lists(seen.own_members(), name) => {
                 format!("waits until {name} votes and is ready")

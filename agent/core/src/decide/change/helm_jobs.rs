@@ -50,13 +50,15 @@ impl HelmJobs {
         let Releases { runs, ran, servers_agree } = &self.releases;
         let before = saved.iter().find_map(|entry| entry.strip_prefix(FINISHED_WITH)).or(ran.as_deref());
         let is_over = *servers_agree && self.unfinished.is_none();
-        let finished_with = runs.as_deref().filter(|_| is_over).or(before);
+        let finished_with = if is_over { runs.as_deref().or(before) } else { before };
 
         let is_upgrading = finished_with.zip(runs.as_deref()).is_some_and(|(old, new)| old != new);
         self.waiting_since = (is_upgrading && *servers_agree).then(|| self.waiting_since.unwrap_or(now));
 
-        let mark =
-            finished_with.filter(|_| !jobs.is_empty()).map(|release| format!("{FINISHED_WITH}{release}"));
+        if jobs.is_empty() {
+            return Vec::new();
+        }
+        let mark = finished_with.map(|release| format!("{FINISHED_WITH}{release}"));
         jobs.into_keys().chain(mark).collect()
     }
 

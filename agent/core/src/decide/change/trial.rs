@@ -224,9 +224,13 @@ impl Trial {
 pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
     let wellness = &seen.heal.restart.wellness;
     let shows_health = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
-    let tries = || super::settings::trial_claim(seen).filter(|_| role == Role::Server);
-    super::settings::failure_claim(seen)
-        .or_else(|| wellness.find_obstacle().cloned().or_else(tries).filter(|_| shows_health))
+    let failure = super::settings::failure_claim(seen);
+    if !shows_health {
+        return failure;
+    }
+
+    let tries = || if role == Role::Server { super::settings::trial_claim(seen) } else { None };
+    failure.or_else(|| wellness.find_obstacle().cloned()).or_else(tries)
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only

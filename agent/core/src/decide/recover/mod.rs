@@ -69,9 +69,13 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
         return None;
     }
     let first = |rules: &[RecoveryRule]| rules.iter().find_map(|rule| rule(seen, certificate));
+    if let Some(urgent) = first(URGENT) {
+        return Some(urgent);
+    }
+
     let recovering =
-        || first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate));
-    first(URGENT).or_else(|| recovering().filter(|_| parked::decide(seen, settings).is_none()))
+        first(RECOVERING).or_else(|| automatic::recover_on_proof(seen, settings, certificate))?;
+    parked::decide(seen, settings).is_none().then_some(recovering)
 }
 
 fn request(seen: &Observed) -> Option<&RecoverRequest> {

@@ -766,7 +766,7 @@ rules! {
             | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](secrets.md#servers-with-different-keys)";
         MusterUpgrade "muster-upgrade" Muster:
             "somebody ran `muster upgrade muster`"
-            | "fetches the new program and tries it: one server at a time, then the agents"
+            | "downloads and tests the new program: one server at a time, then the agents"
             | "if it lasts, look at the machine that `muster why` names";
         MusterUpgradeHalted "muster-upgrade-halted" Either:
             "the new Muster ended, or did not serve within three minutes"

@@ -201,8 +201,8 @@ fn a_program_must_be_as_long_as_its_segments() {
 fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     let root = tempfile::tempdir().unwrap();
     let (paths, files) = server(root.path());
-    let (layer, volume) =
-        ("agent/containerd/io.containerd.content.v1.content/blobs/a", "storage/volume/file");
+    let layer = "agent/containerd/io.containerd.content.v1.content/blobs/a";
+    let volume = "storage/volume/file";
     [layer, volume].iter().for_each(|path| put(&paths.data_dir.join(path), b"whole"));
     [&files[0], &files[11], &paths.data_dir.join(META), &paths.node_password()]
         .iter()

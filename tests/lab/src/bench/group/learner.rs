@@ -1,4 +1,4 @@
-//! What a restart of a stalled learner would gain. A script forms three servers in Muster's order on both sides.
+//! Measures the gain of restarting a stalled learner. On both sides, a script forms three servers in Muster's order.
 //!
 //! etcd's learner waits 15 s if the entry that publishes its name arrives inside a snapshot.
 

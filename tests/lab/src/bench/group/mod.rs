@@ -182,7 +182,10 @@ impl GroupBench<'_> {
     }
 
     fn measure_idle(&self, side: Side, figures: &mut Figures) -> Result<()> {
-        let program = self.baseline.filter(|_| side == Side::Baseline).unwrap_or(&self.binaries.muster);
+        let program = match self.baseline {
+            Some(baseline) if side == Side::Baseline => baseline,
+            _ => self.binaries.muster.as_path(),
+        };
         let binaries = Binaries { muster: program.to_owned(), ..self.binaries.clone() };
 
         self.play(&binaries, |ctx| {
