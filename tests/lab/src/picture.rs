@@ -31,7 +31,8 @@ pub fn svg(command: &str, events: &[Event], table: &str) -> String {
          <circle cx=\"22\" cy=\"20\" r=\"6\" fill=\"#ff5f56\"/><circle cx=\"42\" cy=\"20\" r=\"6\" fill=\"#ffbd2e\"/>\
          <circle cx=\"62\" cy=\"20\" r=\"6\" fill=\"#27c93f\"/>\n\
          <g font-family=\"ui-monospace, SFMono-Regular, Menlo, Consolas, 'DejaVu Sans Mono', monospace\" \
-         font-size=\"14\" xml:space=\"preserve\" style=\"white-space:pre\">\n"
+         font-size=\"14\" xml:space=\"preserve\">\n\
+         <style>text {{ white-space: pre }}</style>\n"
     );
     for (n, (text, colour)) in lines.iter().enumerate() {
         if !text.is_empty() {
