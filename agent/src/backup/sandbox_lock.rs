@@ -1,7 +1,7 @@
 //! Lets one process at a time use a sandbox. A second one would stop the first one's k3s and delete its data, and
 //! a good backup would then count as bad.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::time::Duration;
@@ -18,19 +18,14 @@ pub(super) enum SandboxLockError {
     File(#[from] FsError),
 }
 
-/// Waits until the sandbox of this service is free. The lock ends when the file is closed, also in a crash.
+/// Waits until the sandbox of this service is free. It stays locked until the file is closed.
 pub(super) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<File, SandboxLockError> {
     fs::create_directory(state_dir, 0o700)?;
     let path = state_dir.join(format!("{service}.lock"));
-    let file = fs::open_append(&path, 0o600)?;
 
     for second in 0..WAIT_SECONDS {
-        match file.try_lock() {
-            Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) => {}
-            Err(TryLockError::Error(source)) => {
-                return Err(FsError::Change { path, doing: "lock", source }.into());
-            }
+        if let Some(lock) = fs::try_lock_file(&path)? {
+            return Ok(lock);
         }
 
         if second == 0 {

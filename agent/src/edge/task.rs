@@ -37,3 +37,12 @@ impl Runtime {
         self.0.shutdown_timeout(within);
     }
 }
+
+/// Runs file work off the event loop.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(value) => value,
+        // The work does not panic and is not cancelled; if it did panic, so does the caller.
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}

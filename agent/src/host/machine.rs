@@ -158,15 +158,9 @@ impl Machine for LocalMachine {
     fn lock(&mut self) -> Result<(), HostError> {
         fs::create_directory(&self.state_dir, 0o700).map_err(|error| self.write_failed(error))?;
         let path = self.state_dir.join("host.lock");
-        let file = fs::open_append(&path, 0o600).map_err(|error| self.write_failed(error))?;
-        match file.try_lock() {
-            Ok(()) => {
-                self.lock = Some(file);
-                Ok(())
-            }
-            Err(std::fs::TryLockError::WouldBlock) => Err(HostError::Busy { path }),
-            Err(std::fs::TryLockError::Error(source)) => Err(HostError::JournalWrite { path, source }),
-        }
+        let lock = fs::try_lock_file(&path).map_err(|error| self.write_failed(error))?;
+        self.lock = Some(lock.ok_or(HostError::Busy { path })?);
+        Ok(())
     }
 
     fn unlock(&mut self) {

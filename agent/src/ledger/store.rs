@@ -9,7 +9,7 @@
 //! `version` is read before everything else, and grows only when an older program must not use the file. New
 //! facts are new fields: an older program writes them back as they were (`unknown`).
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
@@ -229,12 +229,7 @@ pub fn known(state: &Path) -> Known<Record> {
 
 fn take_lock(state: &Path) -> Result<File, LedgerError> {
     let path = state.join("lock");
-    let file = fs::open_append(&path, 0o600)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(LedgerError::Held { path }),
-        Err(TryLockError::Error(source)) => Err(FsError::Change { path, doing: "lock", source }.into()),
-    }
+    fs::try_lock_file(&path)?.ok_or(LedgerError::Held { path })
 }
 
 /// The position is enough to find a fault; the parser's message could quote the key.

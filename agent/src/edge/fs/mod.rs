@@ -8,7 +8,7 @@ pub mod mounts;
 pub mod state;
 pub mod text;
 
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -366,6 +366,18 @@ pub fn create_new(path: &Path) -> Result<File, FsError> {
 pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
     let file = OpenOptions::new().create(true).append(true).mode(mode).open(path);
     file.map_err(FsError::changing(path, "open for appending"))
+}
+
+/// Locks a file, which is created if it is missing. Returns `None` if somebody else holds the lock. The lock ends
+/// when the file is closed, also in a crash.
+pub fn try_lock_file(path: &Path) -> Result<Option<File>, FsError> {
+    let file = open_append(path, 0o600)?;
+
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(source)) => Err(FsError::changing(path, "lock")(source)),
+    }
 }
 
 /// As [`write_atomic`], for a file of a given owner and group, set before the rename.

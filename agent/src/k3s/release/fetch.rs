@@ -17,12 +17,13 @@ use tokio::sync::watch;
 
 use super::peers::{self, Peers};
 pub use super::transfer::{AttemptError, Progress};
-use super::transfer::{blocking, copy, download, get, read_error, unreadable, write_error};
+use super::transfer::{copy, download, get, read_error, unreadable, write_error};
 use super::{Arch, Download, Location, Origin, Sha256, candidate, check_elf, list_origins, sum_of, verified};
 use crate::config::{BinarySource, K3sSettings};
 use crate::decide::suppliers::{Need, Offer};
 use crate::edge::exec::{self, ExecError};
 use crate::edge::fs::{self, FsError};
+use crate::edge::task::blocking;
 use crate::k3s::facts::parse_version;
 use crate::k3s::upgrade::kept;
 use crate::types::chain;
@@ -227,12 +228,8 @@ fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
 fn lock(path: &Path) -> Result<File, InstallError> {
     let directory = fs::directory_of(path);
     fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
-    let file = fs::open_append(path, 0o600).map_err(|error| unusable(path, error.io()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(std::fs::TryLockError::WouldBlock) => Err(InstallError::Busy { lock: path.to_owned() }),
-        Err(std::fs::TryLockError::Error(error)) => Err(unusable(path, &error)),
-    }
+    let lock = fs::try_lock_file(path).map_err(|error| unusable(path, error.io()))?;
+    lock.ok_or_else(|| InstallError::Busy { lock: path.to_owned() })
 }
 
 async fn attempt(

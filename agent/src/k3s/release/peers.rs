@@ -10,12 +10,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Sha256;
-use super::transfer::{
-    AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, blocking, unreadable, write_error,
-};
+use super::transfer::{AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
 use crate::backup::exchange::AT_MOST;
 use crate::decide::suppliers::{Need, Offer, Suppliers, Supply};
 use crate::edge::http::{Http, HttpRequest};
+use crate::edge::task::blocking;
 use crate::edge::{clock, fs};
 
 pub(super) const PATH: &str = "/k3s/";

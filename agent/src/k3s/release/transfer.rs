@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::{ElfError, Sha256, SourceError};
 use crate::edge::http::{web, why_failed};
+use crate::edge::task::blocking;
 
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -190,14 +191,5 @@ pub(crate) async fn get(url: &str, from: u64) -> Result<reqwest::Response, Attem
         StatusCode::RANGE_NOT_SATISFIABLE if from > 0 => Ok(response),
         StatusCode::NOT_FOUND | StatusCode::GONE => Err(AttemptError::Missing { place: url.to_owned() }),
         status => Err(unreadable(url, format!("the server answered {status}"))),
-    }
-}
-
-/// Runs file work off the event loop.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        // The work does not panic and is not cancelled; if it did panic, so does the caller.
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }

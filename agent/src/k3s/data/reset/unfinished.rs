@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::DONE;
 use crate::edge::fs::{self, FsError};
-use crate::k3s::release::transfer::blocking;
+use crate::edge::task::blocking;
 use crate::k3s::secrets::key_file::backdate;
 
 /// etcd has committed an entry as its only member.
