@@ -16,7 +16,7 @@ use crate::decide::change::reboot;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
-use crate::gossip::{Ask, Departure};
+use crate::gossip::{Ask, Departure, Role};
 use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
@@ -70,8 +70,9 @@ fn choose(healer: &Healer<'_>) -> Advice {
     let advice = admitted(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.
     let drained = healer.seen.heal.drained.as_deref().and_then(|name| healer.node(name));
-    let idle = drained
-        .filter(|node| node.cordoned && node.order.is_none() && !node.deleting && !is_ending(healer, node));
+    let idle = drained.filter(|node| {
+        node.cordoned && node.order.is_none() && !node.deleting && !must_stay_empty(healer, node)
+    });
     let is_over = |node: &&NodeSeen| match &advice.remedy {
         None => healer.seen.heal.draining.is_none(),
         Some((_, remedy)) => remedy.subject().0 != node.name,
@@ -100,6 +101,19 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };
     advice.why.push(Why::new(rule, why.detail.clone(), next).about(remedy.subject().0));
     Advice { remedy: None, ..advice }
+}
+
+fn must_stay_empty(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    is_ending(healer, node) || has_just_left(healer, node)
+}
+
+/// A Node stays Ready for most of a minute after its k3s has stopped, and the scheduler prefers empty Nodes.
+fn has_just_left(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    let has_left = healer.seen.heard().any(|claim| claim.name == node.name && claim.role == Role::Undecided);
+    let is_back = node.name == healer.seen.node.name
+        || healer.live().any(|claim| claim.name == node.name && claim.role != Role::Undecided);
+
+    node.is_ready() && has_left && !is_back
 }
 
 /// A machine that ends has drained itself, and must get no new pods.
@@ -215,7 +229,11 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
         healer.live().any(|claim| claim.name == node.name && claim.asks() == Some(Ask::Leaving))
     };
     let cordoned = nodes().find(|node| {
-        node.cordoned && node.order.is_none() && !leaves(node) && !is_ending(healer, node) && !drained(node)
+        node.cordoned
+            && node.order.is_none()
+            && !leaves(node)
+            && !must_stay_empty(healer, node)
+            && !drained(node)
     })?;
     Some(Advice { why: Vec::new(), remedy: Some(cordon_left(&cordoned.name)) })
 }

@@ -631,6 +631,38 @@ fn an_order_is_followed_to_its_end() {
 }
 
 #[test]
+fn a_machine_that_has_left_stays_cordoned_while_its_node_counts_as_ready() {
+    let mut world = world(3, 1);
+    world.nodes().push(NodeSeen { cordoned: true, ..node(4, false) });
+
+    for drained in [None, Some(name(4))] {
+        world.seen.drained = drained;
+        for is_live in [true, false] {
+            world.hears(claim(4, Role::Undecided), is_live);
+            assert_eq!(world.at(300).remedy, None, "live: {is_live}");
+
+            world.hears(claim(4, Role::Agent), is_live);
+            assert_eq!(world.advice_after(300), acts("cordon-left", 4), "its k3s may run");
+        }
+    }
+
+    world.hears(claim(4, Role::Undecided), true);
+    world.node(4).ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
+    assert_eq!(world.advice_after(300), acts("cordon-left", 4), "Kubernetes keeps pods away by now");
+}
+
+#[test]
+fn a_name_is_uncordoned_although_its_earlier_owner_has_left() {
+    for number in [1, 2] {
+        let mut world = world(3, 0);
+        world.node(number).cordoned = true;
+        world.hears(Claim { name: name(number), ..claim(9, Role::Undecided) }, false);
+
+        assert_eq!(world.advice_after(300), acts("cordon-left", number));
+    }
+}
+
+#[test]
 fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     let mut world = world(4, 0);
     world.seen.since.uneven = Some(Duration::ZERO);
