@@ -22,7 +22,7 @@ use crate::wire::on_switch;
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
 /// The line that etcd logs when a leader that stops hands over. It drops the proposals of that moment, and
 /// tells nobody.
-const HANDS_OVER: &str = "starts to transfer leadership";
+pub const HANDS_OVER: &str = "starts to transfer leadership";
 /// How far apart the start of a dropped write and that line may be, in seconds.
 const SAME_MOMENT: f64 = 0.5;
 const EVERY: Duration = Duration::from_millis(100);

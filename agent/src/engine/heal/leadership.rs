@@ -1,4 +1,5 @@
-//! Moves etcd's leadership away from a server that is about to leave, so that no write waits for an election.
+//! Moves etcd's leadership away from a server that is about to leave or reboot, so that no write waits for an
+//! election.
 
 use crate::engine::Real;
 use crate::engine::k3s::member;
@@ -6,14 +7,14 @@ use crate::k3s::etcd::EtcdApi;
 use crate::types::Known;
 
 impl Real {
-    /// A failure costs one election, so it does not stop the removal.
-    pub(super) async fn pass_leadership_on(&self) {
+    /// A failure costs one election, so it is only logged.
+    pub(in crate::engine) async fn pass_leadership_on(&self) {
         let Known::Yes(etcd) = EtcdApi::local(&self.http, &self.k3s.paths) else { return };
 
         if self.settings.k3s.datastore.is_none()
             && let Err(error) = self.transfer_leadership(&etcd).await
         {
-            tracing::warn!(%error, "etcd's leadership was not moved before this server leaves");
+            tracing::warn!(%error, "etcd's leadership was not moved before this server stops");
         }
     }
 

@@ -93,9 +93,17 @@ impl Real {
     }
 
     pub(super) async fn reboot(&mut self, role: Role) -> anyhow::Result<Outcome> {
-        if self.is_rebooting() || role == Role::Server && !self.ready.may_stop() {
+        if self.is_rebooting() {
             return Ok(Outcome::Begun);
         }
+
+        if role == Role::Server && !self.ready.may_stop() {
+            // etcd drops writes while its leader changes. In the shutdown, that would happen just as all
+            // clients of the floating address reconnect.
+            self.pass_leadership_on().await;
+            return Ok(Outcome::Begun);
+        }
+
         // Before version 257, systemd lets root reboot in spite of an inhibitor.
         if let Some(obstacle) = inhibitor::of_reboot(Path::new("/")) {
             return Ok(Outcome::Refused(obstacle));

@@ -14,8 +14,8 @@ use super::heal_shape::kubectl;
 use super::volumes::{patch, post};
 use super::workload::pods_on;
 use crate::host::Host;
-use crate::pods;
-use crate::writer::Writer;
+use crate::writer::{HANDS_OVER, Writer};
+use crate::{journal, pods};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -56,6 +56,24 @@ fn order_in_a_pause(ctx: &Context, hosts: &[Host], server: &Host) -> Result<()> 
     ctx.until("the agent's system asks", 30, || Ok(waits(agent).then_some(())))?;
     ensure!(cordoned(hosts)? == [server.name.clone()], "a reboot began in the pause");
     server.shell("muster resume").map(drop)
+}
+
+fn check_no_leader_rebooted(hosts: &[Host]) -> Result<()> {
+    const SHUTDOWN_SECONDS: f64 = 5.0;
+    let mut handovers = 0;
+
+    for host in hosts {
+        let log = host.journal(Some("k3s.service"), &[])?;
+        for handover in journal::times(&log, HANDS_OVER) {
+            let is_in_shutdown = journal::times(&log, "Stopping k3s.service")
+                .any(|stop| (stop..stop + SHUTDOWN_SECONDS).contains(&handover));
+            ensure!(!is_in_shutdown, "{} was still etcd's leader when it rebooted", host.name);
+            handovers += 1;
+        }
+    }
+
+    ensure!(handovers > 0, "no server passed etcd's leadership on");
+    Ok(())
 }
 
 fn reboots(ctx: &mut Context) -> Result<()> {
@@ -113,6 +131,7 @@ fn reboots(ctx: &mut Context) -> Result<()> {
     let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ensure!(met.lost.is_empty(), "{} of {} writes lost: {:?}", met.lost.len(), met.writes, met.lost);
+    check_no_leader_rebooted(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }
 
