@@ -42,6 +42,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
+/// Stops the Muster that holds the address. One that has given it up would not remove it when it continues.
+fn freeze_holder(ctx: &Context, lab: &Lab) -> Result<Host> {
+    ctx.until("the holder's Muster is frozen", 60, || {
+        let host = holder(ctx, lab, "a server has the address", 30, None)?;
+        host.shell("kill -STOP $(systemctl show -P MainPID muster)")?;
+        if host.shell("ip addr show dev host0")?.contains(&format!(" {ADDRESS}/")) {
+            return Ok(Some(host));
+        }
+
+        host.shell("kill -CONT $(systemctl show -P MainPID muster)")?;
+        Ok(None)
+    })
+}
+
 /// The holder is cut off, and the kernel removes the address before another server takes it. The control
 /// repeats this without the kernel's address lifetime, and the observer then sees the address on two servers.
 pub(super) fn cut(ctx: &mut Context) -> Result<()> {
@@ -56,13 +70,13 @@ pub(super) fn cut(ctx: &mut Context) -> Result<()> {
             let others: Vec<u8> = without(&lab, &first).iter().map(|host| host.index).collect();
             lab.set_faults(&faults::partition(&[vec![first.index], others]))?;
             let began = Instant::now();
-            let second = holder(ctx, &lab, "a server with a quorum has it", 40, Some(&first))?;
+            holder(ctx, &lab, "a server with a quorum has it", 40, Some(&first))?;
             ctx.fact_seconds("cut_off_seconds", began);
             lab.set_faults(&[])?;
             ctx.formed(&lab, &lab.hosts, 3, 90)?;
             ensure!(most() == 1, "{} servers had the address at one moment", most());
 
-            second.shell("kill -STOP $(systemctl show -P MainPID muster)")?;
+            let second = freeze_holder(ctx, &lab)?;
             second.shell(&format!(
                 "ip addr change {ADDRESS}/32 dev host0 valid_lft forever preferred_lft forever"
             ))?;
