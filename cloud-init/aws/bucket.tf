@@ -22,3 +22,19 @@ resource "aws_s3_object" "program" {
     create_before_destroy = true
   }
 }
+
+# A server that ends in the middle of a backup leaves parts that are billed, and that no list shows.
+resource "aws_s3_bucket_lifecycle_configuration" "muster" {
+  bucket = aws_s3_bucket.muster.id
+
+  rule {
+    id     = "unfinished-uploads"
+    status = "Enabled"
+    filter {
+      prefix = "backups/"
+    }
+    abort_incomplete_multipart_upload {
+      days_after_initiation = 1
+    }
+  }
+}

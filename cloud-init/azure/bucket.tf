@@ -1,7 +1,7 @@
 resource "azurerm_storage_account" "program" {
   count = var.program == null ? 0 : 1
 
-  name                            = "muster${substr(sha256(data.azurerm_resource_group.this.id), 0, 16)}"
+  name                            = "muster${local.deployment_hash}"
   resource_group_name             = var.resource_group
   location                        = var.location
   account_tier                    = "Standard"

@@ -21,8 +21,15 @@ provider "azurerm" {
   }
 }
 
+data "azurerm_location" "this" {
+  location = var.location
+}
+
 locals {
-  names = { server = "muster", worker = "muster-worker" }
+  names        = { server = "muster", worker = "muster-worker" }
+  region_zones = sort(data.azurerm_location.this.zone_mappings[*].logical_zone)
+  # For names that must be unique beyond the resource group.
+  deployment_hash = substr(sha256(data.azurerm_resource_group.this.id), 0, 16)
 }
 
 resource "azurerm_linux_virtual_machine_scale_set" "muster" {
@@ -93,7 +100,12 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
     }
   }
 
-  depends_on = [azurerm_role_assignment.token, azurerm_role_assignment.discovery, azurerm_role_assignment.program]
+  depends_on = [
+    azurerm_role_assignment.token,
+    azurerm_role_assignment.discovery,
+    azurerm_role_assignment.program,
+    azurerm_role_assignment.backups,
+  ]
 
   lifecycle {
     # Adding or removing this block would replace the scale set with all its servers.

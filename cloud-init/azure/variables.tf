@@ -106,3 +106,15 @@ variable "ssh_key" {
   description = "Public key of the user muster-admin. Azure demands one"
   type        = string
 }
+
+variable "backups" {
+  description = "Store backups in the module's bucket, which needs Muster 0.5.0 or later. Default: yes with program, unless settings names a bucket"
+  type        = bool
+  default     = null
+}
+
+variable "destroy_backups" {
+  description = "Let terraform destroy delete the bucket although it has backups"
+  type        = bool
+  default     = false
+}

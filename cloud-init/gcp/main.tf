@@ -76,6 +76,7 @@ resource "google_compute_instance_group_manager" "muster" {
     google_secret_manager_secret_iam_member.token,
     google_project_iam_member.discovery,
     google_storage_bucket_iam_member.program,
+    google_storage_bucket_iam_member.backups,
     google_compute_firewall.among_machines,
     google_compute_firewall.health_checks,
   ]

@@ -7,3 +7,8 @@ output "next" {
   description = "The command that waits for the cluster and writes a kubeconfig"
   value       = "muster kubeconfig --server https://${local.api_host}:6443 --token-file token > admin.yaml"
 }
+
+output "bucket" {
+  description = "The bucket for backups"
+  value       = "gs://${google_storage_bucket.backups.name}"
+}

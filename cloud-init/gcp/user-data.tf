@@ -13,6 +13,7 @@ locals {
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
     local.is_current || var.workers > 0 ? ["discovery.gcp.find = \"label:muster-cluster=muster\""] : [],
+    role == "server" ? local.backup_settings : [],
   ) }
 
   script_variables = { for role in local.roles : role => [

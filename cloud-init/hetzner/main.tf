@@ -46,6 +46,10 @@ resource "hcloud_server" "muster" {
       condition     = (var.program == null) == (var.program_url == "")
       error_message = "Set program and program_url together: the machines check the download against your file."
     }
+    precondition {
+      condition     = var.backup_store == null || (var.backup_key.id != "" && var.backup_key.secret != "")
+      error_message = "Set backup_key to the access key of backup_store."
+    }
   }
 }
 

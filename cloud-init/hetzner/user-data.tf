@@ -11,6 +11,7 @@ locals {
     ],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
+    role == "server" ? local.backup_settings : [],
   ) }
 
   script_variables = { for role in local.roles : role => [
@@ -33,7 +34,7 @@ locals {
 
   user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
     bootcmd = [local.name_addresses]
-    write_files = concat(local.generated_files, [
+    write_files = concat(local.generated_files, role == "server" ? local.backup_files : [], [
       { path = "/etc/muster/token", content = local.tokens[role], permissions = "0600" },
       { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },

@@ -110,3 +110,21 @@ variable "ssh_keys" {
   type        = list(string)
   default     = []
 }
+
+variable "backup_store" {
+  description = "An existing bucket for backups in an S3-compatible store. Without conditional writes, set restore to ask"
+  type = object({
+    bucket   = string
+    endpoint = optional(string)
+    region   = optional(string)
+    restore  = optional(string, "latest")
+  })
+  default = null
+}
+
+variable "backup_key" {
+  description = "The access key of backup_store"
+  type        = object({ id = string, secret = string })
+  default     = { id = "", secret = "" }
+  sensitive   = true
+}

@@ -2,6 +2,7 @@
 
 import argparse
 import base64
+import functools
 import json
 import logging
 import os
@@ -19,8 +20,11 @@ from moto.ec2.models import ec2_backends
 from moto.server import ThreadedMotoServer
 from moto.ssm.responses import SimpleSystemManagerResponse
 
+from mocked import PLACE, Applies
+
 REGION = "eu-central-1"
 CANONICAL = "099720109477"
+OWN_IMAGE = "/subscriptions/1/resourceGroups/shop/providers/Microsoft.Compute/images/muster"
 CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
 # conda-forge has no usable provider for the others.
 VALIDATED = ["aws", "gcp", "azure"]
@@ -66,6 +70,11 @@ class Module:
         return [one for one in changes if one["change"]["actions"] not in (["no-op"], ["read"])]
 
 
+@functools.cache
+def load(cloud):
+    return Module(f"cloud-init/{cloud}")
+
+
 def client(service):
     return boto3.client(service, region_name=REGION)
 
@@ -99,7 +108,30 @@ def the_examples_are_valid():
     for cloud in CLOUDS:
         run("tflint", f"--chdir=cloud-init/{cloud}")
     for cloud in VALIDATED:
-        Module(f"cloud-init/{cloud}").tofu("validate")
+        load(cloud).tofu("validate")
+
+
+def google_and_azure_store_backups():
+    for cloud in ["gcp", "azure"]:
+        place = PLACE[cloud] | {"workers": 1}
+        applies = Applies(
+            load(cloud),
+            cloud,
+            place | {"image": OWN_IMAGE, "image_is_current": True},
+            place | {"program": args.muster, "settings": '[backup]\nbucket = "own"'},
+            place | {"program": args.muster},
+        )
+        older_image, own_store, state = applies.succeeded()
+
+        assert state.machine("server").settings["backup"] == {"bucket": state.outputs["bucket"] + "/backups", "restore": "latest"}
+        for machine in [state.machine("worker"), older_image.machine("server"), own_store.machine("server")]:
+            assert "backup" not in machine.settings
+        assert older_image.outputs["bucket"] == state.outputs["bucket"]
+
+        if cloud == "azure":
+            assert "azurerm_storage_container.backups" in applies.survivors, applies.survivors
+        else:
+            assert not state.resources["google_storage_bucket.backups"]["force_destroy"]
 
 
 def the_module_applies_with_only_a_program():
@@ -211,6 +243,7 @@ def a_released_state_keeps_its_machines():
 
 CHECKS = [
     the_examples_are_valid,
+    google_and_azure_store_backups,
     the_module_applies_with_only_a_program,
     nothing_is_open_to_the_world,
     a_second_plan_changes_nothing,

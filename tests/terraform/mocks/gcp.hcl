@@ -1,0 +1,15 @@
+mock_provider "google" {
+  mock_data "google_compute_subnetwork" {
+    defaults = { ip_cidr_range = "10.1.0.0/24" }
+  }
+  mock_resource "google_compute_address" {
+    defaults = { address = "10.1.0.9" }
+  }
+  mock_resource "google_service_account" {
+    defaults = { unique_id = "104729000000000000001" }
+  }
+}
+
+variables {
+  subnetwork = "main"
+}
