@@ -34,7 +34,8 @@ locals {
     for disk in data.aws_ami.this.block_device_mappings : disk.ebs.volume_size
     if disk.device_name == data.aws_ami.this.root_device_name
   ]
-  group_names = { server = aws_autoscaling_group.muster.name, worker = one(aws_autoscaling_group.workers[*].name) }
+  worker_types = distinct(concat([var.worker_type], var.other_worker_types))
+  group_names  = { server = aws_autoscaling_group.muster.name, worker = one(aws_autoscaling_group.workers[*].name) }
 }
 
 resource "aws_launch_template" "muster" {
@@ -74,6 +75,10 @@ resource "aws_launch_template" "muster" {
       condition     = length(local.user_data[each.key]) <= 16384
       error_message = "AWS accepts 16384 bytes of user-data. Shorten settings."
     }
+    precondition {
+      condition     = length(local.subnets[each.key]) > 0
+      error_message = "No zone of the default VPC offers this machine type. Choose another ${each.key}_type."
+    }
   }
 }
 
@@ -82,7 +87,7 @@ resource "aws_autoscaling_group" "muster" {
   min_size            = var.servers
   max_size            = var.servers
   desired_capacity    = var.servers
-  vpc_zone_identifier = local.subnets
+  vpc_zone_identifier = local.subnets["server"]
   target_group_arns   = [aws_lb_target_group.api.arn]
   # An older Muster does not hand over to its successor.
   suspended_processes = local.is_current ? [] : ["AZRebalance"]
@@ -95,6 +100,9 @@ resource "aws_autoscaling_group" "muster" {
   # Only EC2's own check: an outage of the cluster must not cost a machine its disk.
   health_check_type         = "EC2"
   health_check_grace_period = 600
+
+  # AWS retries a failed launch. An error here would mark the group, and the next apply would destroy it.
+  ignore_failed_scaling_activities = true
 
   dynamic "tag" {
     for_each = { Name = "${var.name}-server", muster-cluster = var.name, muster-group = "${var.name}-server" }
@@ -142,7 +150,7 @@ resource "aws_autoscaling_group" "workers" {
   name_prefix         = "muster-workers-"
   min_size            = var.workers
   max_size            = max(var.workers, var.max_workers)
-  vpc_zone_identifier = local.subnets
+  vpc_zone_identifier = local.subnets["worker"]
   capacity_rebalance  = true
 
   mixed_instances_policy {
@@ -156,7 +164,7 @@ resource "aws_autoscaling_group" "workers" {
         version            = aws_launch_template.muster["worker"].latest_version
       }
       dynamic "override" {
-        for_each = distinct(concat([var.worker_type], var.other_worker_types))
+        for_each = local.worker_types
         content {
           instance_type = override.value
         }
@@ -167,6 +175,9 @@ resource "aws_autoscaling_group" "workers" {
   # Only EC2's own check: an outage of the cluster must not cost a machine its disk.
   health_check_type         = "EC2"
   health_check_grace_period = 600
+
+  # AWS retries a failed launch. An error here would mark the group, and the next apply would destroy it.
+  ignore_failed_scaling_activities = true
 
   dynamic "tag" {
     for_each = { Name = "${var.name}-worker", muster-cluster = var.name, muster-group = "${var.name}-worker" }
@@ -225,5 +236,6 @@ resource "aws_autoscaling_lifecycle_hook" "terminate" {
   autoscaling_group_name = local.group_names[each.key]
   lifecycle_transition   = "autoscaling:EC2_INSTANCE_TERMINATING"
   heartbeat_timeout      = 300
-  default_result         = "CONTINUE"
+  # AWS terminates the machine all the same, unless the group has the policy in the output keep_machines.
+  default_result = "ABANDON"
 }

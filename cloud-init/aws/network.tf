@@ -11,6 +11,21 @@ data "aws_subnets" "default" {
   }
 }
 
+data "aws_subnet" "default" {
+  for_each = toset(var.subnets == null ? data.aws_subnets.default.ids : [])
+  id       = each.key
+}
+
+data "aws_ec2_instance_type_offerings" "zones" {
+  for_each = local.roles
+
+  location_type = "availability-zone"
+  filter {
+    name   = "instance-type"
+    values = each.key == "server" ? [var.server_type] : local.worker_types
+  }
+}
+
 data "aws_subnet" "balancer" {
   count = length(local.balancer_subnets)
   id    = local.balancer_subnets[count.index]
@@ -21,8 +36,20 @@ data "aws_vpc" "this" {
 }
 
 locals {
-  subnets          = var.subnets == null ? sort(data.aws_subnets.default.ids) : var.subnets
-  balancer_subnets = var.balancer_subnets == null ? local.subnets : var.balancer_subnets
+  default_subnets = { for subnet in data.aws_subnet.default : subnet.availability_zone => subnet.id }
+  # Not every zone has every machine type.
+  zones = { for role in local.roles : role => sort(setintersection(
+    keys(local.default_subnets),
+    data.aws_ec2_instance_type_offerings.zones[role].locations,
+  )) }
+  subnets = { for role in local.roles : role => (
+    var.subnets == null ? [for zone in local.zones[role] : local.default_subnets[zone]] : var.subnets
+  ) }
+}
+
+locals {
+  all_subnets      = var.subnets == null ? sort(data.aws_subnets.default.ids) : var.subnets
+  balancer_subnets = var.balancer_subnets == null ? local.all_subnets : var.balancer_subnets
   subnets_by_zone  = { for subnet in data.aws_subnet.balancer : subnet.availability_zone => subnet.id... }
   balanced_ports   = { api = 6443, readiness = 7846 }
   api_host         = lower(aws_lb.api.dns_name)

@@ -12,3 +12,15 @@ output "bucket" {
   description = "The bucket with the program and the backups"
   value       = aws_s3_bucket.muster.bucket
 }
+
+# The provider has no argument for this policy, and leaves it in place.
+output "keep_machines" {
+  description = "The commands that make each group keep a machine whose termination hook runs out"
+  value = [
+    for role in local.roles : join(" ", [
+      "aws autoscaling update-auto-scaling-group --region ${data.aws_region.this.name}",
+      "--auto-scaling-group-name ${local.group_names[role]}",
+      "--instance-lifecycle-policy 'RetentionTriggers={TerminateHookAbandon=retain}'",
+    ])
+  ]
+}

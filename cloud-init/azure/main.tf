@@ -26,10 +26,11 @@ data "azurerm_location" "this" {
 }
 
 locals {
-  names        = { server = "muster", worker = "muster-worker" }
+  names        = { server = var.name, worker = "${var.name}-worker" }
   region_zones = sort(data.azurerm_location.this.zone_mappings[*].logical_zone)
-  # For names that must be unique beyond the resource group.
-  deployment_hash = substr(sha256(data.azurerm_resource_group.this.id), 0, 16)
+  zones        = var.zones == null ? local.region_zones : var.zones
+  # For names that must be unique beyond the resource group. Existing deployments have the default name.
+  deployment_hash = substr(sha256("${data.azurerm_resource_group.this.id}${var.name == "muster" ? "" : "/${var.name}"}"), 0, 16)
 }
 
 resource "azurerm_linux_virtual_machine_scale_set" "muster" {
@@ -39,6 +40,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   computer_name_prefix = local.names[each.key]
   resource_group_name  = var.resource_group
   location             = var.location
+  zones                = local.zones
   sku                  = each.key == "server" ? var.server_type : var.worker_type
   instances            = each.key == "server" ? var.servers : var.workers
   priority             = each.key == "server" ? "Regular" : "Spot"
@@ -46,7 +48,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   admin_username       = "muster-admin"
   source_image_id      = var.image
   custom_data          = base64encode(local.user_data[each.key])
-  tags                 = { muster-cluster = "muster" }
+  tags                 = { muster-cluster = var.name }
   overprovision        = false
   # A new model changes no machine by itself. To replace one, add a machine, then delete the old one.
   # Do not reimage it: a reimage sends no notice, so a server could not hand over.
@@ -108,8 +110,8 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   ]
 
   lifecycle {
-    # Adding or removing this block would replace the scale set with all its servers.
-    ignore_changes = [source_image_reference]
+    # Adding or removing this block, or removing a zone, would replace the scale set with all its servers.
+    ignore_changes = [source_image_reference, zones]
     precondition {
       condition     = local.is_current || var.workers == 0
       error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."

@@ -4,7 +4,7 @@ locals {
 
 # Azure's default rules admit the virtual network and the balancer's probe, and nothing else.
 resource "azurerm_network_security_group" "machines" {
-  name                = "muster-machines"
+  name                = "${var.name}-machines"
   resource_group_name = var.resource_group
   location            = var.location
 }
@@ -28,13 +28,16 @@ resource "azurerm_network_security_rule" "api" {
 resource "azurerm_public_ip" "api" {
   count = var.public ? 1 : 0
 
-  name                = "muster-api"
+  name                = "${var.name}-api"
   resource_group_name = var.resource_group
   location            = var.location
   sku                 = "Standard"
   allocation_method   = "Static"
+  zones               = local.region_zones
 
   lifecycle {
+    # A change would replace the address.
+    ignore_changes = [zones]
     precondition {
       condition     = !var.public || length(var.allowed_cidrs) > 0
       error_message = "Nobody could reach the public address. Add your own to allowed_cidrs."
@@ -43,7 +46,7 @@ resource "azurerm_public_ip" "api" {
 }
 
 resource "azurerm_lb" "api" {
-  name                = "muster-api"
+  name                = "${var.name}-api"
   resource_group_name = var.resource_group
   location            = var.location
   sku                 = "Standard"
@@ -52,6 +55,12 @@ resource "azurerm_lb" "api" {
     name                 = "api"
     public_ip_address_id = one(azurerm_public_ip.api[*].id)
     subnet_id            = var.public ? null : var.subnet
+    zones                = var.public ? null : local.region_zones
+  }
+
+  lifecycle {
+    # A change would replace the balancer.
+    ignore_changes = [frontend_ip_configuration[0].zones]
   }
 }
 

@@ -1,6 +1,6 @@
 # One identity for servers, and one for workers. Workers cannot read the cluster token.
 locals {
-  token_secrets = { server = "muster-token", worker = "muster-worker-token" }
+  token_secrets = { server = "${var.name}-token", worker = "${var.name}-worker-token" }
 }
 
 resource "azurerm_user_assigned_identity" "muster" {
@@ -25,7 +25,7 @@ data "azurerm_resource_group" "this" {
 
 # To find the machines of the scale sets, and the largest size that an autoscale setting may give it.
 resource "azurerm_role_definition" "discovery" {
-  name              = "muster discovery"
+  name              = "muster discovery ${local.deployment_hash}"
   scope             = data.azurerm_resource_group.this.id
   assignable_scopes = [data.azurerm_resource_group.this.id]
   permissions {

@@ -12,7 +12,7 @@ locals {
     ],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
-    local.is_current ? ["discovery.azure.find = \"tag:muster-cluster=muster\""] : [],
+    local.is_current ? ["discovery.azure.find = \"tag:muster-cluster=${var.name}\""] : [],
     role == "server" ? local.backup_settings : [],
   ) }
 

@@ -118,3 +118,19 @@ variable "destroy_backups" {
   type        = bool
   default     = false
 }
+
+variable "name" {
+  description = "Tells deployments in one resource group or vault apart. The tokens are the secrets NAME-token and NAME-worker-token"
+  type        = string
+  default     = "muster"
+  validation {
+    condition     = can(regex("^[a-z]([a-z0-9-]{0,21}[a-z0-9])?$", var.name))
+    error_message = "name has up to 23 lower-case letters, digits and hyphens. It begins with a letter, and does not end with a hyphen."
+  }
+}
+
+variable "zones" {
+  description = "Zones of a new scale set, if not all of the region's zones offer the machine types"
+  type        = list(string)
+  default     = null
+}

@@ -1,4 +1,4 @@
-# A cluster on Google Cloud: a managed group of servers, and one of spot workers. The steps are in docs/clouds.md.
+# A cluster on Google Cloud: managed groups of servers and of spot workers. The steps are in docs/clouds.md.
 terraform {
   required_version = ">= 1.5"
   required_providers {
@@ -9,12 +9,20 @@ terraform {
   }
 }
 
+locals {
+  zones = length(var.zones) > 0 ? var.zones : [var.zone]
+  # Each zone's share of the machines. Earlier zones get the remainder.
+  shares = { for role, total in { server = var.servers, worker = var.workers } : role => [
+    for index, zone in local.zones : ceil((total - index) / length(local.zones))
+  ] }
+}
+
 resource "google_compute_instance_template" "muster" {
   for_each = local.roles
 
-  name_prefix  = "muster-"
+  name_prefix  = "${var.name}-"
   machine_type = each.key == "server" ? var.server_type : var.worker_type
-  labels       = { muster-cluster = "muster" }
+  labels       = { muster-cluster = var.name }
   metadata     = { user-data = local.user_data[each.key] }
 
   disk {
@@ -48,11 +56,14 @@ resource "google_compute_instance_template" "muster" {
   }
 }
 
+# One group in each zone. A regional group cannot be limited to one unavailable machine.
 resource "google_compute_instance_group_manager" "muster" {
-  name               = "muster"
-  base_instance_name = "muster"
-  zone               = var.zone
-  target_size        = var.servers
+  count = length(local.zones)
+
+  name               = var.name
+  base_instance_name = var.name
+  zone               = local.zones[count.index]
+  target_size        = local.shares.server[count.index]
 
   # An older template names a program that is no longer in the bucket.
   instance_lifecycle_policy {
@@ -85,7 +96,7 @@ resource "google_compute_instance_group_manager" "muster" {
 resource "google_compute_health_check" "arrived" {
   count = var.workers > 0 && local.is_current ? 1 : 0
 
-  name                = "muster-arrived"
+  name                = "${var.name}-arrived"
   check_interval_sec  = 30
   unhealthy_threshold = 10
   http_health_check {
@@ -95,12 +106,12 @@ resource "google_compute_health_check" "arrived" {
 }
 
 resource "google_compute_instance_group_manager" "workers" {
-  count = var.workers > 0 ? 1 : 0
+  count = min(var.workers, length(local.zones))
 
-  name               = "muster-workers"
-  base_instance_name = "muster-worker"
-  zone               = var.zone
-  target_size        = var.workers
+  name               = "${var.name}-workers"
+  base_instance_name = "${var.name}-worker"
+  zone               = local.zones[count.index]
+  target_size        = local.shares.worker[count.index]
 
   # An older template names a program that is no longer in the bucket.
   instance_lifecycle_policy {

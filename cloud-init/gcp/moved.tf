@@ -18,3 +18,9 @@ moved {
   from = google_compute_instance_template.muster
   to   = google_compute_instance_template.muster["server"]
 }
+
+# From before 0.5.0.
+moved {
+  from = google_compute_instance_group_manager.muster
+  to   = google_compute_instance_group_manager.muster[0]
+}

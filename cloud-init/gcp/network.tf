@@ -1,5 +1,5 @@
 locals {
-  region   = regex("^(.*)-[a-z]$", var.zone)[0]
+  region   = replace(local.zones[0], "/-[a-z]$/", "")
   scheme   = var.public ? "EXTERNAL" : "INTERNAL"
   accounts = [for account in google_service_account.muster : account.email]
   api_host = google_compute_address.api.address
@@ -9,10 +9,17 @@ data "google_compute_subnetwork" "this" {
   name    = basename(var.subnetwork)
   region  = local.region
   project = try(regex("projects/([^/]+)/", var.subnetwork)[0], null)
+
+  lifecycle {
+    precondition {
+      condition     = (length(var.zones) > 0) != (var.zone != "")
+      error_message = "Set either zones or zone. A new cluster should have zones."
+    }
+  }
 }
 
 resource "google_compute_firewall" "among_machines" {
-  name                    = "muster-among-machines"
+  name                    = "${var.name}-among-machines"
   project                 = data.google_compute_subnetwork.this.project
   network                 = data.google_compute_subnetwork.this.network
   source_service_accounts = local.accounts
@@ -23,7 +30,7 @@ resource "google_compute_firewall" "among_machines" {
 }
 
 resource "google_compute_firewall" "health_checks" {
-  name                    = "muster-health-checks"
+  name                    = "${var.name}-health-checks"
   project                 = data.google_compute_subnetwork.this.project
   network                 = data.google_compute_subnetwork.this.network
   source_ranges           = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"]
@@ -35,7 +42,7 @@ resource "google_compute_firewall" "health_checks" {
 }
 
 resource "google_compute_firewall" "api" {
-  name                    = "muster-api"
+  name                    = "${var.name}-api"
   project                 = data.google_compute_subnetwork.this.project
   network                 = data.google_compute_subnetwork.this.network
   source_ranges           = concat([data.google_compute_subnetwork.this.ip_cidr_range], var.allowed_cidrs)
@@ -47,7 +54,7 @@ resource "google_compute_firewall" "api" {
 }
 
 resource "google_compute_address" "api" {
-  name         = "muster-api-${lower(local.scheme)}"
+  name         = "${var.name}-api-${lower(local.scheme)}"
   region       = local.region
   address_type = local.scheme
   subnetwork   = var.public ? null : data.google_compute_subnetwork.this.self_link
@@ -61,7 +68,7 @@ resource "google_compute_address" "api" {
 }
 
 resource "google_compute_region_health_check" "ready" {
-  name               = "muster-ready"
+  name               = "${var.name}-ready"
   region             = local.region
   check_interval_sec = 5
   timeout_sec        = 3
@@ -72,19 +79,22 @@ resource "google_compute_region_health_check" "ready" {
 }
 
 resource "google_compute_region_backend_service" "api" {
-  name                  = "muster-api"
+  name                  = "${var.name}-api"
   region                = local.region
   protocol              = "TCP"
   load_balancing_scheme = local.scheme
   health_checks         = [google_compute_region_health_check.ready.id]
-  backend {
-    group          = google_compute_instance_group_manager.muster.instance_group
-    balancing_mode = "CONNECTION"
+  dynamic "backend" {
+    for_each = google_compute_instance_group_manager.muster
+    content {
+      group          = backend.value.instance_group
+      balancing_mode = "CONNECTION"
+    }
   }
 }
 
 resource "google_compute_forwarding_rule" "api" {
-  name                  = "muster-api"
+  name                  = "${var.name}-api"
   region                = local.region
   load_balancing_scheme = local.scheme
   ip_address            = google_compute_address.api.address

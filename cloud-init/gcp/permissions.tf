@@ -1,11 +1,13 @@
 # One service account for servers, and one for workers. Workers cannot read the cluster token.
 locals {
-  token_secrets = { server = "muster-token", worker = "muster-worker-token" }
+  token_secrets = { server = "${var.name}-token", worker = "${var.name}-worker-token" }
+  # An account's ID has at least six characters.
+  account_ids = { server = length(var.name) < 6 ? "${var.name}-server" : var.name, worker = "${var.name}-worker" }
 }
 
 resource "google_service_account" "muster" {
   for_each   = local.roles
-  account_id = each.key == "server" ? "muster" : "muster-worker"
+  account_id = local.account_ids[each.key]
 }
 
 resource "google_secret_manager_secret_iam_member" "token" {
@@ -18,7 +20,7 @@ resource "google_secret_manager_secret_iam_member" "token" {
 
 # To find the machines of the own group, and the largest size that an autoscaler may give it.
 resource "google_project_iam_custom_role" "discovery" {
-  role_id     = "musterDiscovery"
+  role_id     = "${replace(var.name, "-", "_")}Discovery"
   title       = "Muster discovery"
   permissions = ["compute.instances.list", "compute.instances.get", "compute.autoscalers.list"]
 }

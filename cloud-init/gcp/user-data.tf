@@ -12,7 +12,7 @@ locals {
     ],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
-    local.is_current || var.workers > 0 ? ["discovery.gcp.find = \"label:muster-cluster=muster\""] : [],
+    local.is_current || var.workers > 0 || length(local.zones) > 1 ? ["discovery.gcp.find = \"label:muster-cluster=${var.name}\""] : [],
     role == "server" ? local.backup_settings : [],
   ) }
 

@@ -82,9 +82,24 @@ variable "founding" {
   }
 }
 
+variable "zones" {
+  description = "Three or more zones of one region, over which the machines are spread"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = length(var.zones) == 0 || (length(var.zones) >= 3 && length(distinct(var.zones)) == length(var.zones))
+    error_message = "Name three or more different zones. With two, the loss of one can take the quorum."
+  }
+  validation {
+    condition     = length(distinct([for zone in var.zones : replace(zone, "/-[a-z]$/", "")])) <= 1
+    error_message = "All zones must be in one region."
+  }
+}
+
 variable "zone" {
-  description = "Zone of the machines"
+  description = "Instead of zones: the one zone of all machines"
   type        = string
+  default     = ""
 }
 
 variable "subnetwork" {
@@ -102,4 +117,14 @@ variable "destroy_backups" {
   description = "Let terraform destroy delete the bucket although it has backups"
   type        = bool
   default     = false
+}
+
+variable "name" {
+  description = "Tells deployments in one project apart. The tokens are the secrets NAME-token and NAME-worker-token"
+  type        = string
+  default     = "muster"
+  validation {
+    condition     = can(regex("^[a-z]([a-z0-9-]{0,21}[a-z0-9])?$", var.name))
+    error_message = "name has up to 23 lower-case letters, digits and hyphens. It begins with a letter, and does not end with a hyphen."
+  }
 }

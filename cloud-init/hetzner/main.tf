@@ -9,35 +9,39 @@ terraform {
   }
 }
 
+locals {
+  locations = var.location == null ? ["nbg1", "fsn1", "hel1"] : [var.location]
+}
+
 resource "hcloud_placement_group" "muster" {
-  name = "muster"
+  name = var.name
   type = "spread"
 }
 
 resource "hcloud_server" "muster" {
   count = var.servers
 
-  name               = "muster-${count.index + 1}"
+  name               = "${var.name}-${count.index + 1}"
   server_type        = var.server_type
-  location           = var.location
+  location           = element(local.locations, count.index)
   image              = coalesce(var.image, "ubuntu-24.04")
   ssh_keys           = var.ssh_keys
-  user_data          = local.user_data["server"]
+  user_data          = local.user_data["server"][count.index]
   firewall_ids       = [hcloud_firewall.muster.id]
   placement_group_id = hcloud_placement_group.muster.id
-  delete_protection  = true
-  rebuild_protection = true
+  delete_protection  = var.protect_servers
+  rebuild_protection = var.protect_servers
 
   network {
     network_id = hcloud_network.muster.id
-    ip         = cidrhost(hcloud_network_subnet.muster.ip_range, 11 + count.index)
+    ip         = local.addresses.server[count.index]
     # Without this, the provider detaches the network at every apply.
     alias_ips = []
   }
 
   lifecycle {
-    # The provider would replace all machines at once for each of these. They apply to new machines only.
-    ignore_changes = [user_data, image, location, ssh_keys]
+    # The provider would replace or power off all machines at once for each of these. They apply to new machines only.
+    ignore_changes = [user_data, image, location, ssh_keys, server_type]
     precondition {
       condition     = var.program != null || var.image != null
       error_message = "Set program to the path of Muster, or image to an image that contains it."
@@ -56,24 +60,24 @@ resource "hcloud_server" "muster" {
 resource "hcloud_server" "workers" {
   count = var.workers
 
-  name         = "muster-worker-${count.index + 1}"
+  name         = "${var.name}-worker-${count.index + 1}"
   server_type  = var.worker_type
-  location     = var.location
+  location     = element(local.locations, count.index)
   image        = coalesce(var.image, "ubuntu-24.04")
   ssh_keys     = var.ssh_keys
-  user_data    = local.user_data["worker"]
+  user_data    = local.user_data["worker"][count.index]
   firewall_ids = [hcloud_firewall.muster.id]
 
   network {
     network_id = hcloud_network.muster.id
-    ip         = cidrhost(hcloud_network_subnet.muster.ip_range, 21 + count.index)
+    ip         = local.addresses.worker[count.index]
     # Without this, the provider detaches the network at every apply.
     alias_ips = []
   }
 
   lifecycle {
-    # The provider would replace all machines at once for each of these. They apply to new machines only.
-    ignore_changes = [user_data, image, location, ssh_keys]
+    # The provider would replace or power off all machines at once for each of these. They apply to new machines only.
+    ignore_changes = [user_data, image, location, ssh_keys, server_type]
     precondition {
       condition     = startswith(var.worker_token, "muster-worker.")
       error_message = "Set worker_token to the output of: muster token worker --token-file token."

@@ -1,12 +1,16 @@
 locals {
   balancer_ip = "10.0.0.10"
+  addresses = {
+    server = [for index in range(var.servers) : cidrhost(hcloud_network_subnet.muster.ip_range, 11 + index)]
+    worker = [for index in range(var.workers) : cidrhost(hcloud_network_subnet.muster.ip_range, 21 + index)]
+  }
   # Only a server's own public address is behind the firewall.
   filtered_host = length(var.allowed_cidrs) > 0 ? hcloud_server.muster[0].ipv4_address : local.balancer_ip
   api_host      = var.public ? hcloud_load_balancer.api.ipv4 : local.filtered_host
 }
 
 resource "hcloud_network" "muster" {
-  name     = "muster"
+  name     = var.name
   ip_range = "10.0.0.0/16"
 }
 
@@ -19,7 +23,7 @@ resource "hcloud_network_subnet" "muster" {
 
 # It filters only the public interface. Without a rule, nothing gets in there.
 resource "hcloud_firewall" "muster" {
-  name = "muster"
+  name = var.name
   dynamic "rule" {
     for_each = length(var.allowed_cidrs) > 0 ? ["22", "6443"] : []
     content {
@@ -32,7 +36,7 @@ resource "hcloud_firewall" "muster" {
 }
 
 resource "hcloud_load_balancer" "api" {
-  name               = "muster-api"
+  name               = "${var.name}-api"
   load_balancer_type = "lb11"
   network_zone       = hcloud_network_subnet.muster.network_zone
 }

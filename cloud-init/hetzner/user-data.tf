@@ -11,6 +11,8 @@ locals {
     ],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
+    # The zone and the provider ID, from the metadata service.
+    local.is_current ? ["discovery.hetzner.find = \"none\""] : [],
     role == "server" ? local.backup_settings : [],
   ) }
 
@@ -32,13 +34,15 @@ locals {
     echo 'k3s.tls-san = ["${var.public ? hcloud_load_balancer.api.ipv4 : local.balancer_ip}",' "$own]" >/etc/muster/conf.d/10-addresses.toml
   SCRIPT
 
-  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
+  user_data = { for role in local.roles : role => [for address in local.addresses[role] : join("\n", ["#cloud-config", yamlencode({
     bootcmd = [local.name_addresses]
-    write_files = concat(local.generated_files, role == "server" ? local.backup_files : [], [
+    write_files = concat(local.generated_files, local.private_card_files, role == "server" ? local.backup_files : [], [
       { path = "/etc/muster/token", content = local.tokens[role], permissions = "0600" },
+      # Muster waits for this address, and never joins with the public one.
+      { path = "/etc/muster/conf.d/15-node-ip.toml", content = "node-ip = \"${address}\"" },
       { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
       { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },
     ])
-  })]) }
+  })])] }
 }

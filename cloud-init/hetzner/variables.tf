@@ -27,7 +27,7 @@ variable "servers" {
 }
 
 variable "server_type" {
-  description = "Machine type of the servers: at least two processors and 4 GB"
+  description = "Machine type of new servers: at least two processors and 4 GB"
   type        = string
   default     = "cx23"
 }
@@ -39,7 +39,7 @@ variable "workers" {
 }
 
 variable "worker_type" {
-  description = "Machine type of the workers"
+  description = "Machine type of new workers"
   type        = string
   default     = "cx23"
 }
@@ -100,9 +100,9 @@ variable "program_url" {
 }
 
 variable "location" {
-  description = "Location of new machines, in the network zone eu-central"
+  description = "One location for all new machines, in the network zone eu-central. Default: nbg1, fsn1 and hel1 in turn"
   type        = string
-  default     = "nbg1"
+  default     = null
 }
 
 variable "ssh_keys" {
@@ -127,4 +127,20 @@ variable "backup_key" {
   type        = object({ id = string, secret = string })
   default     = { id = "", secret = "" }
   sensitive   = true
+}
+
+variable "name" {
+  description = "Tells deployments in one project apart"
+  type        = string
+  default     = "muster"
+  validation {
+    condition     = can(regex("^[a-z]([a-z0-9-]{0,21}[a-z0-9])?$", var.name))
+    error_message = "name has up to 23 lower-case letters, digits and hyphens. It begins with a letter, and does not end with a hyphen."
+  }
+}
+
+variable "protect_servers" {
+  description = "Hetzner refuses to delete or rebuild the servers. Apply false before you destroy the cluster or replace a server"
+  type        = bool
+  default     = true
 }

@@ -40,6 +40,12 @@ variable "security_groups" {
   type = list(string)
 }
 
+variable "zones" {
+  description = "Availability zones over which new servers are spread. Default: the cloud chooses"
+  type        = list(string)
+  default     = []
+}
+
 variable "founding" {
   description = "auto for the first apply; never from then on"
   type        = string
@@ -57,11 +63,12 @@ resource "openstack_compute_servergroup_v2" "muster" {
 }
 
 resource "openstack_compute_instance_v2" "muster" {
-  count           = 3
-  name            = "muster-${count.index + 1}"
-  image_name      = var.image
-  flavor_name     = var.flavor
-  security_groups = var.security_groups
+  count             = 3
+  name              = "muster-${count.index + 1}"
+  image_name        = var.image
+  flavor_name       = var.flavor
+  security_groups   = var.security_groups
+  availability_zone = length(var.zones) > 0 ? element(var.zones, count.index) : null
   # The user-data comes by a drive and not only by the metadata service.
   config_drive = true
   user_data    = replace(local.founded, "<replace this line: the output of muster token new>", var.token)
@@ -72,8 +79,8 @@ resource "openstack_compute_instance_v2" "muster" {
   scheduler_hints {
     group = openstack_compute_servergroup_v2.muster.id
   }
-  # The provider would rebuild or replace all servers at once for each of these. They apply to new servers only.
+  # The provider would rebuild, resize or replace all servers at once for each of these. They apply to new servers only.
   lifecycle {
-    ignore_changes = [user_data, image_name, image_id, key_pair, availability_zone]
+    ignore_changes = [user_data, image_name, image_id, flavor_name, flavor_id, key_pair, availability_zone, network]
   }
 }
