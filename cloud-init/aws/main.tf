@@ -88,7 +88,7 @@ resource "aws_autoscaling_group" "muster" {
   max_size            = var.servers
   desired_capacity    = var.servers
   vpc_zone_identifier = local.subnets["server"]
-  target_group_arns   = [aws_lb_target_group.api.arn]
+  target_group_arns   = concat([aws_lb_target_group.api.arn], [for group in aws_lb_target_group.web : group.arn])
   # An older Muster does not hand over to its successor.
   suspended_processes = local.is_current ? [] : ["AZRebalance"]
 

@@ -38,20 +38,23 @@ data "aws_vpc" "this" {
 locals {
   default_subnets = { for subnet in data.aws_subnet.default : subnet.availability_zone => subnet.id }
   # Not every zone has every machine type.
-  zones = { for role in local.roles : role => sort(setintersection(
+  offering_zones = { for role in local.roles : role => sort(setintersection(
     keys(local.default_subnets),
     data.aws_ec2_instance_type_offerings.zones[role].locations,
   )) }
+  # A volume stays in its zone. With no more zones than servers, each zone keeps a machine.
+  volume_zones = slice(local.offering_zones["server"], 0, min(3, length(local.offering_zones["server"])))
+  zones = { for role, zones in local.offering_zones : role => [
+    for zone in zones : zone if !var.storage_driver || contains(local.volume_zones, zone)
+  ] }
   subnets = { for role in local.roles : role => (
     var.subnets == null ? [for zone in local.zones[role] : local.default_subnets[zone]] : var.subnets
   ) }
-}
 
-locals {
   all_subnets      = var.subnets == null ? sort(data.aws_subnets.default.ids) : var.subnets
   balancer_subnets = var.balancer_subnets == null ? local.all_subnets : var.balancer_subnets
   subnets_by_zone  = { for subnet in data.aws_subnet.balancer : subnet.availability_zone => subnet.id... }
-  balanced_ports   = { api = 6443, readiness = 7846 }
+  balanced_ports   = merge({ api = 6443, readiness = 7846 }, local.web_ports)
   api_host         = lower(aws_lb.api.dns_name)
 }
 
@@ -94,6 +97,15 @@ resource "aws_security_group" "balancer" {
     to_port     = 6443
     cidr_blocks = distinct(concat([data.aws_vpc.this.cidr_block], var.allowed_cidrs))
   }
+  dynamic "ingress" {
+    for_each = local.web_ports
+    content {
+      protocol    = "tcp"
+      from_port   = ingress.value
+      to_port     = ingress.value
+      cidr_blocks = distinct(var.web_cidrs)
+    }
+  }
   dynamic "egress" {
     for_each = local.balanced_ports
     content {
@@ -115,7 +127,7 @@ resource "aws_lb" "api" {
 
   lifecycle {
     precondition {
-      condition     = !var.public || length(var.allowed_cidrs) > 0
+      condition     = !var.public || length(concat(var.allowed_cidrs, var.web_cidrs)) > 0
       error_message = "Nobody could reach the public address. Add your own to allowed_cidrs."
     }
   }
@@ -152,4 +164,14 @@ resource "aws_lb_listener" "api" {
     type             = "forward"
     target_group_arn = aws_lb_target_group.api.arn
   }
+}
+
+resource "aws_vpc_security_group_ingress_rule" "ssh" {
+  for_each = toset(length(var.ssh_keys) > 0 ? concat([data.aws_vpc.this.cidr_block], var.allowed_cidrs) : [])
+
+  security_group_id = aws_security_group.machines.id
+  cidr_ipv4         = each.key
+  ip_protocol       = "tcp"
+  from_port         = 22
+  to_port           = 22
 }

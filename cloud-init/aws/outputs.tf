@@ -24,3 +24,28 @@ output "keep_machines" {
     ])
   ]
 }
+
+output "web_address" {
+  description = "With web_cidrs: the target for your site's DNS record"
+  value       = length(var.web_cidrs) > 0 ? local.api_host : null
+}
+
+output "groups" {
+  description = "Names of the autoscaling groups, by role"
+  value       = { for role in local.roles : role => local.group_names[role] }
+}
+
+output "identities" {
+  description = "Names of the machines' IAM roles, by role"
+  value       = { for role, identity in aws_iam_role.muster : role => identity.name }
+}
+
+output "balancer" {
+  description = "ARN of the load balancer"
+  value       = aws_lb.api.arn
+}
+
+output "firewall" {
+  description = "ID of the machines' security group"
+  value       = aws_security_group.machines.id
+}

@@ -27,6 +27,7 @@ data "azurerm_location" "this" {
 
 locals {
   names        = { server = var.name, worker = "${var.name}-worker" }
+  ssh_keys     = toset(compact(concat([var.ssh_key], var.ssh_keys)))
   region_zones = sort(data.azurerm_location.this.zone_mappings[*].logical_zone)
   zones        = var.zones == null ? local.region_zones : var.zones
   # For names that must be unique beyond the resource group. Existing deployments have the default name.
@@ -63,9 +64,12 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
       version   = "latest"
     }
   }
-  admin_ssh_key {
-    username   = "muster-admin"
-    public_key = var.ssh_key
+  dynamic "admin_ssh_key" {
+    for_each = local.ssh_keys
+    content {
+      username   = "muster-admin"
+      public_key = admin_ssh_key.value
+    }
   }
   identity {
     type         = "UserAssigned"
@@ -112,6 +116,10 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   lifecycle {
     # Adding or removing this block, or removing a zone, would replace the scale set with all its servers.
     ignore_changes = [source_image_reference, zones]
+    precondition {
+      condition     = length(local.ssh_keys) > 0
+      error_message = "Azure demands a public SSH key. Set ssh_keys."
+    }
     precondition {
       condition     = local.is_current || var.workers == 0
       error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."

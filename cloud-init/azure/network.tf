@@ -39,7 +39,7 @@ resource "azurerm_public_ip" "api" {
     # A change would replace the address.
     ignore_changes = [zones]
     precondition {
-      condition     = !var.public || length(var.allowed_cidrs) > 0
+      condition     = !var.public || length(concat(var.allowed_cidrs, var.web_cidrs)) > 0
       error_message = "Nobody could reach the public address. Add your own to allowed_cidrs."
     }
   }

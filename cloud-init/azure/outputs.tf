@@ -12,3 +12,28 @@ output "bucket" {
   description = "The storage account and the container for backups"
   value       = local.backup_bucket
 }
+
+output "web_address" {
+  description = "With web_cidrs: the target for your site's DNS record"
+  value       = length(var.web_cidrs) > 0 ? local.api_host : null
+}
+
+output "groups" {
+  description = "IDs of the scale sets, by role"
+  value       = { for role, set in azurerm_linux_virtual_machine_scale_set.muster : role => set.id }
+}
+
+output "identities" {
+  description = "Principal IDs of the machines' identities, by role"
+  value       = { for role, identity in azurerm_user_assigned_identity.muster : role => identity.principal_id }
+}
+
+output "balancer" {
+  description = "ID of the load balancer"
+  value       = azurerm_lb.api.id
+}
+
+output "firewall" {
+  description = "ID of the machines' network security group"
+  value       = azurerm_network_security_group.machines.id
+}

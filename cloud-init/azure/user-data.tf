@@ -10,6 +10,7 @@ locals {
       "founding = \"${var.founding}\"",
       "k3s.tls-san = [\"${local.api_host}\"]",
     ],
+    var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
     local.is_current ? ["discovery.azure.find = \"tag:muster-cluster=${var.name}\""] : [],
@@ -24,7 +25,7 @@ locals {
   ] }
 
   user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
-    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, [
+    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[role], [
       { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
       { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },

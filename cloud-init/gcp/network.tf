@@ -3,6 +3,8 @@ locals {
   scheme   = var.public ? "EXTERNAL" : "INTERNAL"
   accounts = [for account in google_service_account.muster : account.email]
   api_host = google_compute_address.api.address
+
+  health_check_ranges = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"]
 }
 
 data "google_compute_subnetwork" "this" {
@@ -33,7 +35,7 @@ resource "google_compute_firewall" "health_checks" {
   name                    = "${var.name}-health-checks"
   project                 = data.google_compute_subnetwork.this.project
   network                 = data.google_compute_subnetwork.this.network
-  source_ranges           = ["35.191.0.0/16", "130.211.0.0/22", "209.85.152.0/22", "209.85.204.0/22"]
+  source_ranges           = local.health_check_ranges
   target_service_accounts = local.accounts
   allow {
     protocol = "tcp"
@@ -61,7 +63,7 @@ resource "google_compute_address" "api" {
 
   lifecycle {
     precondition {
-      condition     = !var.public || length(var.allowed_cidrs) > 0
+      condition     = !var.public || length(concat(var.allowed_cidrs, var.web_cidrs)) > 0
       error_message = "Nobody could reach the public address. Add your own to allowed_cidrs."
     }
   }
@@ -101,4 +103,19 @@ resource "google_compute_forwarding_rule" "api" {
   ports                 = ["6443"]
   backend_service       = google_compute_region_backend_service.api.id
   subnetwork            = var.public ? null : data.google_compute_subnetwork.this.self_link
+}
+
+# The first range is that of Identity-Aware Proxy: the machines have no public address.
+resource "google_compute_firewall" "ssh" {
+  count = length(var.ssh_keys) > 0 ? 1 : 0
+
+  name                    = "${var.name}-ssh"
+  project                 = data.google_compute_subnetwork.this.project
+  network                 = data.google_compute_subnetwork.this.network
+  source_ranges           = concat(["35.235.240.0/20", data.google_compute_subnetwork.this.ip_cidr_range], var.allowed_cidrs)
+  target_service_accounts = local.accounts
+  allow {
+    protocol = "tcp"
+    ports    = ["22"]
+  }
 }

@@ -10,6 +10,7 @@ locals {
       "founding = \"${var.founding}\"",
       "k3s.tls-san = [\"${local.api_host}\"]",
     ],
+    var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
     local.is_current || var.workers > 0 || length(local.zones) > 1 ? ["discovery.gcp.find = \"label:muster-cluster=${var.name}\""] : [],
@@ -23,11 +24,13 @@ locals {
     "secret='${local.token_secrets[role]}'",
   ] }
 
-  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
-    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, [
+  ssh = length(var.ssh_keys) > 0 ? { ssh_authorized_keys = [for key in var.ssh_keys : trimspace(key)] } : {}
+
+  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode(merge(local.ssh, {
+    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[role], [
       { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
       { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },
     ])
-  })]) }
+  }))]) }
 }

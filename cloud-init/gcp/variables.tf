@@ -128,3 +128,39 @@ variable "name" {
     error_message = "name has up to 23 lower-case letters, digits and hyphens. It begins with a letter, and does not end with a hyphen."
   }
 }
+
+variable "k3s_version" {
+  description = "Release of k3s, such as v1.36.3. Once all servers have a newer one, the cluster upgrades. Default: Muster chooses"
+  type        = string
+  default     = null
+  validation {
+    condition     = var.k3s_version == null || can(regex("^v1\\.[0-9]+\\.[0-9]+(\\+k3s[0-9]+)?$", var.k3s_version))
+    error_message = "Write a whole release, such as v1.36.3 or v1.36.3+k3s1."
+  }
+}
+
+variable "ssh_keys" {
+  description = "Public SSH keys of the image's default user on new machines"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = alltrue([for key in var.ssh_keys : can(regex("^(ssh|ecdsa|sk)-\\S+ AAAA.+$", trimspace(key)))])
+    error_message = "Give the text of each public key: one line, such as ssh-ed25519 AAAA... from id_ed25519.pub."
+  }
+}
+
+variable "web_cidrs" {
+  description = "IPv4 networks that may reach the ingress on ports 80 and 443, such as 0.0.0.0/0. From outside, this needs public"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = alltrue([for cidr in var.web_cidrs : can(cidrnetmask(cidr))])
+    error_message = "Write each network with its length, such as 0.0.0.0/0."
+  }
+}
+
+variable "storage_driver" {
+  description = "Install the driver for persistent disks as the default storage class"
+  type        = bool
+  default     = false
+}

@@ -54,6 +54,10 @@ resource "hcloud_server" "muster" {
       condition     = var.backup_store == null || (var.backup_key.id != "" && var.backup_key.secret != "")
       error_message = "Set backup_key to the access key of backup_store."
     }
+    precondition {
+      condition     = !var.storage_driver || var.storage_token != ""
+      error_message = "Set storage_token to a token of Hetzner's API that may read and write."
+    }
   }
 }
 

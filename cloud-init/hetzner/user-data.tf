@@ -9,6 +9,7 @@ locals {
       "servers = ${var.servers}",
       "founding = \"${var.founding}\"",
     ],
+    var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
     # The zone and the provider ID, from the metadata service.
@@ -36,7 +37,7 @@ locals {
 
   user_data = { for role in local.roles : role => [for address in local.addresses[role] : join("\n", ["#cloud-config", yamlencode({
     bootcmd = [local.name_addresses]
-    write_files = concat(local.generated_files, local.private_card_files, role == "server" ? local.backup_files : [], [
+    write_files = concat(local.generated_files, local.private_card_files, role == "server" ? concat(local.backup_files, local.driver_files) : [], [
       { path = "/etc/muster/token", content = local.tokens[role], permissions = "0600" },
       # Muster waits for this address, and never joins with the public one.
       { path = "/etc/muster/conf.d/15-node-ip.toml", content = "node-ip = \"${address}\"" },

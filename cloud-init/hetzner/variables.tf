@@ -144,3 +144,36 @@ variable "protect_servers" {
   type        = bool
   default     = true
 }
+
+variable "k3s_version" {
+  description = "Release of k3s, such as v1.36.3. Once all servers have a newer one, the cluster upgrades. Default: Muster chooses"
+  type        = string
+  default     = null
+  validation {
+    condition     = var.k3s_version == null || can(regex("^v1\\.[0-9]+\\.[0-9]+(\\+k3s[0-9]+)?$", var.k3s_version))
+    error_message = "Write a whole release, such as v1.36.3 or v1.36.3+k3s1."
+  }
+}
+
+variable "web_cidrs" {
+  description = "[\"0.0.0.0/0\"] adds a public load balancer for the ingress, on ports 80 and 443"
+  type        = list(string)
+  default     = []
+  validation {
+    condition     = alltrue([for cidr in var.web_cidrs : cidr == "0.0.0.0/0"])
+    error_message = "Hetzner cannot filter a load balancer. Write [\"0.0.0.0/0\"], or leave web_cidrs out."
+  }
+}
+
+variable "storage_driver" {
+  description = "Install the driver for Hetzner's volumes as the default storage class"
+  type        = bool
+  default     = false
+}
+
+variable "storage_token" {
+  description = "For storage_driver: a token of Hetzner's API that may read and write"
+  type        = string
+  default     = ""
+  sensitive   = true
+}

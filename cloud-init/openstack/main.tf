@@ -46,6 +46,22 @@ variable "zones" {
   default     = []
 }
 
+variable "key_pair" {
+  description = "Name of the SSH key of new servers"
+  type        = string
+  default     = null
+}
+
+variable "k3s_version" {
+  description = "Release of k3s, such as v1.36.3. Once all servers have a newer one, the cluster upgrades. Default: Muster chooses"
+  type        = string
+  default     = null
+  validation {
+    condition     = var.k3s_version == null || can(regex("^v1\\.[0-9]+\\.[0-9]+(\\+k3s[0-9]+)?$", var.k3s_version))
+    error_message = "Write a whole release, such as v1.36.3 or v1.36.3+k3s1."
+  }
+}
+
 variable "founding" {
   description = "auto for the first apply; never from then on"
   type        = string
@@ -54,7 +70,8 @@ variable "founding" {
 
 locals {
   example = file("${path.module}/user-data.yaml")
-  founded = replace(local.example, "servers = 3", "servers = 3\n      founding = \"${var.founding}\"")
+  k3s     = var.k3s_version == null ? "" : "\n      k3s.version = \"${var.k3s_version}\""
+  founded = replace(local.example, "servers = 3", "servers = 3\n      founding = \"${var.founding}\"${local.k3s}")
 }
 
 resource "openstack_compute_servergroup_v2" "muster" {
@@ -68,6 +85,7 @@ resource "openstack_compute_instance_v2" "muster" {
   image_name        = var.image
   flavor_name       = var.flavor
   security_groups   = var.security_groups
+  key_pair          = var.key_pair
   availability_zone = length(var.zones) > 0 ? element(var.zones, count.index) : null
   # The user-data comes by a drive and not only by the metadata service.
   config_drive = true

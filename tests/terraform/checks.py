@@ -2,6 +2,7 @@
 
 import argparse
 import base64
+import datetime
 import functools
 import json
 import logging
@@ -11,23 +12,37 @@ import subprocess
 import sys
 import tempfile
 import traceback
+import unittest.mock
 import urllib.request
 from pathlib import Path
 
 import boto3
+import yaml
 from moto import settings as moto_settings
+from moto.autoscaling.responses import AutoScalingResponse
+from moto.core.responses import ActionResult
 from moto.ec2.models import ec2_backends
+from moto.ec2.models.instance_types import INSTANCE_TYPE_OFFERINGS
 from moto.server import ThreadedMotoServer
 from moto.ssm.responses import SimpleSystemManagerResponse
 
-from mocked import PLACE, Applies
+from mocked import PLACE, Applies, Machine
 
 REGION = "eu-central-1"
 CANONICAL = "099720109477"
 OWN_IMAGE = "/subscriptions/1/resourceGroups/shop/providers/Microsoft.Compute/images/muster"
 CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
-# conda-forge has no usable provider for the others.
-VALIDATED = ["aws", "gcp", "azure"]
+RELEASE_0_4 = "b2f0af2f"
+SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
+OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
+# What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
+CHANGED_SINCE_0_4 = {
+    "google_compute_instance_template": {"metadata"},
+    "azurerm_linux_virtual_machine_scale_set": {"custom_data", "zones"},
+    "azurerm_lb": {"frontend_ip_configuration"},
+    "azurerm_role_definition": {"name"},
+    "hcloud_server": {"user_data", "location"},
+}
 # moto reports fixed values for these, whatever it was given.
 WRONG_IN_MOTO = {
     "aws_autoscaling_group": {"instance_maintenance_policy", "capacity_reservation_specification"},
@@ -38,6 +53,15 @@ WRONG_IN_MOTO = {
 SimpleSystemManagerResponse._determine_resource = lambda call: (
     f"arn:aws:ssm:{call.region}:{call.current_account}:parameter{json.loads(call.body).get('Name')}"
 )
+
+# As at AWS, a zone lacks the default machine type, and a group reports a launch that it has retried.
+offerings = INSTANCE_TYPE_OFFERINGS["availability-zone"][REGION]
+offerings[:] = [one for one in offerings if (one["Location"], one["InstanceType"]) != (REGION + "c", "t3.medium")]
+AutoScalingResponse.describe_scaling_activities = lambda call: ActionResult(
+    {"Activities": [{"ActivityId": "1", "StatusCode": "Failed", "StatusMessage": "no capacity", "Progress": 100, "StartTime": datetime.datetime.now(datetime.UTC)}]}
+)
+# moto has no refreshes.
+AutoScalingResponse.start_instance_refresh = lambda call: ActionResult({"InstanceRefreshId": "1"})
 
 
 def run(*command, cwd=None, env=None):
@@ -75,6 +99,17 @@ def load(cloud):
     return Module(f"cloud-init/{cloud}")
 
 
+def list_mocked_clouds():
+    has_hcloud = Path(args.plugins, "registry.opentofu.org/hetznercloud/hcloud").exists()
+    return ["gcp", "azure", "hetzner"] if has_hcloud else ["gcp", "azure"]
+
+
+def export_0_4(cloud):
+    run("git", "archive", f"--output={work}/0.4.tar", RELEASE_0_4, f"cloud-init/{cloud}")
+    shutil.unpack_archive(work / "0.4.tar", work / "0.4")
+    return work / "0.4/cloud-init" / cloud
+
+
 def client(service):
     return boto3.client(service, region_name=REGION)
 
@@ -107,7 +142,7 @@ def create_subnets():
 def the_examples_are_valid():
     for cloud in CLOUDS:
         run("tflint", f"--chdir=cloud-init/{cloud}")
-    for cloud in VALIDATED:
+    for cloud in ["aws", *list_mocked_clouds()]:
         load(cloud).tofu("validate")
 
 
@@ -134,6 +169,121 @@ def google_and_azure_store_backups():
             assert not state.resources["google_storage_bucket.backups"]["force_destroy"]
 
 
+def check_storage_driver(server, on_host_network):
+    """Renders the chart with the module's values. `on_host_network` has the kinds of workload that need the metadata service."""
+    objects = server.list_manifests()
+    for chart in [one["spec"] for one in objects if one["kind"] == "HelmChart"]:
+        if not args.charts:
+            return print(f"note {chart['chart']} was not rendered: there is no --charts")
+        source = Path(args.charts, chart["chart"])
+        assert yaml.safe_load((source / "Chart.yaml").read_text())["version"].lstrip("v") == chart["version"]
+        (work / "values.json").write_text(chart["valuesContent"])
+        rendered = run("helm", "template", "storage-driver", source, "--namespace=kube-system", "--no-hooks", f"--values={work}/values.json")
+        objects += filter(None, yaml.safe_load_all(rendered))
+
+    (storage_class,) = [one for one in objects if one["kind"] == "StorageClass"]
+    (driver,) = [one for one in objects if one["kind"] == "CSIDriver"]
+    assert storage_class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
+    assert (storage_class["provisioner"], storage_class["volumeBindingMode"]) == (driver["metadata"]["name"], "WaitForFirstConsumer")
+
+    pods = {one["kind"]: one["spec"]["template"]["spec"] for one in objects if one["kind"] in ("Deployment", "DaemonSet")}
+    assert {kind for kind, pod in pods.items() if pod.get("hostNetwork")} == on_host_network
+    if "Deployment" in on_host_network:
+        # Only servers have the permissions.
+        assert "node-role.kubernetes.io/control-plane" in json.dumps([pods["Deployment"].get(key) for key in ("nodeSelector", "affinity")])
+
+    secrets = {one["metadata"]["name"]: one["stringData"] for one in objects if one["kind"] == "Secret"}
+    for variable in [one for pod in pods.values() for container in pod["containers"] for one in container.get("env", [])]:
+        if (wanted := variable.get("valueFrom", {}).get("secretKeyRef")) and not wanted.get("optional"):
+            assert wanted["key"] in secrets[wanted["name"]]
+
+
+def check_settings(machine):
+    """Lets Muster read the settings, with the files that they name in a directory of the test."""
+    directory = Path(tempfile.mkdtemp(dir=work))
+    (directory / "conf.d").mkdir()
+    files = {path: entry["content"] for path, entry in machine.files.items() if path.startswith("/etc/muster/")}
+    for path, content in (files | {"/etc/muster/token": run(args.muster, "token", "new", env={})}).items():
+        file = directory / path.removeprefix("/etc/muster/")
+        file.touch(0o600)
+        # This machine has no such address.
+        file.write_text("" if "node-ip" in path else content.replace("/etc/muster", str(directory)))
+    run(args.muster, "config", "check", "--config-dir", directory, env={})
+
+
+def apply_every_input(cloud, **inputs):
+    """Applies a second cluster with every input, and then tries to rename it."""
+    inputs = OPTIONAL_INPUTS | {"program": args.muster, "name": "shop", "servers": 5, "workers": 2} | inputs
+    applies = Applies(load(cloud), cloud, inputs, inputs | {"name": "blog"})
+    assert len(applies.states) == 1 and "This change would destroy the cluster" in applies.errors, applies.errors
+
+    (state,) = applies.states
+    names = [values[key] for values in state.resources.values() for key in ("name", "account_id", "role_id") if values.get(key)]
+    assert not [name for name in names if name in ("muster", "muster-api", "muster-worker", "muster discovery", "musterDiscovery")], names
+    assert state.outputs["web_address"]
+    assert [state.machine(role).settings["k3s"]["version"] for role in ("server", "worker")] == ["v1.36.3"] * 2
+    return state
+
+
+def google_takes_every_input():
+    zones = ["europe-west1-b", "europe-west1-c", "europe-west1-d"]
+    state = apply_every_input("gcp", zones=zones)
+
+    sizes = lambda groups: [(one["zone"], one["target_size"]) for one in state.list(f"google_compute_instance_group_manager.{groups}")]
+    assert (sizes("muster"), sizes("workers")) == (list(zip(zones, [2, 2, 1])), list(zip(zones, [1, 1])))
+    assert state.machine("worker").config["ssh_authorized_keys"] == [SSH_KEY]
+    open_ports = [one["allow"][0]["ports"] for one in state.list("google_compute_firewall") if "0.0.0.0/0" in (one["source_ranges"] or [])]
+    assert open_ports == [["80", "443"]]
+    check_storage_driver(state.machine("server"), {"Deployment", "DaemonSet"})
+    check_settings(state.machine("server"))
+
+
+def azure_takes_every_input():
+    state = apply_every_input("azure", public=True)
+
+    for scale_set in state.list("azurerm_linux_virtual_machine_scale_set"):
+        assert scale_set["zones"] == ["1", "2", "3"]
+        assert SSH_KEY in [key["public_key"] for key in scale_set["admin_ssh_key"]]
+    assert [one["destination_port_ranges"] for one in state.list("azurerm_network_security_rule")] == [["443", "80"]]
+    check_storage_driver(state.machine("server"), {"Deployment", "DaemonSet"})
+    check_settings(state.machine("server"))
+
+
+def hetzner_takes_every_input():
+    if "hetzner" not in list_mocked_clouds():
+        return print("note Hetzner's module was only linted: its provider is missing")
+    store = {"backup_store": {"bucket": "shop", "endpoint": "https://s3.example.org"}, "backup_key": {"id": "key-id", "secret": "key-secret"}}
+    state = apply_every_input("hetzner", ssh_keys=["me"], storage_token="api-token", **store)
+
+    servers = state.list("hcloud_server.muster")
+    assert [one["location"] for one in servers] == ["nbg1", "fsn1", "hel1", "nbg1", "fsn1"]
+    for one in state.list("hcloud_server"):
+        assert Machine(one["user_data"]).files["/etc/muster/conf.d/15-node-ip.toml"]["content"] == f'node-ip = "{one["network"][0]["ip"]}"'
+    for secret in ["key-secret", "api-token"]:
+        modes = lambda role: [entry.get("permissions") for entry in state.machine(role).files.values() if secret in entry["content"]]
+        assert (modes("server"), modes("worker")) == (["0600"], [])
+    assert not state.resources["hcloud_load_balancer_network.api"]["enable_public_interface"]
+    check_storage_driver(state.machine("server"), {"DaemonSet"})
+    check_settings(state.machine("server"))
+
+    first = {"program": args.muster}
+    changes = {"server_type": "cx33", "location": "fsn1", "settings": "servers = 3", "protect_servers": False}
+    before, after = [one.list("hcloud_server") for one in Applies(load("hetzner"), "hetzner", first, first | changes).succeeded()]
+    assert after == [one | {"delete_protection": False, "rebuild_protection": False} for one in before]
+
+
+def states_of_0_4_keep_their_resources():
+    for cloud in list_mocked_clouds():
+        inputs = PLACE[cloud] | {"program": args.muster, "workers": 1}
+        (old,) = Applies(Module(export_0_4(cloud)), cloud, inputs).succeeded()
+        (new,) = Applies(load(cloud), cloud, inputs).succeeded()
+
+        for address, before in old.resources.items():
+            after = new.resources.get(address) or new.resources[f"{address}[0]"]
+            changed = {key for key in before if before[key] != after[key]}
+            assert changed <= CHANGED_SINCE_0_4.get(address.split(".")[0], set()), (address, changed)
+
+
 def the_module_applies_with_only_a_program():
     global module
     token_file = work / "token"
@@ -151,6 +301,7 @@ def the_module_applies_with_only_a_program():
 
     assert "Warning" not in output, output[-2000:]
     assert [list_hooks(group) for group in list_groups()] == [["muster-launch", "muster-terminate"]] * 2
+    assert [sorted(group["AvailabilityZones"]) for group in list_groups()] == [[REGION + "a", REGION + "b"]] * 2
 
 
 def nothing_is_open_to_the_world():
@@ -169,6 +320,30 @@ def a_second_plan_changes_nothing():
             if change["before"][key] != change["after"][key]:
                 differences.append((resource["address"], key, change["before"][key], change["after"][key]))
     assert not differences, differences
+
+
+def aws_takes_every_input():
+    inputs = OPTIONAL_INPUTS | {"program": args.muster, "workers": 1, "destroy_backups": True}
+    module.set(**inputs)
+    module.apply()
+
+    groups = client("ec2").describe_security_groups()["SecurityGroups"]
+    rules = [rule for group in groups for rule in group["IpPermissions"]]
+    list_ports = lambda cidr: sorted(rule["FromPort"] for rule in rules if cidr in [one["CidrIp"] for one in rule["IpRanges"]])
+    assert (list_ports("0.0.0.0/0"), list_ports("172.31.0.0/16")) == ([80, 443], [22, 6443])
+    listeners = client("elbv2").describe_listeners(LoadBalancerArn=json.loads(module.tofu("output", "-json", "balancer")))["Listeners"]
+    servers = max(list_groups(), key=lambda group: group["MinSize"])
+    assert sorted(one["DefaultActions"][0]["TargetGroupArn"] for one in listeners) == sorted(servers["TargetGroupARNs"])
+    assert sorted(one["Port"] for one in listeners) == [80, 443, 6443]
+
+    server = Machine(describe_machines()[0]["user_data"])
+    assert server.config["ssh_authorized_keys"] == [SSH_KEY]
+    check_storage_driver(server, {"Deployment"})
+
+    module.set(**inputs, name="shop")
+    refusal = subprocess.run(["tofu", "plan", "-no-color", "-refresh=false"], cwd=module.directory, capture_output=True, text=True)
+    module.set(**inputs)
+    assert refusal.returncode and "This change would destroy the cluster" in refusal.stderr, refusal.stderr
 
 
 def describe_machines():
@@ -241,20 +416,43 @@ def a_released_state_keeps_its_machines():
         assert any("lifecycle_hook" in address for address in changes) == bool(more)
 
 
+def an_aws_state_of_0_4_keeps_its_machines():
+    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
+    publish_stock_image()
+    source = export_0_4("aws")
+    # New first-boot scripts start a refresh. Nothing else may.
+    shutil.copy("cloud-init/aws/user-data.yaml", source)
+    old = Module(source)
+    old.set(program=args.muster)
+    with unittest.mock.patch.object(AutoScalingResponse, "describe_scaling_activities", lambda call: ActionResult({"Activities": []})):
+        old.apply()
+
+    old.load("cloud-init/aws")
+    changes = {one["address"]: one["change"]["actions"] for one in old.plan()}
+    assert not [address for address, actions in changes.items() if "delete" in actions or "launch_template" in address], changes
+
+
 CHECKS = [
     the_examples_are_valid,
     google_and_azure_store_backups,
+    google_takes_every_input,
+    azure_takes_every_input,
+    hetzner_takes_every_input,
+    states_of_0_4_keep_their_resources,
     the_module_applies_with_only_a_program,
     nothing_is_open_to_the_world,
     a_second_plan_changes_nothing,
+    aws_takes_every_input,
     the_rendered_user_data_boots,
     the_module_is_destroyed,
     a_released_state_keeps_its_machines,
+    an_aws_state_of_0_4_keeps_its_machines,
 ]
 
 parser = argparse.ArgumentParser()
 for option in ["--plugins", "--muster", "--lab", "--k3s"]:
     parser.add_argument(option, required=True, type=os.path.abspath)
+parser.add_argument("--charts", type=os.path.abspath, help="a directory with the storage drivers' unpacked charts")
 parser.add_argument("--skip", action="append", default=[], help="leave out the checks with this word in their name")
 args = parser.parse_args()
 

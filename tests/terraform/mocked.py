@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-# What each cloud needs besides the variables in its mock.
+# What each cloud's module has always needed, besides the variables in its mock.
 PLACE = {"gcp": {"zone": "europe-west1-b"}, "azure": {}, "hetzner": {}}
 
 
@@ -19,6 +19,9 @@ class Machine:
         self.config = yaml.safe_load(user_data)
         self.files = {entry["path"]: entry for entry in self.config["write_files"]}
         self.settings = tomllib.loads(self.files["/etc/muster/conf.d/20-terraform.toml"]["content"])
+
+    def list_manifests(self):
+        return list(yaml.safe_load_all(self.files["/var/lib/rancher/k3s/server/manifests/storage-driver.yaml"]["content"]))
 
 
 class State:

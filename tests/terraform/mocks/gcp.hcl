@@ -6,7 +6,7 @@ mock_provider "google" {
     defaults = { address = "10.1.0.9" }
   }
   mock_resource "google_service_account" {
-    defaults = { unique_id = "104729000000000000001" }
+    defaults = { unique_id = "104729000000000000001", name = "projects/shop-1/serviceAccounts/muster@shop-1.iam.gserviceaccount.com" }
   }
 }
 

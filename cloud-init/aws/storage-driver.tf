@@ -1,0 +1,104 @@
+# The EBS driver. Only its controller can use the servers' role: other pods still cannot reach the metadata service.
+locals {
+  manifests = "/var/lib/rancher/k3s/server/manifests"
+
+  driver_values = {
+    controller = {
+      region          = data.aws_region.this.name
+      k8sTagClusterId = var.name
+      nodeSelector    = { "node-role.kubernetes.io/control-plane" = "true" }
+      # The chart has no value for the controller's network, and writes this one into the pod's spec without quotes.
+      priorityClassName = "system-cluster-critical\n      hostNetwork: true"
+    }
+    # It reads the Node's provider ID, zone and region.
+    node = { metadataSources = "kubernetes", enableWindows = false }
+    storageClasses = [{
+      name                 = "ebs"
+      annotations          = { "storageclass.kubernetes.io/is-default-class" = "true" }
+      allowVolumeExpansion = true
+      parameters           = { type = "gp3", encrypted = "true" }
+    }]
+  }
+
+  driver_chart = {
+    apiVersion = "helm.cattle.io/v1"
+    kind       = "HelmChart"
+    metadata   = { name = "storage-driver", namespace = "kube-system" }
+    spec = {
+      repo          = "https://kubernetes-sigs.github.io/aws-ebs-csi-driver"
+      chart         = "aws-ebs-csi-driver"
+      version       = "2.64.0"
+      valuesContent = jsonencode(local.driver_values)
+    }
+  }
+
+  region_label_file = {
+    path    = "/etc/rancher/k3s/config.yaml.d/50-region.yaml"
+    content = yamlencode({ "node-label+" = ["topology.kubernetes.io/region=${data.aws_region.this.name}"] })
+  }
+
+  driver_files = { server = var.storage_driver ? [
+    local.region_label_file,
+    { path = "${local.manifests}/storage-driver.yaml", content = yamlencode(local.driver_chart) },
+    # Otherwise local-path would take the claims that come before the driver. An existing cluster keeps that class.
+    { path = "${local.manifests}/local-storage.yaml.skip", content = "" },
+  ] : [], worker = var.storage_driver ? [local.region_label_file] : [] }
+
+  ec2_arn = "arn:${data.aws_partition.this.partition}:ec2:${data.aws_region.this.name}:${data.aws_caller_identity.this.account_id}"
+}
+
+# The driver tags each volume with k8sTagClusterId. It can change no other volume, and no other cluster's machine.
+resource "aws_iam_role_policy" "volumes" {
+  count = var.storage_driver ? 1 : 0
+
+  role = aws_iam_role.muster["server"].id
+  policy = jsonencode({
+    Version = "2012-10-17"
+    Statement = [
+      {
+        Effect = "Allow"
+        Action = [
+          "ec2:DescribeAvailabilityZones",
+          "ec2:DescribeInstances",
+          "ec2:DescribeInstanceTypes",
+          "ec2:DescribeSnapshots",
+          "ec2:DescribeVolumes",
+          "ec2:DescribeVolumesModifications",
+          "ec2:DescribeVolumeStatus",
+        ]
+        Resource = "*"
+      },
+      {
+        Effect    = "Allow"
+        Action    = "ec2:CreateVolume"
+        Resource  = "${local.ec2_arn}:volume/*"
+        Condition = { StringEquals = { "aws:RequestTag/ebs.csi.aws.com/cluster-name" = var.name } }
+      },
+      {
+        Effect    = "Allow"
+        Action    = "ec2:CreateTags"
+        Resource  = "${local.ec2_arn}:volume/*"
+        Condition = { StringEquals = { "ec2:CreateAction" = "CreateVolume" } }
+      },
+      {
+        Effect    = "Allow"
+        Action    = ["ec2:AttachVolume", "ec2:DetachVolume", "ec2:ModifyVolume", "ec2:DeleteVolume", "ec2:CreateTags"]
+        Resource  = "${local.ec2_arn}:volume/*"
+        Condition = { StringEquals = { "ec2:ResourceTag/ebs.csi.aws.com/cluster-name" = var.name } }
+      },
+      {
+        Effect    = "Allow"
+        Action    = ["ec2:AttachVolume", "ec2:DetachVolume"]
+        Resource  = "${local.ec2_arn}:instance/*"
+        Condition = { StringEquals = { "ec2:ResourceTag/muster-cluster" = var.name } }
+      },
+    ]
+  })
+
+  lifecycle {
+    precondition {
+      condition     = local.is_current
+      error_message = "The driver needs the provider IDs of Muster 0.4.0 or later. Set program or image_is_current."
+    }
+  }
+}
