@@ -14,7 +14,10 @@ fn commit() -> Option<String> {
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
     // git appends to this log whenever HEAD moves.
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    let program = ["src", "core/src", "gossip/src", "../Cargo.lock"];
+    let crates = std::fs::read_dir(".").ok()?.flatten().map(|entry| entry.path().join("src"));
+    let crates: Vec<String> =
+        crates.filter(|path| path.is_dir()).map(|path| path.display().to_string()).collect();
+    let program: Vec<&str> = crates.iter().map(String::as_str).chain(["src", "../Cargo.lock"]).collect();
     for path in program.iter().chain([&log.as_str()]) {
         println!("cargo::rerun-if-changed={path}");
     }

@@ -4,7 +4,6 @@
 
 use crate::{backup, config, gossip, host, k3s, ledger};
 
-pub(crate) mod checks;
 #[cfg(test)]
 mod seeds;
 #[cfg(test)]

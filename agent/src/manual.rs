@@ -2,30 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+
+pub(crate) use muster_sys::manual::{sources, stands};
 
 use crate::decide::admission::{Hazard, Operation, Verdict};
 use crate::edge::fs;
 use crate::types::SECTIONS;
-
-/// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written
-/// there.
-pub(crate) fn stands(page: &str, name: &str, wanted: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
-    let text = fs::read_text(&path).unwrap().unwrap_or_default();
-    let open = format!("<!-- {name}: begin (generated) -->\n");
-    let begin = text.find(&open).unwrap_or_else(|| panic!("{name} has no beginning")) + open.len();
-    let end = text.find(&format!("<!-- {name}: end -->\n")).expect("the table's end");
-    if std::env::var_os("MUSTER_BLESS").is_some() {
-        let new = format!("{}{wanted}{}", &text[..begin], &text[end..]);
-        fs::write_volatile(&path, new.as_bytes(), 0o644).unwrap();
-        return;
-    }
-    assert!(
-        text[begin..end] == *wanted,
-        "{name} of docs/{page} is not generated; run the test with MUSTER_BLESS=1"
-    );
-}
 
 /// The sections whose rules affect a cluster or its data. The page has those of their rules that need a
 /// person.
@@ -84,23 +66,9 @@ fn the_page_holds_what_may_happen_together() {
     stands("overlaps.md", "What may happen together", &text);
 }
 
-pub(crate) fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
-        if entry.is_dir() {
-            sources(&entry, into);
-        } else if entry.extension().is_some_and(|end| end == "rs") && !entry.ends_with("rule/table.rs") {
-            into.push(entry);
-        }
-    }
-}
-
 #[test]
 fn the_code_says_each_rule() {
-    let mut files = Vec::new();
-    for package in ["src", "core/src", "gossip/src"] {
-        sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(package), &mut files);
-    }
-    let code: String = files.iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
+    let code: String = sources().iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
     let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric()).collect();
     for rule in SECTIONS.iter().flat_map(|section| section.rules) {
         let is_row =

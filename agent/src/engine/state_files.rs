@@ -93,8 +93,8 @@ mod tests {
         // configuration does not load, and the files between them and their commands.
         const ELSEWHERE: [&str; 4] =
             ["edge/fs/state.rs", "engine/requests.rs", "sources/revision.rs", "revisions/mod.rs"];
-        let (mut files, mut declared) = (Vec::new(), Vec::new());
-        crate::manual::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
+        let files = crate::manual::sources();
+        let mut declared = Vec::new();
         for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {
             let text = fs::read_text(file).unwrap().unwrap();
             let declares =

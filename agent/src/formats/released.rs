@@ -219,9 +219,12 @@ fn the_gate_reads_released_configurations_of_k3s() {
 /// A sample that no test opens protects nothing.
 #[test]
 fn every_sample_is_opened_by_a_test() {
-    let tests =
-        [include_str!("released.rs"), include_str!("fields.rs"), include_str!("../config/keys/mod.rs")]
-            .concat();
+    let tests = [
+        include_str!("released.rs"),
+        include_str!("fields.rs"),
+        include_str!("../../config/src/config/keys/mod.rs"),
+    ]
+    .concat();
     let names = [FIRST, SECOND].map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
         // Requests are in `fields.json`, too.

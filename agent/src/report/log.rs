@@ -5,6 +5,20 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
+/// People name a part of Muster as a module of the program, whichever crate it is in.
+const CRATES: [(&str, &str); 10] = [
+    ("muster::gossip", "muster_gossip"),
+    ("muster::backup", "muster_k3s::backup"),
+    ("muster::config", "muster_config::config"),
+    ("muster::database", "muster_database::database"),
+    ("muster::discovery", "muster_discovery::discovery"),
+    ("muster::edge", "muster_sys::edge"),
+    ("muster::host", "muster_host::host"),
+    ("muster::image", "muster_host::image"),
+    ("muster::k3s", "muster_k3s::k3s"),
+    ("muster::ledger", "muster_sys::ledger"),
+];
+
 /// Starts logging for the service. A second call changes nothing.
 #[expect(clippy::disallowed_methods, reason = "the log's own filter is read before any configuration can be")]
 pub fn begin() {
@@ -21,8 +35,7 @@ pub fn begin() {
 /// `Targets` and not `EnvFilter`, because the agent has no spans to filter by.
 fn levels(wanted: Option<&str>) -> Targets {
     let parse = |text: &str| {
-        // Gossip was a module of the program before it became a crate.
-        let text = text.replace("muster::gossip", "muster_gossip");
+        let text = CRATES.iter().fold(text.to_owned(), |text, (module, target)| text.replace(module, target));
         let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
         parts.join(",").parse().ok()
     };
@@ -33,6 +46,13 @@ fn levels(wanted: Option<&str>) -> Targets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_part_in_another_crate_is_named_as_a_module() {
+        let levels = levels(Some("info,muster::backup=debug"));
+        assert!(levels.would_enable("muster_k3s::backup::store", &Level::DEBUG));
+        assert!(!levels.would_enable("muster_k3s::k3s::probe", &Level::DEBUG));
+    }
 
     #[test]
     fn levels_are_read_as_people_write_them() {

@@ -11,7 +11,6 @@ pub mod metrics;
 pub mod page;
 mod summary;
 mod table;
-mod wrap;
 
 pub use crate::types::{counted, listed, mebibytes, span, yes_or_no};
 pub use muster_core::status::headline::{self, awaited_founders, headline};
@@ -22,6 +21,6 @@ pub use muster_core::status::{
     StatusEvent, StatusFloating, StatusK3s, StatusLacking, StatusNode, StatusPeer, StatusVitals,
     StatusWanted, Timeline, findings, pause,
 };
+pub use muster_sys::wrap::{fit, wrap};
 pub use summary::summary;
 pub use table::{status_table, why_text};
-pub use wrap::{fit, wrap};

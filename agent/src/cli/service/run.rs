@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::parked::{Parking, ready_and_alive};
 use crate::cli::DONE;
 use crate::config::for_older;
-use crate::config::{ConfigWatcher, Env, Flags, Loaded, load_making_token};
+use crate::config::{ConfigWatcher, Env, Flags, K3sOnDisk, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::metrics::Metrics;
@@ -47,7 +47,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
 async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<()> {
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
-    let watch = ConfigWatcher::of(Path::new("/"), Env::of_process(), flags, &loaded);
+    let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);
     for why in loaded.why() {
         tracing::warn!(rule = %why.rule, next = %why.next, "{}", why.detail);
     }
@@ -90,7 +90,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     };
     // A Muster on trial leaves nothing behind that the old one would read.
     if !crate::cli::upgrade::trial::is_candidate()
-        && let Err(cause) = for_older::write_copy(Path::new("/"), &Env::of_process(), flags)
+        && let Err(cause) = for_older::write_copy(&K3sOnDisk, Path::new("/"), &Env::of_process(), flags)
     {
         tracing::warn!("a Muster older than 0.3.0 would lack the cluster's settings here: {cause:#}");
     }

@@ -105,7 +105,7 @@ fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Respons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::edge::http::serve::tests::ask;
+    use crate::edge::http::testing::ask;
 
     #[tokio::test]
     async fn the_page_is_read_and_nothing_else_is_there() {

@@ -1,0 +1,63 @@
+//! The explicitly set values, unmasked. An invitation copies them, and a support archive must not contain the
+//! secret ones.
+
+use std::path::Path;
+
+use serde_json::Value as Json;
+
+use super::keys::{Key, Scope};
+use super::load::unchecked;
+use super::merge::SetBy;
+use super::show::shown;
+use super::sources::Env;
+use super::sources::flags::Flags;
+use super::sources::k3s_files::K3sFiles;
+
+/// One setting. It has no `Debug`, because its value may be a secret.
+pub struct ExplicitSetting {
+    pub key: &'static str,
+    pub value: Json,
+    /// The value as `muster config show` prints it.
+    pub masked: Json,
+}
+
+/// Every setting that is not a default, including those from k3s's own files. The values are not checked, and
+/// a file that cannot be read is left out.
+pub fn explicit_settings_with(
+    k3s: &dyn K3sFiles,
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
+) -> Vec<ExplicitSetting> {
+    let merged = unchecked(k3s, root, env, flags);
+    let rows = shown(&merged);
+    let explicit = |key: &Key| {
+        let value = merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value.json();
+        let masked = rows.iter().find(|row| row.key == key.name())?.value.clone();
+        Some(ExplicitSetting { key: key.name(), value, masked })
+    };
+    Key::ALL.iter().filter_map(explicit).collect()
+}
+
+impl ExplicitSetting {
+    pub fn is_of_cluster(&self) -> bool {
+        Key::named(self.key).is_some_and(|key| key.scope() == Scope::Cluster)
+    }
+
+    pub fn is_of_one_machine(&self) -> bool {
+        Key::named(self.key).is_some_and(|key| key.scope() == Scope::Machine)
+    }
+
+    /// The file that this setting names.
+    pub fn file(&self) -> Option<&Path> {
+        let names_file =
+            self.key.ends_with("-file") || ["discovery.file", "k3s.checksums"].contains(&self.key);
+        self.value.as_str().map(Path::new).filter(|path| names_file && path.is_absolute())
+    }
+
+    /// The file that this setting names, if that holds a secret.
+    pub fn secret_file(&self) -> Option<&Path> {
+        let is_public = self.key.ends_with("ca-file") || self.key.ends_with("cert-file");
+        self.file().filter(|_| self.key.ends_with("-file") && !is_public)
+    }
+}

@@ -1,0 +1,311 @@
+//! Sealing an image, and refusing one that is not sealed.
+//!
+//! ```text
+//! ROWS (data) --> survey (read only) --> offences --+--> verify: findings, and nothing is changed
+//!                      ^                            |
+//!                      +---- scan again <--- seal --+ (one act for each offence, the worst first)
+//! ```
+//!
+//! No marker records that an image was sealed: only its content counts, each time. So an interrupted seal is
+//! noticed, and the next one continues where it ended. An image is foreign data: [`ImageTree`] resolves every
+//! path of it within its root.
+
+mod live;
+mod mounts;
+mod render;
+mod rows;
+mod scan;
+pub mod secrets;
+mod tree;
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use crate::edge::fs;
+use crate::types::chain;
+
+pub use live::{Runner, refusal, runners};
+pub use mounts::ImageMounts;
+pub use render::{render_sealed, render_verified};
+pub use rows::{Class, ImageRow, PathPattern, ROWS, document_table};
+pub use scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
+pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
+
+/// The most scans in one sealing.
+const SCAN_LIMIT: usize = 16;
+
+/// An image that cannot be judged or must not be sealed. Nothing was changed, unless the error states
+/// otherwise.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// Its files cannot be reached.
+    #[error("{0}")]
+    Tree(#[from] TreeError),
+    /// A file of the building machine cannot be read.
+    #[error(
+        "cannot read {what}, so Muster cannot tell what is mounted or running in the tree; nothing was changed"
+    )]
+    Machine {
+        what: &'static str,
+        #[source]
+        source: std::io::Error,
+    },
+    /// A directory of this machine is mounted in the tree.
+    #[error("{} in the tree is also mounted elsewhere on this machine: unmount it and try again, nothing was changed", path.display())]
+    Shared {
+        /// The path within the tree.
+        path: PathBuf,
+    },
+    /// The tree is in use, or is this machine's. The text has the reason and the advice.
+    #[error("{0}")]
+    Refused(String),
+    /// A row that cannot be kept, or does not exist.
+    #[error("--keep {name}: {reason}")]
+    Keep { name: String, reason: String },
+    /// The file with the secret to search for contains none.
+    #[error("--secret-file {}: {reason}", path.display())]
+    Secret { path: PathBuf, reason: String },
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct ImageOptions {
+    /// The image's root.
+    pub root: PathBuf,
+    /// Rows that are left out, by name.
+    pub keep: Vec<String>,
+    /// A file with a secret that must not be in the image.
+    pub secret_file: Option<PathBuf>,
+    /// Allows sealing the running machine's root.
+    pub this_machine: bool,
+}
+
+/// One line about an image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ImageFinding {
+    pub row: &'static str,
+    pub class: Class,
+    /// The path within the image, or the first of several.
+    pub path: PathBuf,
+    /// How many more paths of the row there are.
+    pub more: usize,
+    pub what: String,
+    pub next: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Verified {
+    /// The image's root.
+    pub root: PathBuf,
+    /// Empty if the image may be copied.
+    pub findings: Vec<ImageFinding>,
+    /// Rows that were left out.
+    pub kept: Vec<&'static str>,
+    /// Mounts in the tree that are not part of the image and were not scanned.
+    pub volatile: Vec<PathBuf>,
+}
+
+/// The changes that sealing made, and the findings that remain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SealReport {
+    /// Removed or replaced, in this order.
+    pub done: Vec<Done>,
+    /// The result of verifying the image afterwards.
+    pub verified: Verified,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Done {
+    pub row: &'static str,
+    /// The path within the image.
+    pub path: PathBuf,
+    /// `removed` or `replaced`.
+    pub what: &'static str,
+}
+
+/// An open image, with the options.
+#[derive(Debug)]
+struct OpenImage {
+    tree: ImageTree,
+    mounts: ImageMounts,
+    keep: Vec<&'static ImageRow>,
+    secret: Option<Vec<u8>>,
+    live: bool,
+}
+
+impl OpenImage {
+    fn of(order: &ImageOptions) -> Result<Self, ImageError> {
+        let keep = order.keep.iter().map(|name| kept(name)).collect::<Result<_, _>>()?;
+        let secret = order.secret_file.as_deref().map(secret_of).transpose()?;
+        let tree = ImageTree::open(&order.root)?;
+        let live = tree.number()? == ImageTree::open(Path::new("/"))?.number()?;
+        let root = if live { Path::new("/") } else { tree.root() };
+        let mountinfo = "/proc/self/mountinfo";
+        let text = fs::read(Path::new(mountinfo)).map_err(|error| std::io::Error::from(error.io().kind()));
+        let text = text.and_then(|text| text.ok_or_else(|| std::io::ErrorKind::NotFound.into()));
+        let text = text.map_err(|source| ImageError::Machine { what: mountinfo, source })?;
+        let mounts = ImageMounts::beneath(&text, root);
+        Ok(Self { tree, mounts, keep, secret, live })
+    }
+
+    fn survey(&self) -> Scan {
+        let wanted = ScanFor { keep: &self.keep, secret: self.secret.as_deref(), live: self.live };
+        survey(&self.tree, &self.mounts, &wanted)
+    }
+
+    fn verified(&self, failed: &[(PathBuf, String)]) -> Verified {
+        Verified {
+            root: self.tree.root().to_owned(),
+            findings: findings(&self.survey(), failed),
+            kept: self.keep.iter().map(|row| row.name).collect(),
+            volatile: self.mounts.volatile.clone(),
+        }
+    }
+}
+
+/// Checks an image and changes nothing.
+pub fn verify(order: &ImageOptions) -> Result<Verified, ImageError> {
+    Ok(OpenImage::of(order)?.verified(&[]))
+}
+
+/// Removes everything that must not be copied, then verifies the image. A path that cannot be removed becomes
+/// a finding and does not stop the rest.
+///
+/// # Errors
+/// When the image cannot or must not be sealed. Nothing was changed then.
+pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
+    sealed(order, ImageTree::sync)
+}
+
+/// One sync at the end is enough: the next scan finds whatever a power cut brings back.
+fn sealed(
+    order: &ImageOptions,
+    sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
+) -> Result<SealReport, ImageError> {
+    let opened = OpenImage::of(order)?;
+    let seen = runners(Path::new("/proc"), opened.tree.number()?)
+        .map_err(|source| ImageError::Machine { what: "/proc", source })?;
+    if let Some(reason) = refusal(opened.live, order.this_machine, std::process::id(), &seen) {
+        return Err(ImageError::Refused(reason));
+    }
+    if let Some(path) = opened.mounts.shared.first() {
+        return Err(ImageError::Shared { path: path.clone() });
+    }
+    let (mut done, mut failed) = (Vec::new(), Vec::new());
+    // One removal, such as a link to a directory, can enable another. Every round but the last removes
+    // something.
+    for _ in 0..SCAN_LIMIT {
+        let before = done.len();
+        failed.clear();
+        for offence in opened.survey().offences {
+            match perform(&opened.tree, &offence) {
+                Ok(Some(change)) => done.push(change),
+                Ok(None) => {}
+                Err(error) => failed.push((offence.path, chain(&error))),
+            }
+        }
+        if done.len() == before {
+            break;
+        }
+    }
+    if let Err(error) = sync(&opened.tree) {
+        failed.push((PathBuf::from("/"), chain(&error)));
+    }
+    Ok(SealReport { done, verified: opened.verified(&failed) })
+}
+
+fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeError> {
+    let what = match offence.act {
+        SealAction::Remove => {
+            tree.remove(&offence.path)?;
+            "removed"
+        }
+        SealAction::Put(text) => {
+            // The machine id is world-readable; an initiator's name is not.
+            tree.put(&offence.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
+            "replaced"
+        }
+        SealAction::Name(_) => return Ok(None),
+    };
+    Ok(Some(Done { row: offence.row.name, path: offence.path.clone(), what }))
+}
+
+/// One line for each row that is not met.
+fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
+    let mut all: Vec<ImageFinding> = Vec::new();
+    for offence in &survey.offences {
+        let failure = failed.iter().find(|(path, _)| *path == offence.path).map(|(_, cause)| cause.as_str());
+        let (what, next) = match (offence.act, failure) {
+            (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
+            (SealAction::Remove | SealAction::Put(_), None) => {
+                (offence.row.reason.to_owned(), "`muster image seal` removes it".to_owned())
+            }
+            (SealAction::Name(words), None) => match words.split_once(": ") {
+                Some((what, next)) => (what.to_owned(), next.to_owned()),
+                None => (
+                    words.to_owned(),
+                    "take it out. Anyone who has had the image has the token: make a new one".to_owned(),
+                ),
+            },
+        };
+        // Merge a row's identical findings.
+        let same =
+            |one: &&mut ImageFinding| one.row == offence.row.name && one.what == what && one.next == next;
+        match all.iter_mut().find(same) {
+            Some(finding) => finding.more += 1,
+            None => all.push(ImageFinding {
+                row: offence.row.name,
+                class: offence.row.class,
+                path: offence.path.clone(),
+                more: 0,
+                what,
+                next,
+            }),
+        }
+    }
+    all.extend(survey.unlooked.iter().map(|unlooked| ImageFinding {
+        row: unlooked.row.name,
+        class: unlooked.row.class,
+        path: unlooked.path.clone(),
+        more: 0,
+        what: unlooked.cause.clone(),
+        next: "Muster cannot check this: fix it, and verify again".to_owned(),
+    }));
+    let synced = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");
+    all.extend(failed.iter().filter(synced).map(|(path, cause)| ImageFinding {
+        row: "sync",
+        class: Class::Secret,
+        path: path.clone(),
+        more: 0,
+        what: cause.clone(),
+        next: "what was removed may come back after a power cut: fix the disk and seal again".to_owned(),
+    }));
+    all
+}
+
+fn kept(name: &str) -> Result<&'static ImageRow, ImageError> {
+    let fail = |reason: String| ImageError::Keep { name: name.to_owned(), reason };
+    let may: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
+    match ROWS.iter().find(|row| row.name == name) {
+        Some(row) if row.class.may_stay() => Ok(row),
+        Some(row) => {
+            Err(fail(format!("a {} is never kept in an image; {} may be", row.class.word(), may.join(", "))))
+        }
+        None => Err(fail(format!("there is no such row; {} may be kept", may.join(", ")))),
+    }
+}
+
+fn secret_of(path: &Path) -> Result<Vec<u8>, ImageError> {
+    let fail = |reason: &str| ImageError::Secret { path: path.to_owned(), reason: reason.to_owned() };
+    let bytes = fs::read(path).map_err(|error| fail(&error.io().to_string()))?;
+    let bytes = bytes.ok_or_else(|| fail("there is no such file"))?;
+    let secret = bytes.trim_ascii();
+    // A short text occurs everywhere by chance.
+    if secret.len() < 8 {
+        return Err(fail("it holds fewer than 8 characters, which may occur anywhere by chance"));
+    }
+    Ok(secret.to_vec())
+}
+
+#[cfg(test)]
+mod tests;

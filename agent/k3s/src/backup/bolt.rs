@@ -1,0 +1,532 @@
+//! The database file of etcd (bbolt): read page by page, and rewritten. Nothing is mapped into memory, and
+//! every number is checked.
+//!
+//! ```text
+//! page: id u64, flags u16, count u16, overflow u32, then its elements; two pages of metadata come first
+//! leaf element: flags u32, offset u32, key length u32, value length u32
+//! branch element: offset u32, key length u32, page u64
+//! bucket: a leaf element whose value is its root page u64 and a sequence u64;
+//!     root 0 means that its only page follows
+//! ```
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::FileExt;
+
+/// The largest page with its overflow, in bytes: etcd accepts requests of 1.5 MiB.
+const MAX_PAGE_BYTES: u64 = 64 << 20;
+/// More levels than any database has.
+const MAX_DEPTH: usize = 32;
+/// Size of pages that are written.
+const PAGE: usize = 4096;
+const HEAD: usize = 16;
+const ELEMENT: usize = 16;
+const BRANCH: u16 = 0x01;
+const LEAF: u16 = 0x02;
+const META: u16 = 0x04;
+const FREE: u16 = 0x10;
+const BUCKET: u32 = 0x01;
+const MAGIC: u32 = 0xED0C_DAED;
+const VERSION: u32 = 2;
+/// The length of the metadata without its checksum, and with it.
+const CHECKED: usize = 56;
+const META_SIZE: usize = CHECKED + 8;
+
+/// Why a database cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum BoltError {
+    /// The disk's own error.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// The file is damaged, or is not a database.
+    #[error("the database is damaged: {0}")]
+    Damaged(&'static str),
+}
+
+/// A callback that receives each key and value in turn.
+pub type Each<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), BoltError>;
+
+fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+}
+
+/// FNV-1a, 64 bits.
+fn checksum(bytes: &[u8]) -> u64 {
+    bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+/// One page with its overflow.
+struct Page(Vec<u8>);
+
+enum Element<'a> {
+    Leaf { bucket: bool, key: &'a [u8], value: &'a [u8] },
+    Branch(u64),
+}
+
+impl Page {
+    fn count(&self) -> usize {
+        u16_at(&self.0, 10).map_or(0, usize::from)
+    }
+
+    fn element(&self, index: usize) -> Result<Element<'_>, BoltError> {
+        let read = || {
+            let at = HEAD + index * ELEMENT;
+            let slice = |offset: usize, length: usize| self.0.get(at + offset..)?.get(..length);
+            match u16_at(&self.0, 8)? {
+                LEAF => {
+                    let part = |place| u32_at(&self.0, at + place).map(|number| number as usize);
+                    let (offset, key, value) = (part(4)?, part(8)?, part(12)?);
+                    let bucket = u32_at(&self.0, at)? & BUCKET != 0;
+                    Some(Element::Leaf {
+                        bucket,
+                        key: slice(offset, key)?,
+                        value: slice(offset.checked_add(key)?, value)?,
+                    })
+                }
+                BRANCH => Some(Element::Branch(u64_at(&self.0, at + 8)?)),
+                _ => None,
+            }
+        };
+        read().ok_or(BoltError::Damaged("an element lies outside of its page"))
+    }
+}
+
+/// A bucket, with the root of its tree.
+pub struct BoltBucket {
+    pub name: Vec<u8>,
+    sequence: u64,
+    root: Root,
+}
+
+impl BoltBucket {
+    /// A bucket for [`Writer::bucket`] that no database has yet.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.as_bytes().to_vec(), sequence: 0, root: Root::Page(0) }
+    }
+}
+
+enum Root {
+    Page(u64),
+    Inline(Vec<u8>),
+}
+
+impl Root {
+    /// Reads the value of a bucket's element.
+    fn of(value: &[u8]) -> Result<Self, BoltError> {
+        match u64_at(value, 0).zip(value.get(16..)).ok_or(BoltError::Damaged("a bucket has no root"))? {
+            (0, page) => Ok(Self::Inline(page.to_vec())),
+            (id, _) => Ok(Self::Page(id)),
+        }
+    }
+}
+
+/// A database opened for reading.
+pub struct Bolt {
+    file: File,
+    length: u64,
+    page: u64,
+    root: u64,
+    transaction: u64,
+}
+
+impl Bolt {
+    /// Opens the database in the first `length` bytes of a file.
+    pub fn open(file: File, length: u64) -> Result<Self, BoltError> {
+        let meta = |at: u64| {
+            let mut bytes = [0_u8; HEAD + META_SIZE];
+            if at + bytes.len() as u64 > length {
+                return None;
+            }
+            file.read_exact_at(&mut bytes, at).ok()?;
+            let meta = &bytes[HEAD..];
+            let whole = u32_at(meta, 0)? == MAGIC
+                && u32_at(meta, 4)? == VERSION
+                && u64_at(meta, CHECKED)? == checksum(&meta[..CHECKED]);
+            // The transaction, the page size and the root.
+            whole.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
+        };
+        // The second metadata page starts one page in, but only the first one gives the page size.
+        let sizes = (9..=16).map(|power| 1_u64 << power);
+        let found = sizes.filter_map(|at| meta(at).filter(|(_, page, _)| *page == at)).chain(meta(0)).max();
+        let (transaction, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
+        if !page.is_power_of_two() || !(512..=65_536).contains(&page) {
+            return Err(BoltError::Damaged("its pages have no size that pages have"));
+        }
+        Ok(Self { file, length, page, root, transaction })
+    }
+
+    /// The number of the last commit.
+    pub fn transaction(&self) -> u64 {
+        self.transaction
+    }
+
+    /// Reads every page of every bucket, however deeply nested.
+    pub fn check(&self) -> Result<(), BoltError> {
+        let mut roots = std::collections::BTreeSet::new();
+        let mut open = vec![Root::Page(self.root)];
+        while let Some(root) = open.pop() {
+            if matches!(root, Root::Page(id) if !roots.insert(id)) {
+                return Err(BoltError::Damaged("its pages lead in a circle"));
+            }
+            self.walk(self.root_page(&root)?, &mut |(is_bucket, _, value)| {
+                open.extend(is_bucket.then(|| Root::of(value)).transpose()?);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn root_page(&self, root: &Root) -> Result<Page, BoltError> {
+        match root {
+            Root::Page(id) => self.page(*id),
+            Root::Inline(bytes) => Ok(Page(bytes.clone())),
+        }
+    }
+
+    fn page(&self, id: u64) -> Result<Page, BoltError> {
+        let outside = BoltError::Damaged("a page lies outside of the file");
+        let Some(at) = id.checked_mul(self.page).filter(|at| at.saturating_add(self.page) <= self.length)
+        else {
+            return Err(outside);
+        };
+        let mut bytes = vec![0_u8; self.page as usize];
+        self.file.read_exact_at(&mut bytes, at)?;
+        // A page of zeros would otherwise pass as an empty one.
+        if u64_at(&bytes, 0) != Some(id) || !matches!(u16_at(&bytes, 8), Some(BRANCH | LEAF)) {
+            return Err(BoltError::Damaged("a page was overwritten"));
+        }
+        let more = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
+        if more > 0 {
+            if more > MAX_PAGE_BYTES || at + self.page + more > self.length {
+                return Err(outside);
+            }
+            bytes.resize((self.page + more) as usize, 0);
+            self.file.read_exact_at(&mut bytes[self.page as usize..], at + self.page)?;
+        }
+        Ok(Page(bytes))
+    }
+
+    /// The buckets, in the order of their names.
+    pub fn buckets(&self) -> Result<Vec<BoltBucket>, BoltError> {
+        let mut found = Vec::new();
+        self.walk(self.page(self.root)?, &mut |element| {
+            let (true, name, value) = element else { return Ok(()) };
+            let (root, sequence) = (Root::of(value)?, u64_at(value, 8).unwrap_or_default());
+            found.push(BoltBucket { name: name.to_vec(), sequence, root });
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// Calls a function for every key of a bucket with its value, in order.
+    pub fn each(&self, bucket: &BoltBucket, each: Each<'_>) -> Result<(), BoltError> {
+        self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
+    }
+
+    fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
+        let mut path = vec![(root, 0)];
+        let mut pages = 0;
+        let mut last: Option<Vec<u8>> = None;
+        while let Some((page, next)) = path.last_mut() {
+            if *next >= page.count() {
+                path.pop();
+                continue;
+            }
+            *next += 1;
+            match page.element(*next - 1)? {
+                Element::Leaf { bucket, key, value } => {
+                    if last.as_deref().is_some_and(|last| last >= key) {
+                        return Err(BoltError::Damaged("its keys are out of order"));
+                    }
+                    let last = last.get_or_insert_default();
+                    last.clear();
+                    last.extend_from_slice(key);
+                    each((bucket, key, value))?;
+                }
+                Element::Branch(id) => {
+                    pages += 1;
+                    // A tree with a cycle would have more pages than the file.
+                    if path.len() >= MAX_DEPTH || pages > self.length / self.page {
+                        return Err(BoltError::Damaged("its pages lead in a circle"));
+                    }
+                    let below = self.page(id)?;
+                    path.push((below, 0));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A callback for each element of a leaf. It receives whether the element is a bucket, its key and its value.
+type LeafVisitor<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> + 'a;
+
+/// Writes a database from its beginning to its end: every key once, in order.
+pub struct Writer {
+    out: BufWriter<File>,
+    next: u64,
+    buckets: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The bucket that is being written.
+pub struct TreeWriter<'a> {
+    writer: &'a mut Writer,
+    name: Vec<u8>,
+    sequence: u64,
+    leaf: Leaf,
+}
+
+#[derive(Default)]
+struct Leaf {
+    elements: Vec<(u32, Vec<u8>, Vec<u8>)>,
+    bytes: usize,
+    /// First keys of the pages that are written, and their numbers.
+    written: Vec<(Vec<u8>, u64)>,
+}
+
+impl Writer {
+    /// Starts a database in an empty file.
+    pub fn new(file: File) -> Result<Self, BoltError> {
+        let mut out = BufWriter::with_capacity(1 << 20, file);
+        // Both pages of metadata are written last, when the root is known.
+        out.write_all(&[0; 2 * PAGE])?;
+        Ok(Self { out, next: 2, buckets: Vec::new() })
+    }
+
+    /// Starts the next bucket. Buckets must come in the order of their names.
+    pub fn bucket(&mut self, like: &BoltBucket) -> TreeWriter<'_> {
+        TreeWriter { name: like.name.clone(), sequence: like.sequence, leaf: Leaf::default(), writer: self }
+    }
+
+    /// Writes a page and returns its number.
+    fn page(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, BoltError> {
+        let pages = (HEAD + body.len()).div_ceil(PAGE);
+        let count = u16::try_from(count).map_err(|_| BoltError::Damaged("a page has too many elements"))?;
+        self.out.write_all(&self.next.to_le_bytes())?;
+        self.out.write_all(&flags.to_le_bytes())?;
+        self.out.write_all(&count.to_le_bytes())?;
+        self.out.write_all(&((pages - 1) as u32).to_le_bytes())?;
+        self.out.write_all(body)?;
+        self.out.write_all(&vec![0; pages * PAGE - HEAD - body.len()])?;
+        let id = self.next;
+        self.next += pages as u64;
+        Ok(id)
+    }
+
+    /// Writes the list of buckets, and returns the file and its length.
+    pub fn finish(mut self) -> Result<(File, u64), BoltError> {
+        let mut leaf = Leaf::default();
+        for (name, value) in std::mem::take(&mut self.buckets) {
+            leaf.put(&mut self, BUCKET, &name, &value)?;
+        }
+        let root = leaf.finish(&mut self)?;
+        let free = self.page(FREE, 0, &[])?;
+        let pages = self.next;
+        let mut file = self.out.into_inner().map_err(|error| BoltError::Io(error.into_error()))?;
+        for id in 0..2_u64 {
+            let mut page = Vec::with_capacity(HEAD + META_SIZE);
+            page.extend(id.to_le_bytes());
+            page.extend(META.to_le_bytes());
+            page.extend([0; 6]);
+            for number in [MAGIC, VERSION, PAGE as u32, 0] {
+                page.extend(number.to_le_bytes());
+            }
+            // Root, its sequence, the list of free pages, the end, the transaction.
+            for number in [root, 0, free, pages, id] {
+                page.extend(number.to_le_bytes());
+            }
+            page.extend(checksum(&page[HEAD..]).to_le_bytes());
+            file.write_all_at(&page, id * PAGE as u64)?;
+        }
+        file.flush()?;
+        Ok((file, pages * PAGE as u64))
+    }
+}
+
+impl TreeWriter<'_> {
+    /// Writes a key with its value. Keys must come in order.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
+        self.leaf.put(self.writer, 0, key, value)
+    }
+
+    /// Ends the bucket.
+    pub fn finish(self) -> Result<(), BoltError> {
+        let Self { writer, name, sequence, leaf } = self;
+        let empty = leaf.elements.is_empty() && leaf.written.is_empty();
+        let root = if empty { 0 } else { leaf.finish(writer)? };
+        let mut value = [root.to_le_bytes(), sequence.to_le_bytes()].concat();
+        if empty {
+            value.extend([0; 8]);
+            value.extend(LEAF.to_le_bytes());
+            value.extend([0; 6]);
+        }
+        writer.buckets.push((name, value));
+        Ok(())
+    }
+}
+
+impl Leaf {
+    fn put(&mut self, writer: &mut Writer, flags: u32, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
+        let bytes = ELEMENT + key.len() + value.len();
+        if !self.elements.is_empty() && HEAD + self.bytes + bytes > PAGE {
+            self.flush(writer)?;
+        }
+        self.bytes += bytes;
+        self.elements.push((flags, key.to_vec(), value.to_vec()));
+        Ok(())
+    }
+
+    fn flush(&mut self, writer: &mut Writer) -> Result<(), BoltError> {
+        let elements = std::mem::take(&mut self.elements);
+        self.bytes = 0;
+        let (mut heads, mut data) = (Vec::new(), Vec::new());
+        for (index, (flags, key, value)) in elements.iter().enumerate() {
+            let offset = (elements.len() - index) * ELEMENT + data.len();
+            for number in [*flags, offset as u32, key.len() as u32, value.len() as u32] {
+                heads.extend(number.to_le_bytes());
+            }
+            data.extend_from_slice(key);
+            data.extend_from_slice(value);
+        }
+        heads.extend(data);
+        let id = writer.page(LEAF, elements.len(), &heads)?;
+        let first = elements.into_iter().next().map(|(_, key, _)| key).unwrap_or_default();
+        self.written.push((first, id));
+        Ok(())
+    }
+
+    /// Writes the remaining pages and their parents. Returns the number of the root.
+    fn finish(mut self, writer: &mut Writer) -> Result<u64, BoltError> {
+        if !self.elements.is_empty() || self.written.is_empty() {
+            self.flush(writer)?;
+        }
+        let mut level = self.written;
+        while level.len() > 1 {
+            let mut above = Vec::new();
+            let mut rest = level.as_slice();
+            while let Some((first, _)) = rest.first() {
+                let mut bytes = HEAD;
+                let fits = |(key, _): &&(Vec<u8>, u64)| {
+                    bytes += ELEMENT + key.len();
+                    bytes <= PAGE
+                };
+                // At least two, because each level must be shorter than the one below it.
+                let count = rest.iter().take_while(fits).count().max(2).min(rest.len());
+                let (page, later) = rest.split_at(count);
+                let (mut heads, mut data) = (Vec::new(), Vec::new());
+                for (index, (key, id)) in page.iter().enumerate() {
+                    let offset = (count - index) * ELEMENT + data.len();
+                    heads.extend((offset as u32).to_le_bytes());
+                    heads.extend((key.len() as u32).to_le_bytes());
+                    heads.extend(id.to_le_bytes());
+                    data.extend_from_slice(key);
+                }
+                heads.extend(data);
+                above.push((first.clone(), writer.page(BRANCH, count, &heads)?));
+                rest = later;
+            }
+            level = above;
+        }
+        Ok(level[0].1)
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+pub(super) mod testing {
+    use super::*;
+
+    /// A bucket with this name, as a template for the writer.
+    pub fn named(name: &str) -> BoltBucket {
+        BoltBucket { name: name.as_bytes().to_vec(), sequence: 7, root: Root::Page(0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Pair = (Vec<u8>, Vec<u8>);
+
+    fn buckets(named: &[(&str, &[Pair])]) -> Bolt {
+        let file = tempfile::tempfile().unwrap();
+        let mut writer = Writer::new(file).unwrap();
+        for (name, pairs) in named {
+            let mut tree = writer.bucket(&testing::named(name));
+            for (key, value) in *pairs {
+                tree.put(key, value).unwrap();
+            }
+            tree.finish().unwrap();
+        }
+        let (file, length) = writer.finish().unwrap();
+        Bolt::open(file, length).unwrap()
+    }
+
+    #[test]
+    fn what_is_written_is_read_again_in_order_whatever_its_size() {
+        let pair = |number: u64, size: usize| (number.to_be_bytes().to_vec(), vec![number as u8; size]);
+        let many: Vec<_> = (0..50_000).map(|number| pair(number, (number % 90) as usize)).collect();
+        // One value that spans many pages, among small ones.
+        let large = [pair(1, 3), pair(2, 1_500_000), pair(3, 0)];
+        let bolt = buckets(&[("a-empty", &[]), ("b-many", &many), ("c-large", &large)]);
+        let found = bolt.buckets().unwrap();
+        assert_eq!(
+            found.iter().map(|one| one.name.as_slice()).collect::<Vec<_>>(),
+            [b"a-empty".as_slice(), b"b-many", b"c-large"]
+        );
+        for (bucket, wanted) in found.iter().zip([&[][..], &many, &large]) {
+            assert_eq!(bucket.sequence, 7);
+            let mut read = Vec::new();
+            bolt.each(bucket, &mut |key, value| {
+                read.push((key.to_vec(), value.to_vec()));
+                Ok(())
+            })
+            .unwrap();
+            assert!(read == wanted, "{} of {}", read.len(), wanted.len());
+        }
+    }
+
+    #[test]
+    fn a_damaged_file_is_refused_and_never_read_for_ever() {
+        let pairs: Vec<_> =
+            (0..2_000_u64).map(|number| (number.to_be_bytes().to_vec(), vec![1; 50])).collect();
+        let bolt = buckets(&[("key", &pairs)]);
+        let mut whole = vec![0; bolt.length as usize];
+        bolt.file.read_exact_at(&mut whole, 0).unwrap();
+        let read = |bytes: &[u8]| -> Result<usize, BoltError> {
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(bytes, 0).unwrap();
+            let bolt = Bolt::open(file, bytes.len() as u64)?;
+            let mut count = 0;
+            for bucket in bolt.buckets()? {
+                bolt.each(&bucket, &mut |_, _| {
+                    count += 1;
+                    Ok(())
+                })?;
+            }
+            Ok(count)
+        };
+        assert_eq!(read(&whole).unwrap(), 2_000);
+        assert!(read(&whole[..whole.len() / 2]).is_err(), "half a file");
+        assert!(read(b"").is_err() && read(&[0; 9_000]).is_err());
+        // One page of metadata is enough.
+        let mut half = whole.clone();
+        half[20] ^= 1;
+        assert_eq!(read(&half).unwrap(), 2_000);
+        // Whichever byte of the structure is wrong, reading ends and does not panic.
+        for at in (2 * PAGE..whole.len()).step_by(97) {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 0xff;
+            let _ = read(&damaged);
+        }
+    }
+}

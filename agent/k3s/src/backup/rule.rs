@@ -1,0 +1,87 @@
+//! The names of backups, and how long backups are kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use muster_core::backup::DAY;
+pub use muster_core::backup::made_at;
+
+use super::pack::Reason;
+use crate::edge::clock;
+
+/// The name of a backup that is made now.
+pub fn name(unix: i64, chance: [u8; 3]) -> String {
+    format!("{}-{}", clock::utc_short(unix), hex::encode(chance))
+}
+
+/// Whether a backup is kept because a person made it less than two weeks ago.
+pub fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
+    why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
+}
+
+/// Selects the backups of one cluster to keep, given their names, times and reasons: all of the last day, the
+/// last of each day of a week and of each week of a month, manual ones for two weeks, and always the newest.
+pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix: i64) -> BTreeSet<&'a str> {
+    let mut kept = BTreeSet::new();
+    let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
+    for (id, taken_unix, why) in all {
+        let age = now_unix.saturating_sub(taken_unix);
+        if age < DAY || is_kept_by_hand(why, taken_unix, now_unix) {
+            kept.insert(id);
+        }
+        for (kind, length, most) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY), (2, i64::MAX, i64::MAX)] {
+            if age < most {
+                let place = last.entry((kind, taken_unix.div_euclid(length))).or_insert((taken_unix, id));
+                *place = (*place).max((taken_unix, id));
+            }
+        }
+    }
+    kept.extend(last.into_values().map(|(_, id)| id));
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::backup::HOUR;
+
+    use super::super::pack::{About, testing::about};
+    use super::*;
+
+    const NOW: i64 = 1_797_714_000;
+
+    fn named(ago: i64) -> String {
+        name(NOW - ago, [1, 2, 3])
+    }
+
+    #[test]
+    fn a_name_tells_when() {
+        assert_eq!(name(1_797_714_000, [0x1a, 0x2b, 0x3c]), "20261219T210000Z-1a2b3c");
+        assert_eq!(made_at("20261219T210000Z-1a2b3c"), Some(1_797_714_000));
+        for other in [
+            "",
+            "-",
+            "20261219T210000Z",
+            "20261319T210000Z-1a2b3c",
+            "2026121éT21000Z-1a2b3c",
+            "../../../../../x-1a2b3c",
+        ] {
+            assert_eq!(made_at(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_day_a_week_and_a_month_are_kept_and_the_newest_always() {
+        let made = |ago: i64| about(&named(ago), NOW - ago);
+        let hourly: Vec<About> = (0..24 * 60).map(|hours| made(hours * HOUR)).collect();
+        let kept = |all: &[About]| -> BTreeSet<String> {
+            let all = all.iter().map(|one| (one.id.as_str(), one.taken_unix, one.why));
+            super::kept(all, NOW).into_iter().map(str::to_owned).collect()
+        };
+        let kept_now = kept(&hourly);
+        assert!((24 + 6..=24 + 7 + 5).contains(&kept_now.len()), "{}", kept_now.len());
+        assert!((0..24).all(|hours| kept_now.contains(&named(hours * HOUR))));
+        let old = [made(90 * DAY), made(91 * DAY)];
+        assert_eq!(kept(&old), [old[0].id.clone()].into());
+        let by_hand = [made(0), About { why: Reason::Hand, ..made(13 * DAY) }, made(29 * DAY)];
+        assert!(kept(&by_hand).contains(&by_hand[1].id));
+    }
+}

@@ -1,0 +1,465 @@
+//! etcd's snapshot: checks it, counts its content, and rewrites it with a higher revision.
+//!
+//! A snapshot is the database and the SHA-256 of it. Its bucket `key` has every change in the order of
+//! revisions; `meta` has etcd's own notes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::File;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{BufReader, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
+use super::pack::HashingReader;
+use crate::edge::fs::{self, FsError};
+use crate::edge::protobuf::{Field, take_field};
+use crate::k3s::etcd::bootstrap::{self, Entries};
+
+/// Length of the checksum at the end.
+const SUM: u64 = 32;
+/// A revision as a key: its number, `_`, and its position within the transaction. A deletion has one more
+/// byte.
+const REVISION: usize = 17;
+/// By how much a restore raises the revision: more than can be written since the snapshot.
+pub const RAISE: u64 = 1_000_000_000;
+/// The prefix of the keys that hold k3s's CAs. It is followed by the first digits of the SHA-256 of the
+/// password that decrypts them.
+const BOOTSTRAP: &[u8] = bootstrap::PREFIX.as_bytes();
+
+/// Maps the backup's bootstrap entries to those that the restored cluster must have.
+pub type Rekey<'a> = &'a dyn Fn(Entries) -> anyhow::Result<Entries>;
+
+/// Why a snapshot is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    /// The disk's own error.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// An I/O error with the file's name.
+    #[error(transparent)]
+    Fs(#[from] FsError),
+    /// An error in the database inside the snapshot.
+    #[error(transparent)]
+    Bolt(#[from] BoltError),
+    /// Its end is not the checksum of the rest.
+    #[error("the snapshot is cut short or damaged: its checksum does not fit")]
+    Checksum,
+    /// A part that etcd always writes is missing.
+    #[error("the snapshot is none of etcd: {0}")]
+    Foreign(&'static str),
+    #[error("{0}")]
+    Passwords(String),
+}
+
+/// A summary of a snapshot's contents.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The last revision.
+    pub revision: u64,
+    /// Number of existing keys by kind: `pods`, `apps.example.com/things`.
+    pub objects: BTreeMap<String, u64>,
+    /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
+    pub tokens: BTreeSet<String>,
+}
+
+/// The time that a slow and busy machine may need for a database of this size.
+pub(super) fn estimate_copy_time(bytes: u64) -> Duration {
+    const BYTES_PER_SECOND: u64 = 2 << 20;
+    Duration::from_secs(bytes / BYTES_PER_SECOND)
+}
+
+/// Checks the checksum at the end of a file. Returns the length of the database.
+pub fn checked(path: &Path) -> Result<u64, SnapshotError> {
+    let mut file = File::open(path)?;
+    let length = file.metadata()?.len().checked_sub(SUM).ok_or(SnapshotError::Checksum)?;
+    let sum = digest(&mut file, length)?;
+    let mut end = [0_u8; SUM as usize];
+    file.read_exact(&mut end)?;
+    if sum == end { Ok(length) } else { Err(SnapshotError::Checksum) }
+}
+
+/// Makes a snapshot from the database of an etcd that has stopped.
+pub(super) fn copy_database(database: &Path, target: &Path) -> Result<(), SnapshotError> {
+    let mut source = HashingReader::new(File::open(database)?);
+    let mut snapshot = fs::create_new(target)?;
+    std::io::copy(&mut source, &mut snapshot)?;
+    Ok(snapshot.write_all(source.sum.finish().as_ref())?)
+}
+
+fn digest(file: &mut File, length: u64) -> std::io::Result<Vec<u8>> {
+    let mut hashing = HashingReader::new(file.take(length));
+    std::io::copy(&mut BufReader::with_capacity(1 << 20, &mut hashing), &mut std::io::sink())?;
+    Ok(hashing.sum.finish().as_ref().to_vec())
+}
+
+fn revision_key(number: u64, place: u64) -> Vec<u8> {
+    [&number.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
+}
+
+/// The number of a revision; none if the key is not a revision.
+fn number_of(revision: &[u8]) -> Option<u64> {
+    let (number, _) = revision.first_chunk::<REVISION>()?.split_first_chunk()?;
+    Some(u64::from_be_bytes(*number)).filter(|number| i64::try_from(*number).is_ok())
+}
+
+/// The numbers of the fields of etcd's `KeyValue`.
+const KEY: u64 = 1;
+const VALUE: u64 = 5;
+
+pub(super) fn key_of(message: &[u8]) -> Option<&[u8]> {
+    field_of(message, KEY)
+}
+
+fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
+    while !message.is_empty() {
+        if let (number, Field::Bytes(field)) = take_field(&mut message)?
+            && number == wanted
+        {
+            return Some(field);
+        }
+    }
+    // An empty field is left out.
+    Some(b"")
+}
+
+/// etcd's `KeyValue` of a deletion: the key alone.
+fn deletion(key: &[u8]) -> Vec<u8> {
+    [&varint(KEY << 3 | 2), &varint(key.len() as u64), key].concat()
+}
+
+/// etcd's `KeyValue` of a key that is created at this revision.
+fn creation(key: &[u8], value: &[u8], revision: u64) -> Vec<u8> {
+    let numbers = [(2, revision), (3, revision), (4, 1)]
+        .map(|(field, number)| [varint(field << 3), varint(number)].concat());
+    [&deletion(key), &numbers.concat(), &varint(VALUE << 3 | 2), &varint(value.len() as u64), value].concat()
+}
+
+fn varint(mut number: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while number > 0x7f {
+        bytes.push((number & 0x7f) as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+    bytes
+}
+
+/// The kind of an object by its key: `/registry/pods/default/web` is one of `pods`, and those of an extended
+/// API group are one level deeper.
+pub(super) fn kind(key: &[u8]) -> Option<String> {
+    let text = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
+    let mut parts = text.split('/');
+    let first = parts.next()?;
+    let kind = match parts.next() {
+        Some(second) if first.contains('.') => format!("{first}/{second}"),
+        _ => first.to_owned(),
+    };
+    Some(kind)
+}
+
+/// Reads a whole snapshot whose checksum was compared.
+pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
+    let bolt = Bolt::open(File::open(path)?, length)?;
+    let buckets = bolt.buckets()?;
+    let changes = buckets.iter().find(|bucket| bucket.name == b"key");
+    let changes = changes.ok_or(SnapshotError::Foreign("it has no keys"))?;
+    let mut summary = Summary::default();
+    let mut kinds: Vec<String> = Vec::new();
+    let mut places: HashMap<String, u32> = HashMap::new();
+    // Counted by a hash of the key, because a database may have millions of keys.
+    let mut living: HashMap<u64, u32> = HashMap::new();
+    let mut strange = false;
+    bolt.each(changes, &mut |revision, value| {
+        let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
+            strange = true;
+            return Ok(());
+        };
+        summary.revision = number;
+        let mut hasher = DefaultHasher::new();
+        key.hash(&mut hasher);
+        let hash = hasher.finish();
+        if revision.len() > REVISION {
+            living.remove(&hash);
+            if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
+                summary.tokens.remove(&*String::from_utf8_lossy(digits));
+            }
+            return Ok(());
+        }
+        if let Some(digits) = key.strip_prefix(BOOTSTRAP) {
+            summary.tokens.insert(String::from_utf8_lossy(digits).into_owned());
+        }
+        if let Some(kind) = kind(key) {
+            let place = *places.entry(kind).or_insert_with_key(|kind| {
+                kinds.push(kind.clone());
+                (kinds.len() - 1) as u32
+            });
+            living.insert(hash, place);
+        }
+        Ok(())
+    })?;
+    if strange {
+        return Err(SnapshotError::Foreign("a change has another form"));
+    }
+    for place in living.into_values() {
+        *summary.objects.entry(kinds[place as usize].clone()).or_default() += 1;
+    }
+    Ok(summary)
+}
+
+/// Whether a key belongs to a machine, such as its Node. After the loss of all machines these keys are wrong,
+/// and would keep out a new machine with an old name.
+pub fn is_of_a_machine(key: &[u8]) -> bool {
+    const PLACES: [&[u8]; 4] = [
+        b"/registry/minions/",
+        b"/registry/csinodes/",
+        b"/registry/leases/kube-node-lease/",
+        b"/registry/masterleases/",
+    ];
+    PLACES.iter().any(|place| key.starts_with(place))
+        || key.starts_with(b"/registry/secrets/kube-system/") && key.ends_with(b".node-password.k3s")
+}
+
+/// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
+/// for which `gone` is true. Leftovers of an earlier attempt next to `target` are removed.
+pub fn prepare(
+    from: &Path,
+    target: &Path,
+    gone: &dyn Fn(&[u8]) -> bool,
+    rekey: Rekey<'_>,
+) -> Result<(), SnapshotError> {
+    let length = checked(from)?;
+    if let Some(parent) = target.parent() {
+        fs::remove_tree(parent)?;
+        fs::create_directory(parent, 0o700)?;
+    }
+    raised(from, length, RAISE, gone, rekey, fs::create_new(target)?).map(drop)
+}
+
+/// Rewrites a snapshot with a revision that is higher by `by`, and marks everything before it as compacted. A
+/// client that watched the cluster from a later revision than the snapshot's must then list again. Without
+/// this it would miss writes without an error. `etcdutl snapshot restore --bump-revision --mark-compacted`
+/// does the same. Keys for which `gone` is true are deleted.
+pub fn raised(
+    from: &Path,
+    length: u64,
+    by: u64,
+    gone: &dyn Fn(&[u8]) -> bool,
+    rekey: Rekey<'_>,
+    to: File,
+) -> Result<u64, SnapshotError> {
+    let bolt = Bolt::open(File::open(from)?, length)?;
+    let buckets = bolt.buckets()?;
+    let mut last = None;
+    let mut writer = Writer::new(to)?;
+    let mut revision = 0;
+    // `key` comes before `meta`.
+    for bucket in &buckets {
+        let mut tree = writer.bucket(bucket);
+        match bucket.name.as_slice() {
+            b"key" => {
+                let mut going: BTreeSet<Vec<u8>> = BTreeSet::new();
+                let mut entries = Entries::new();
+                bolt.each(bucket, &mut |key, value| {
+                    last = number_of(key);
+                    if let Some(id) = key_of(value).and_then(|key| key.strip_prefix(BOOTSTRAP)) {
+                        let id = String::from_utf8_lossy(id).into_owned();
+                        match field_of(value, VALUE).filter(|_| key.len() <= REVISION) {
+                            Some(sealed) => entries.insert(id, sealed.to_vec()),
+                            None => entries.remove(&id),
+                        };
+                    }
+                    if let Some(object) = key_of(value).filter(|object| gone(object)) {
+                        if key.len() > REVISION {
+                            going.remove(object);
+                        } else {
+                            going.insert(object.to_vec());
+                        }
+                    }
+                    tree.put(key, value)
+                })?;
+                revision = last.and_then(|last| last.checked_add(by)).unwrap_or_default();
+                if i64::try_from(revision).is_err() {
+                    return Err(SnapshotError::Foreign("its revision is too high"));
+                }
+                let at = |place| revision_key(revision, place);
+                let wanted =
+                    rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
+                let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
+                going.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
+                let mut place = 0;
+                for object in going {
+                    tree.put(&[&at(place)[..], b"t"].concat(), &deletion(&object))?;
+                    place += 1;
+                }
+                for (id, value) in wanted.iter().filter(|(id, _)| !entries.contains_key(*id)) {
+                    tree.put(&at(place), &creation(&key(id), value, revision))?;
+                    place += 1;
+                }
+                tree.put(&at(place), b"")?;
+            }
+            b"meta" => {
+                let mut notes: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
+                bolt.each(bucket, &mut |key, value| {
+                    notes.insert(key.to_vec(), value.to_vec());
+                    Ok(())
+                })?;
+                notes.insert(b"scheduledCompactRev".to_vec(), revision_key(revision, 0));
+                for (key, value) in &notes {
+                    tree.put(key, value)?;
+                }
+            }
+            _ => bolt.each(bucket, &mut |key, value| tree.put(key, value))?,
+        }
+        tree.finish()?;
+    }
+    if revision == 0 {
+        return Err(SnapshotError::Foreign("it has no keys"));
+    }
+    let (mut file, length) = writer.finish()?;
+    file.seek(SeekFrom::Start(0))?;
+    let sum = digest(&mut file, length)?;
+    file.write_all(&sum)?;
+    file.sync_all()?;
+    Ok(revision)
+}
+
+/// Writes a database without keys, from which a new etcd counts its revisions upwards.
+pub fn empty_at(revision: u64, to: File) -> Result<(), SnapshotError> {
+    let mut writer = Writer::new(to)?;
+    let mut tree = writer.bucket(&BoltBucket::new("meta"));
+    for key in ["finishedCompactRev", "scheduledCompactRev"] {
+        tree.put(key.as_bytes(), &revision_key(revision, 0))?;
+    }
+    tree.finish()?;
+    Ok(writer.finish()?.0.sync_all()?)
+}
+
+/// Fuzzes the database. If it can be counted, its revision can be raised, and the counts stay the same.
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub fn fuzz(input: &[u8]) {
+    let (Ok(mut from), Ok(to)) = (tempfile::NamedTempFile::new(), tempfile::NamedTempFile::new()) else {
+        return;
+    };
+    if from.write_all(input).is_err() {
+        return;
+    }
+    let length = input.len() as u64;
+    let Ok(seen) = summary(from.path(), length) else { return };
+    let Ok(target) = File::options().read(true).write(true).open(to.path()) else { return };
+    let Ok(revision) = raised(from.path(), length, 1, &|_| false, &Ok, target) else { return };
+    let again = checked(to.path()).and_then(|length| summary(to.path(), length));
+    let again = again.expect("what was written can be read");
+    assert_eq!((again.revision, again.objects), (revision, seen.objects));
+}
+
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "it is for tests")]
+pub mod testing {
+    //! A small snapshot in etcd's format.
+
+    use super::*;
+
+    fn change(key: &str, value: &str) -> Vec<u8> {
+        let mut message = vec![0x0a, key.len() as u8];
+        message.extend(key.as_bytes());
+        message.extend([0x10, 0xac, 0x02, 0x2a, value.len() as u8]);
+        message.extend(value.as_bytes());
+        message
+    }
+
+    /// Changes from revision 2 on; a value of none is a deletion.
+    pub fn snapshot(path: &Path, changes: &[(&str, Option<&str>)]) {
+        let mut writer = Writer::new(
+            File::options().read(true).write(true).create(true).truncate(true).open(path).unwrap(),
+        )
+        .unwrap();
+        for name in ["auth", "key", "meta"] {
+            let mut tree = writer.bucket(&super::super::bolt::testing::named(name));
+            if name == "key" {
+                for (at, (key, value)) in changes.iter().enumerate() {
+                    let mut revision = (at as u64 + 2).to_be_bytes().to_vec();
+                    revision.extend(b"_\0\0\0\0\0\0\0\0");
+                    revision.extend(value.is_none().then_some(b't'));
+                    tree.put(&revision, &change(key, value.unwrap_or_default())).unwrap();
+                }
+            }
+            if name == "meta" {
+                tree.put(b"finishedCompactRev", &[0; REVISION]).unwrap();
+                tree.put(b"term", &[0; 8]).unwrap();
+            }
+            tree.finish().unwrap();
+        }
+        let (mut file, length) = writer.finish().unwrap();
+        file.seek(SeekFrom::Start(0)).unwrap();
+        let sum = digest(&mut file, length).unwrap();
+        file.write_all(&sum).unwrap();
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "the tests damage files on purpose")]
+mod tests {
+    use super::*;
+
+    const CHANGES: [(&str, Option<&str>); 10] = [
+        ("/registry/pods/default/one", Some("1")),
+        ("/registry/pods/default/two", Some("1")),
+        ("/registry/pods/default/one", Some("2")),
+        ("/registry/example.com/things/default/a", Some("x")),
+        ("/bootstrap/0123456789ab", Some("salt:data")),
+        ("/registry/pods/default/two", None),
+        ("/registry/configmaps/kube-system/c", Some("")),
+        ("/registry/minions/node1", Some("n")),
+        ("/registry/secrets/kube-system/node1.node-password.k3s", Some("s")),
+        ("/registry/secrets/kube-system/mine", Some("s")),
+    ];
+
+    #[test]
+    fn a_snapshot_is_counted_and_raised_and_a_wrong_byte_is_seen() {
+        let directory = tempfile::tempdir().unwrap();
+        let (one, two) = (directory.path().join("one"), directory.path().join("two"));
+        testing::snapshot(&one, &CHANGES);
+        let length = checked(&one).unwrap();
+        let seen = summary(&one, length).unwrap();
+        assert_eq!(seen.revision, 11);
+        let objects: Vec<_> = seen.objects.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
+        let all = [("configmaps", 1), ("example.com/things", 1), ("minions", 1), ("pods", 1), ("secrets", 2)];
+        assert_eq!(objects, all);
+        assert_eq!(seen.tokens, ["0123456789ab".to_owned()].into());
+        let again = |gone: &dyn Fn(&[u8]) -> bool| {
+            let _ = std::fs::remove_file(&two);
+            let file = crate::edge::fs::create_new(&two).unwrap();
+            assert_eq!(raised(&one, length, RAISE, gone, &Ok, file).unwrap(), 11 + RAISE);
+            summary(&two, checked(&two).unwrap()).unwrap()
+        };
+        assert_eq!(again(&|_| false), Summary { revision: 11 + RAISE, ..seen.clone() });
+        // The keys of lost machines are removed with them.
+        let rest = again(&is_of_a_machine);
+        let objects: Vec<_> = rest.objects.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
+        assert_eq!(objects, [("configmaps", 1), ("example.com/things", 1), ("pods", 1), ("secrets", 1)]);
+        let mut bytes = std::fs::read(&one).unwrap();
+        bytes[9_000] ^= 1;
+        std::fs::write(&one, &bytes).unwrap();
+        assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
+        std::fs::write(&one, b"").unwrap();
+        assert!(matches!(checked(&one), Err(SnapshotError::Checksum)));
+    }
+
+    #[test]
+    fn a_restore_can_exchange_the_bootstrap_entry() {
+        let room = tempfile::tempdir().unwrap();
+        let [from, to, again] = ["from", "to/snapshot", "again/snapshot"].map(|name| room.path().join(name));
+        testing::snapshot(&from, &CHANGES);
+        let new = Entries::from([("ba9876543210".to_owned(), vec![b'x'; 20_000])]);
+        let exchange = |old: Entries| {
+            assert_eq!(old, [("0123456789ab".to_owned(), b"salt:data".to_vec())].into());
+            Ok(new.clone())
+        };
+        prepare(&from, &to, &|_| false, &exchange).unwrap();
+        assert_eq!(summary(&to, checked(&to).unwrap()).unwrap().tokens, ["ba9876543210".to_owned()].into());
+        let is_new =
+            |entries: Entries| if entries == new { Ok(entries) } else { anyhow::bail!("another entry") };
+        prepare(&to, &again, &|_| false, &is_new).unwrap();
+    }
+}

@@ -1,0 +1,88 @@
+//! Decodes the snapshot stream of etcd's gateway.
+
+use std::io::Write;
+
+/// The stream is JSON lines, in chunks that may end anywhere.
+pub struct Parts<W> {
+    to: W,
+    line: Vec<u8>,
+}
+
+/// Longest line: etcd sends 32 KiB at a time.
+const MAX_LINE_BYTES: usize = 8 << 20;
+
+impl<W: Write> Parts<W> {
+    pub fn new(to: W) -> Self {
+        Self { to, line: Vec::new() }
+    }
+
+    pub fn push(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
+        while let Some(end) = memchr::memchr(b'\n', bytes) {
+            self.line.extend_from_slice(&bytes[..end]);
+            self.part()?;
+            bytes = &bytes[end + 1..];
+        }
+        self.line.extend_from_slice(bytes);
+        if self.line.len() > MAX_LINE_BYTES {
+            Err(std::io::Error::other("etcd's answer has no lines"))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn part(&mut self) -> std::io::Result<()> {
+        use base64::Engine;
+        let line = std::mem::take(&mut self.line);
+        if line.trim_ascii().is_empty() {
+            return Ok(());
+        }
+        let part: Part = serde_json::from_slice(&line)?;
+        if let Some(error) = part.error {
+            return Err(std::io::Error::other(format!("etcd ended the snapshot: {error}")));
+        }
+        let bytes = base64::engine::general_purpose::STANDARD.decode(part.result.blob);
+        self.to.write_all(&bytes.map_err(std::io::Error::other)?)
+    }
+
+    /// The last line may lack a newline.
+    pub fn finish(mut self) -> std::io::Result<()> {
+        self.part()?;
+        self.to.flush()
+    }
+}
+
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Part {
+    result: Blob,
+    error: Option<serde_json::Value>,
+}
+
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Blob {
+    blob: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_snapshot_are_put_together_however_they_come() {
+        let text = "{\"result\":{\"header\":{},\"remaining_bytes\":\"3\",\"blob\":\"YWJj\"}}\n{\"result\":{\"blob\":\"ZGVm\"}}\n\n{\"result\":{}}";
+        for size in [1, 7, 1_000] {
+            let mut whole = Vec::new();
+            let mut parts = Parts::new(&mut whole);
+            for bytes in text.as_bytes().chunks(size) {
+                parts.push(bytes).unwrap();
+            }
+            parts.finish().unwrap();
+            assert_eq!(whole, b"abcdef");
+        }
+        let mut parts = Parts::new(Vec::new());
+        let error = parts.push(b"{\"error\":{\"message\":\"no space\"}}\n").unwrap_err();
+        assert!(error.to_string().contains("no space"));
+        assert!(Parts::new(Vec::new()).push(b"<html>\n").is_err());
+    }
+}

@@ -1,0 +1,84 @@
+//! Checks that a machine without peers could still install the running k3s. It downloads no binary.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::release::fetch::{sum_of_file, wanted_sum};
+use super::release::{Arch, Location, candidate, transfer};
+use crate::config::{BinarySource, K3sSettings};
+use crate::edge::fs;
+
+/// Succeeds if one source has `release`, whose binary is at `installed`.
+pub async fn check_sources(configured: &K3sSettings, release: &str, installed: &Path) -> Result<()> {
+    let sha256 = if configured.version == release { configured.sha256.clone() } else { None };
+    let settings = K3sSettings { version: release.to_owned(), sha256, ..configured.clone() };
+    let sum = sum_of_file(installed).await?.context("k3s is not installed")?;
+
+    let mut failures = Vec::new();
+    for source in &settings.sources {
+        match check_source(source, &settings, &sum).await {
+            Ok(()) => return Ok(()),
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    failures.dedup();
+    bail!(failures.join("; "))
+}
+
+async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) -> Result<()> {
+    let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+    let is_directory = match source {
+        BinarySource::Path(path) => fs::known_directory(path).into_result()?.is_some(),
+        BinarySource::Url(_) => false,
+    };
+    let download = candidate(source, is_directory, settings, arch)?;
+    let place = &download.artefact;
+
+    ensure!(wanted_sum(&download).await?.as_str() == sum, "the checksum for {place} is that of another k3s");
+    match place {
+        Location::File(path) => {
+            ensure!(
+                sum_of_file(path).await?.as_deref() == Some(sum),
+                "{place} is missing, or is another k3s"
+            );
+        }
+        Location::Url(url) => drop(transfer::get(url, 0).await?),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_source_needs_the_running_binary_and_its_checksum() {
+        let root = tempfile::tempdir().unwrap();
+        let arch = Arch::here().unwrap();
+        let write = |name: &str, text: &str| {
+            fs::write_atomic(&root.path().join(name), text.as_bytes(), 0o600).unwrap()
+        };
+        let first_sum = "a".repeat(64);
+        let settings = K3sSettings {
+            sources: vec![
+                BinarySource::Path(root.path().join("gone/k3s")),
+                BinarySource::Path(root.path().into()),
+            ],
+            sha256: Some(first_sum.clone()),
+            ..crate::k3s::testing::settings()
+        };
+
+        write("installed", "new");
+        let installed = root.path().join("installed");
+        let sum = sum_of_file(&installed).await.unwrap().unwrap();
+
+        for (binary, listed, works) in [("new", &first_sum, false), ("old", &sum, false), ("new", &sum, true)]
+        {
+            write(arch.asset(), binary);
+            write(arch.sums(), listed);
+            let result = check_sources(&settings, "v1.37.1+k3s1", &installed).await;
+            assert_eq!(result.is_ok(), works, "{binary} {listed}: {result:?}");
+        }
+    }
+}

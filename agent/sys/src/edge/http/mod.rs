@@ -1,0 +1,406 @@
+//! The HTTP client for machines of the cluster: every call has a deadline, a limit for the body and explicit
+//! trust, and follows no redirects. The submodules have the clients for external services and S3, and a small
+//! server.
+//!
+//! A request names the servers that it trusts ([`Trust`]) and its [`Credentials`]. Clients are cached by
+//! both, so that a tick needs no new TLS handshake. If certificates on disk change, the next request gets a
+//! new client.
+
+pub mod challenge;
+pub mod s3;
+pub mod serve;
+pub mod sigv4;
+pub mod web;
+
+use std::collections::HashMap;
+use std::error::Error as StdError;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use reqwest::header::HeaderMap;
+use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
+
+use crate::edge::fs;
+use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
+
+/// The most clients that are cached. A node connects to itself and to a handful of peers.
+const MOST_CLIENTS: usize = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Trust {
+    /// Any server. Only for content that is hashed and compared afterwards, and never with a password.
+    Anyone,
+    /// A server whose certificate was signed by one of these CAs (PEM) and names the requested address.
+    Only(Vec<u8>),
+}
+
+/// A client certificate with its key, PEM, in one text. Not printed.
+#[derive(Clone)]
+pub struct ClientCertificate(Secret);
+
+impl ClientCertificate {
+    /// Joins the two files.
+    pub fn new(certificate: &str, key: &Secret) -> Self {
+        Self(Secret::new(format!("{certificate}\n{}", key.expose())))
+    }
+}
+
+/// The only authority that a client trusts, and the certificate that it shows.
+pub struct MutualTls {
+    pub trust: Trust,
+    pub certificate: ClientCertificate,
+}
+
+impl MutualTls {
+    /// Reads the files of the authority, the certificate and its key. Absent while one is missing.
+    pub fn read(files: [PathBuf; 3]) -> Known<Self> {
+        let [ca, certificate, key] = files.map(|path| fs::known_text(&path));
+        let key = key.map(Secret::new);
+        let (Some(ca), Some(certificate), Some(key)) =
+            (try_known!(ca), try_known!(certificate), try_known!(key))
+        else {
+            return Known::Absent;
+        };
+        let certificate = ClientCertificate::new(&certificate, &key);
+        Known::Yes(Self { trust: Trust::Only(ca.into_bytes()), certificate })
+    }
+
+    pub fn request<'a>(&'a self, url: &'a str, deadline: Duration, most_bytes: usize) -> HttpRequest<'a> {
+        let credentials = Credentials::Certificate(&self.certificate);
+        HttpRequest { url, trust: &self.trust, credentials, deadline, most_bytes }
+    }
+}
+
+/// How the client identifies itself.
+#[derive(Clone, Copy)]
+pub enum Credentials<'a> {
+    Nothing,
+    Certificate(&'a ClientCertificate),
+    Password {
+        user: &'a str,
+        password: &'a Secret,
+    },
+    /// A single-use proof.
+    Proof(&'a str),
+}
+
+pub struct HttpRequest<'a> {
+    /// Whole URL, without secrets.
+    pub url: &'a str,
+    pub trust: &'a Trust,
+    pub credentials: Credentials<'a>,
+    /// The timeout of the whole exchange.
+    pub deadline: Duration,
+    /// The longest body that is accepted, in bytes.
+    pub most_bytes: usize,
+}
+
+impl<'a> HttpRequest<'a> {
+    /// A request without credentials that trusts [anyone](Trust::Anyone).
+    pub fn anonymous(url: &'a str, deadline: Duration, most_bytes: usize) -> Self {
+        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, deadline, most_bytes }
+    }
+}
+
+const JSON: &str = "application/json";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteMode {
+    /// Creates an object in a collection.
+    Create,
+    /// Replaces the whole object.
+    Replace,
+    /// Changes only these fields. A null removes one.
+    Merge,
+    /// Like `Merge`, but lists of Kubernetes objects are merged by their keys.
+    StrategicMerge,
+}
+
+/// A response with any status. It has no `Debug`, because headers and body may contain secrets.
+#[derive(Default)]
+pub struct HttpResponse {
+    pub status: u16,
+    pub headers: HeaderMap,
+    pub body: Vec<u8>,
+}
+
+impl HttpResponse {
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// How long the server asks for no more requests: `Retry-After`, in seconds or as a date, which counts
+    /// from the server's own.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let value = self.header("retry-after")?.trim();
+        if let Ok(seconds) = value.parse() {
+            return Some(Duration::from_secs(seconds));
+        }
+        let now = httpdate::parse_http_date(self.header("date")?).ok()?;
+        httpdate::parse_http_date(value).ok()?.duration_since(now).ok()
+    }
+
+    /// The body as text, for people: one line, at most its first 200 characters.
+    pub fn excerpt(&self) -> String {
+        let text: String = String::from_utf8_lossy(&self.body).trim().chars().take(200).collect();
+        brief(&text)
+    }
+}
+
+/// A request without an answer. Nothing is known about the server, except in [`HttpError::Refused`].
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// Nothing listens there: the machine itself refused the connection.
+    #[error("nothing listens at {url}")]
+    Refused { url: String },
+    #[error("no answer from {url} within {} ms", deadline.as_millis())]
+    Deadline { url: String, deadline: Duration },
+    /// The server's certificate is not trusted, or the server rejected ours.
+    #[error("TLS with {url} failed: {cause}")]
+    Tls { url: String, cause: String },
+    /// The certificate, key or authority given to this call cannot be used.
+    #[error("cannot prepare a request to {url}: {cause}")]
+    Prepare { url: String, cause: String },
+    #[error("the answer of {url} is longer than {most_bytes} bytes")]
+    TooLong { url: String, most_bytes: usize },
+    /// Any other network error.
+    #[error("no answer from {url}: {cause}")]
+    Other {
+        url: String,
+        cause: String,
+        /// Whether the connection, with TLS, had been established.
+        connected: bool,
+    },
+}
+
+impl HttpError {
+    /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. A
+    /// machine that is merely reachable is not, because its processes may be stopped. Nor is a connection
+    /// that ended before the certificate, because that can be anyone.
+    pub fn shows_life(&self) -> bool {
+        matches!(self, HttpError::Other { connected: true, .. } | HttpError::TooLong { .. })
+    }
+}
+
+/// The cached clients, by trust and credentials.
+#[derive(Default)]
+pub struct Http {
+    kept: Mutex<HashMap<[u8; 32], Client>>,
+}
+
+impl Http {
+    /// Creates an empty cache. Each client is made by the first request that needs it.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sends a GET.
+    ///
+    /// # Errors
+    /// When there is no complete response. A response with any status is not an error.
+    pub async fn get(&self, request: &HttpRequest<'_>) -> Result<HttpResponse, HttpError> {
+        self.send(Method::GET, request, None, None).await
+    }
+
+    /// POST or PUT with a JSON body, or PATCH with a merge patch.
+    ///
+    /// # Errors
+    /// As [`Http::get`]; whether anything was written is then unknown.
+    pub async fn write(
+        &self,
+        write: WriteMode,
+        request: &HttpRequest<'_>,
+        body: Vec<u8>,
+    ) -> Result<HttpResponse, HttpError> {
+        let (method, kind) = match write {
+            WriteMode::Create => (Method::POST, JSON),
+            WriteMode::Replace => (Method::PUT, JSON),
+            WriteMode::Merge => (Method::PATCH, "application/merge-patch+json"),
+            WriteMode::StrategicMerge => (Method::PATCH, "application/strategic-merge-patch+json"),
+        };
+        self.send(method, request, Some((kind, body)), None).await
+    }
+
+    /// Sends a DELETE with a JSON body.
+    ///
+    /// # Errors
+    /// As [`Http::get`]; whether the object was deleted is then unknown.
+    pub async fn delete(&self, request: &HttpRequest<'_>, body: Vec<u8>) -> Result<HttpResponse, HttpError> {
+        self.send(Method::DELETE, request, Some((JSON, body)), None).await
+    }
+
+    /// GET, or POST if there is a JSON body, for an answer of any length: with status 200, each part goes to `sink`.
+    pub async fn stream(
+        &self,
+        request: &HttpRequest<'_>,
+        body: Option<Vec<u8>>,
+        sink: BodySink<'_>,
+    ) -> Result<HttpResponse, HttpError> {
+        let method = if body.is_some() { Method::POST } else { Method::GET };
+        self.send(method, request, body.map(|body| (JSON, body)), Some(sink)).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        request: &HttpRequest<'_>,
+        body: Option<(&'static str, Vec<u8>)>,
+        sink: Option<BodySink<'_>>,
+    ) -> Result<HttpResponse, HttpError> {
+        let mut sent = self.client(request)?.request(method, request.url);
+        match request.credentials {
+            Credentials::Password { user, password } => {
+                sent = sent.basic_auth(user, Some(password.expose()));
+            }
+            Credentials::Proof(proof) => sent = sent.header("authorization", proof),
+            Credentials::Nothing | Credentials::Certificate(_) => {}
+        }
+        if let Some((kind, body)) = body {
+            sent = sent.header("content-type", kind).body(body);
+        }
+        exchange(sent, request.url, request.deadline, request.most_bytes, sink).await
+    }
+
+    fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {
+        let prepare = |cause: String| HttpError::Prepare { url: request.url.to_owned(), cause };
+        if matches!((request.trust, request.credentials), (Trust::Anyone, Credentials::Password { .. })) {
+            return Err(prepare("a password is not shown to a server that was not verified".into()));
+        }
+        let key = client_key(request);
+        let mut kept = lock(&self.kept);
+        if let Some(client) = kept.get(&key) {
+            return Ok(client.clone());
+        }
+        let mut builder =
+            plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
+        builder = match request.trust {
+            Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
+            Trust::Only(pem) => {
+                builder.tls_certs_only(authorities(pem).map_err(|error| prepare(error.to_string()))?)
+            }
+        };
+        if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
+            let identity =
+                Identity::from_pem(pem.expose().as_bytes()).map_err(|error| prepare(first_cause(&error)))?;
+            builder = builder.identity(identity);
+        }
+        let client = builder.build().map_err(|error| prepare(first_cause(&error)))?;
+        if kept.len() >= MOST_CLIENTS {
+            kept.clear();
+        }
+        kept.insert(key, client.clone());
+        Ok(client)
+    }
+}
+
+/// Receives a part of a body, and returns how long to wait before the next one.
+pub type BodySink<'a> = &'a mut (dyn FnMut(&[u8]) -> std::io::Result<Duration> + Send);
+
+/// Sends a request and reads the answer to its end. A `sink` gets the body of status 200, whatever its length.
+async fn exchange(
+    request: RequestBuilder,
+    url: &str,
+    deadline: Duration,
+    most_bytes: usize,
+    sink: Option<BodySink<'_>>,
+) -> Result<HttpResponse, HttpError> {
+    let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
+    let mut response = request.timeout(deadline).send().await.map_err(fail)?;
+    let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());
+    if let Some(sink) = sink.filter(|_| status == 200) {
+        let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
+        while let Some(chunk) = response.chunk().await.map_err(fail)? {
+            let pause = sink(&chunk).map_err(|error| failed(error.to_string()))?;
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+        }
+    } else {
+        read_body(response, url, deadline, most_bytes, &mut body).await?;
+    }
+    Ok(HttpResponse { status, headers, body })
+}
+
+/// Reads the body of a response to its end, unless it exceeds the limit.
+pub async fn read_body(
+    mut response: Response,
+    url: &str,
+    deadline: Duration,
+    most_bytes: usize,
+    body: &mut Vec<u8>,
+) -> Result<(), HttpError> {
+    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, deadline, &error))? {
+        if body.len() + chunk.len() > most_bytes {
+            return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(())
+}
+
+/// The certificates in a PEM text. There must be at least one.
+fn authorities(pem: &[u8]) -> anyhow::Result<Vec<Certificate>> {
+    let roots = Certificate::from_pem_bundle(pem).map_err(|error| anyhow::anyhow!(first_cause(&error)))?;
+    anyhow::ensure!(!roots.is_empty(), "the authority's file holds no certificate");
+    Ok(roots)
+}
+
+/// A client builder with the TLS provider installed: reqwest is built without one.
+fn plain_builder() -> ClientBuilder {
+    // An error means that one is installed already, which is fine.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    Client::builder().connect_timeout(Duration::from_secs(10))
+}
+
+fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
+    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    match request.trust {
+        Trust::Anyone => context.update(b"anyone"),
+        Trust::Only(pem) => {
+            context.update(b"only");
+            context.update(&pem.len().to_be_bytes());
+            context.update(pem);
+        }
+    }
+    if let Credentials::Certificate(ClientCertificate(pem)) = request.credentials {
+        context.update(b"identity");
+        context.update(pem.expose().as_bytes());
+    }
+    let mut key = [0_u8; 32];
+    key.copy_from_slice(context.finish().as_ref());
+    key
+}
+
+/// Translates the library's error. It may contain the URL, never a header.
+pub fn why_failed(url: &str, deadline: Duration, error: &reqwest::Error) -> HttpError {
+    let url = url.to_owned();
+    if error.is_timeout() {
+        return HttpError::Deadline { url, deadline };
+    }
+    let mut next: Option<&(dyn StdError + 'static)> = Some(error);
+    while let Some(cause) = next {
+        if let Some(tls) = cause.downcast_ref::<rustls::Error>() {
+            return HttpError::Tls { url, cause: tls.to_string() };
+        }
+        if let Some(io) = cause.downcast_ref::<std::io::Error>() {
+            if io.kind() == ErrorKind::ConnectionRefused {
+                return HttpError::Refused { url };
+            }
+            // An I/O error hides the error that it wraps from the chain of sources, even another I/O error.
+            if let Some(inner) = io.get_ref() {
+                next = Some(inner);
+                continue;
+            }
+        }
+        next = cause.source();
+    }
+    HttpError::Other { url, cause: first_cause(error), connected: !error.is_connect() }
+}
+
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "it is for tests")]
+pub mod testing;
+#[cfg(test)]
+mod tests;

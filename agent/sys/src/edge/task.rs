@@ -1,0 +1,48 @@
+//! Runs futures behind a pointer. Called directly, tokio compiles its task code again for each of them.
+
+use std::pin::{Pin, pin};
+
+pub use muster_gossip::system::spawn;
+
+/// A task that ends with its owner.
+#[derive(Debug)]
+pub struct Task(pub tokio::task::JoinHandle<()>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+pub struct Runtime(tokio::runtime::Runtime);
+
+impl Runtime {
+    pub fn new() -> std::io::Result<Self> {
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("muster")
+            .enable_all()
+            .build()
+            .map(Self)
+    }
+
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        let (work, mut result) = (Box::pin(work), None);
+        self.0.block_on(pin!(async { result = Some(work.await) }) as Pin<&mut dyn Future<Output = ()>>);
+        result.expect("the future has run to its end")
+    }
+
+    /// Unlike a drop, waits only so long for blocking work.
+    pub fn shut_down(self, within: std::time::Duration) {
+        self.0.shutdown_timeout(within);
+    }
+}
+
+/// Runs file work off the event loop.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(value) => value,
+        // The work does not panic and is not cancelled; if it did panic, so does the caller.
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}

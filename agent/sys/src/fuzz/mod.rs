@@ -1,0 +1,3 @@
+//! What the fuzz targets of several crates share.
+
+pub mod checks;
