@@ -39,6 +39,9 @@ pub(crate) struct Authority {
     pub(crate) server_ca: String,
     pub(crate) client_ca: String,
     pub(crate) client_ca_key: String,
+    /// Why backups do not reach the store. The first kubeconfig may be all that anybody looks at.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) store_failure: Option<String>,
 }
 
 impl Authority {
@@ -54,6 +57,7 @@ impl Authority {
             client_ca: read("client-ca.crt")?,
             client_ca_key: read("client-ca.key")?,
             server_ca: read("server-ca.crt")?,
+            store_failure: None,
         })
     }
 }

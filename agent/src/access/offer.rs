@@ -22,6 +22,7 @@ pub(crate) struct Offer {
     k3s_data_dir: PathBuf,
     directory: PathBuf,
     token: Option<Secret>,
+    store_failure: Option<String>,
     refresh_at: Duration,
     is_failing: bool,
 }
@@ -33,8 +34,17 @@ impl Offer {
             k3s_data_dir: k3s_data_dir.to_owned(),
             directory: run_dir.join("access"),
             token: None,
+            store_failure: None,
             refresh_at: Duration::ZERO,
             is_failing: false,
+        }
+    }
+
+    /// The next update passes it on.
+    pub(crate) fn note_store_failure(&mut self, cause: Option<&str>) {
+        if self.store_failure.as_deref() != cause {
+            self.store_failure = cause.map(str::to_owned);
+            self.refresh_at = Duration::ZERO;
         }
     }
 
@@ -62,7 +72,8 @@ impl Offer {
     fn write_files(&self, key: &AccessKey) -> anyhow::Result<()> {
         // An old token loses its files even if the new ones cannot be written.
         self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
-        let authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
+        let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
+        authority.store_failure.clone_from(&self.store_failure);
 
         let index = self.directory.join(INDEX);
         fs::create_directory(&self.directory, 0o700)?;

@@ -1,5 +1,7 @@
 //! `muster backup`: makes, lists, shows and unpacks backups.
 
+mod check;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,6 +39,11 @@ pub(super) enum BackupCommand {
     /// List the backups on this machine and in the store, and who has the newest.
     #[command(after_help = "Example:\n  muster backup list")]
     List,
+    /// Check the store: write a small object, read it back, list it, and name what is missing.
+    #[command(
+        after_help = "Example:\n  muster backup check\n\nExit codes: 0 the store does what your settings need, 1 it does not."
+    )]
+    Check,
     /// Show what is in a backup.
     #[command(after_help = "Example:\n  muster backup show latest")]
     Show {
@@ -95,6 +102,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
         BackupCommand::Now => now(ctx, &settings),
         BackupCommand::Note => note(&settings),
         BackupCommand::List => list(ctx, &settings),
+        BackupCommand::Check => check::check(ctx, &settings),
         BackupCommand::Show { id } => {
             let found = LocalBackup::get(ctx, &settings, &id)?;
             let (about, manifest) = found.open(None)?;

@@ -16,6 +16,7 @@
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
+//! | check of the store | `backup/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backup/sources.rs` | on a server that serves, with automatic restores | a day | |
 //! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |
 //!

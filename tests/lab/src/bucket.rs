@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use muster::edge::http::sigv4::{self, RequestSigner, SignedRequest};
 use muster::types::{Secret, lock};
 
 use crate::net::{GATEWAY, Net};
+use crate::sigv4::{self, RequestSigner, SignedRequest};
 use crate::wire::on_switch;
 use crate::worker::Worker;
 
@@ -34,6 +34,10 @@ pub enum Mood {
     Away,
     /// The credentials may only write.
     WriteOnly,
+    /// The credentials may only read.
+    ReadOnly,
+    /// Headers need not be signed, as in many stores but not in Amazon's.
+    Lenient,
     /// Conditions are ignored, as by some stores.
     Careless,
     /// Conditions are refused, as by some other stores.
@@ -147,9 +151,15 @@ pub(crate) struct Request {
     pub body: Vec<u8>,
 }
 
+impl Request {
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.query.iter().find(|(one, _)| one == name).map(|(_, value)| value.as_str())
+    }
+}
+
 pub(crate) struct Answer {
     status: u16,
-    headers: Vec<(&'static str, String)>,
+    pub headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
 }
 
@@ -158,7 +168,11 @@ pub(crate) fn answer(status: u16, body: impl Into<Vec<u8>>) -> Answer {
 }
 
 pub(crate) fn error(status: u16, code: &str) -> Answer {
-    answer(status, format!("<Error><Code>{code}</Code><Message>no</Message></Error>"))
+    error_with(status, code, "no")
+}
+
+fn error_with(status: u16, code: &str, message: &str) -> Answer {
+    answer(status, format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"))
 }
 
 /// Percent-decoded.
@@ -194,7 +208,8 @@ fn read(lines: &mut impl BufRead) -> Result<Option<Request>> {
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
     let query = query.split('&').filter(|part| !part.is_empty()).map(|part| {
         let (name, value) = part.split_once('=').unwrap_or((part, ""));
-        (plain(name), plain(value))
+        // As in a form, a plus sign in a query is a space.
+        (plain(name), plain(&value.replace('+', " ")))
     });
     Ok(Some(Request { method, path: path.to_owned(), query: query.collect(), headers, body }))
 }
@@ -222,6 +237,10 @@ pub(crate) fn converse(caller: &TcpStream, respond: impl Fn(&Request) -> Answer)
     Ok(())
 }
 
+fn unix_seconds(at: SystemTime) -> i64 {
+    at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().try_into().unwrap_or_default()
+}
+
 /// Formats a time as an HTTP date.
 fn date(at: SystemTime) -> String {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
@@ -242,15 +261,15 @@ fn date(at: SystemTime) -> String {
 }
 
 /// The reason why this request is not validly signed with the access key, if any.
-fn forged(request: &Request) -> Option<&'static str> {
+pub(crate) fn forged(request: &Request, service: &str) -> Option<&'static str> {
     let header = |name: &str| request.headers.get(name).map(String::as_str).unwrap_or_default();
     let said = header("authorization");
     let part =
         |name: &str| said.split([' ', ',']).find_map(|part| part.strip_prefix(name)).unwrap_or_default();
     let scope: Vec<&str> = part("Credential=").split('/').collect();
-    let [KEY_ID, _, region, "s3", "aws4_request"] = scope[..] else { return Some("InvalidAccessKeyId") };
+    let [KEY_ID, _, region, _, "aws4_request"] = scope[..] else { return Some("InvalidAccessKeyId") };
     let sum = hex::encode(ring::digest::digest(&ring::digest::SHA256, &request.body));
-    if header("x-amz-content-sha256") != sum {
+    if service == "s3" && header("x-amz-content-sha256") != sum {
         return Some("XAmzContentSHA256Mismatch");
     }
     let old_sum = base64::engine::general_purpose::STANDARD.encode(md5::compute(&request.body).0);
@@ -258,7 +277,7 @@ fn forged(request: &Request) -> Option<&'static str> {
         return Some("BadDigest");
     }
     let names: Vec<&str> = part("SignedHeaders=").split(';').collect();
-    if !["host", "x-amz-content-sha256", "x-amz-date"].iter().all(|name| names.contains(name)) {
+    if !["host", "x-amz-date"].iter().all(|name| names.contains(name)) {
         return Some("SignatureDoesNotMatch");
     }
     let headers: Vec<(&str, &str)> = names.iter().map(|name| (*name, header(name))).collect();
@@ -271,7 +290,7 @@ fn forged(request: &Request) -> Option<&'static str> {
     let Some(ago) = (-900..900).find(|ago| near(*ago)) else { return Some("RequestTimeTooSkewed") };
     let secret = Secret::new(SECRET.to_owned());
     let unix = i64::try_from(unix).unwrap_or_default() - ago;
-    let signer = RequestSigner { key_id: KEY_ID, secret: &secret, region, service: "s3", unix };
+    let signer = RequestSigner { key_id: KEY_ID, secret: &secret, region, service, unix };
     let signed = SignedRequest {
         method: &request.method,
         path: &request.path,
@@ -280,6 +299,19 @@ fn forged(request: &Request) -> Option<&'static str> {
         body: &request.body,
     };
     (sigv4::authorization(&signer, &signed) != said).then_some("SignatureDoesNotMatch")
+}
+
+/// Amazon S3 refuses a request that has one of these headers outside its signature.
+fn find_unsigned_header(request: &Request) -> Option<&String> {
+    let parts = request.headers.get("authorization")?.split([' ', ',']);
+    let signed: Vec<&str> = parts
+        .filter_map(|part| part.strip_prefix("SignedHeaders="))
+        .flat_map(|names| names.split(';'))
+        .collect();
+
+    let mut names =
+        request.headers.keys().filter(|name| name.starts_with("x-amz-") || *name == "content-md5");
+    names.find(|name| !signed.contains(&name.as_str()))
 }
 
 fn tag(body: &[u8]) -> String {
@@ -296,17 +328,24 @@ fn said(request: &Request, state: &mut State) -> Answer {
     if let Some((status, code)) = state.stumbles.pop().filter(|(status, _)| *status > 0) {
         return error(status, code);
     }
-    if let Some(code) = forged(request) {
+    if let Some(code) = forged(request, "s3") {
         state.refused.push(format!("{} {}: {code}", request.method, request.path));
         return error(403, code);
     }
+    if let Some(name) = find_unsigned_header(request).filter(|_| state.mood != Mood::Lenient) {
+        state.refused.push(format!("{} {}: {name} is not signed", request.method, request.path));
+        return error_with(403, "AccessDenied", &format!("The header {name} is not signed"));
+    }
     let path = plain(&request.path);
-    let Some(key) = path.strip_prefix(&format!("/{BUCKET}/")) else { return error(404, "NoSuchBucket") };
-    let query =
-        |name: &str| request.query.iter().find(|(one, _)| one == name).map(|(_, value)| value.as_str());
+    let path = path.trim_start_matches('/');
+    let (BUCKET, key) = path.split_once('/').unwrap_or((path, "")) else { return error(404, "NoSuchBucket") };
+    let query = |name: &str| request.parameter(name);
     let upload = query("uploadId");
     match (request.method.as_str(), upload) {
         ("GET" | "DELETE", _) if state.mood == Mood::WriteOnly => error(403, "AccessDenied"),
+        ("PUT" | "POST" | "DELETE", _) if state.mood == Mood::ReadOnly => {
+            error_with(403, "AccessDenied", "This key may only read")
+        }
         ("GET", _) if key.is_empty() => {
             listed(state, query("prefix").unwrap_or_default(), query("continuation-token"))
         }
@@ -327,7 +366,7 @@ fn said(request: &Request, state: &mut State) -> Answer {
         }
         ("POST", Some(name)) => {
             let Some(parts) = state.uploads.remove(name) else { return error(404, "NoSuchUpload") };
-            let list = String::from_utf8_lossy(&request.body).into_owned();
+            let list = String::from_utf8_lossy(&request.body).replace("&quot;", "\"");
             let small = parts.values().rev().skip(1).any(|part| part.len() < 5 << 20);
             // This error comes with the status of a success.
             if small || parts.values().any(|part| !list.contains(&tag(part))) {
@@ -335,7 +374,7 @@ fn said(request: &Request, state: &mut State) -> Answer {
             }
             let body = parts.into_values().flatten().collect();
             state.objects.insert(key.to_owned(), Object { body, written: SystemTime::now() });
-            answer(200, "<R><Key>done</Key></R>")
+            answer(200, "<R><Key>done</Key><ETag>whole</ETag></R>")
         }
         ("DELETE", Some(name)) => {
             state.uploads.remove(name);
@@ -366,7 +405,7 @@ fn said(request: &Request, state: &mut State) -> Answer {
 }
 
 fn got(object: &Object, range: Option<&str>) -> Answer {
-    let headers = vec![("ETag", tag(&object.body)), ("Last-Modified", date(object.written))];
+    let mut headers = vec![("ETag", tag(&object.body)), ("Last-Modified", date(object.written))];
     let part = range.and_then(|range| {
         let (from, to) = range.strip_prefix("bytes=")?.split_once('-')?;
         Some((from.parse::<usize>().ok()?, to.parse::<usize>().ok()?))
@@ -375,6 +414,10 @@ fn got(object: &Object, range: Option<&str>) -> Answer {
         None => Answer { headers, ..answer(200, object.body.clone()) },
         Some((from, to)) if from < object.body.len() => {
             let part = &object.body[from..object.body.len().min(to + 1)];
+            headers.push((
+                "Content-Range",
+                format!("bytes {from}-{}/{}", from + part.len() - 1, object.body.len()),
+            ));
             Answer { headers, ..answer(206, part) }
         }
         // An empty object has no part.
@@ -392,7 +435,11 @@ fn listed(state: &State, prefix: &str, after: Option<&str>) -> Answer {
         "<?xml version=\"1.0\"?><ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">",
     );
     for (key, object) in &page {
-        text.push_str(&format!("<Contents><Key>{key}</Key><Size>{}</Size></Contents>", object.body.len()));
+        let written = muster::edge::clock::utc(unix_seconds(object.written));
+        let size = object.body.len();
+        text.push_str(&format!(
+            "<Contents><Key>{key}</Key><LastModified>{written}Z</LastModified><Size>{size}</Size></Contents>"
+        ));
     }
     if let (Some((last, _)), true) = (page.last(), left.next().is_some()) {
         text.push_str(&format!("<NextContinuationToken>{last}</NextContinuationToken>"));
@@ -407,10 +454,12 @@ mod tests {
     use muster::backup::rule::name;
     use muster::backup::store::{ClaimResult, Restorer, Store, StoreError, StoredBackup, folder};
     use muster::backup::{About, Reason};
-    use muster::config::StoreSettings;
+    use muster::config::{StoreService, StoreSettings};
     use muster::edge::http::web::Web;
     use muster::identity::BackupKey;
     use muster::types::{CaHash, ClusterId};
+
+    use muster_core::config::testing::restoring_store;
 
     use super::*;
 
@@ -439,9 +488,14 @@ mod tests {
         }
 
         fn store(&self, token: &str) -> Store {
+            self.store_in(BUCKET, "a folder/two", token)
+        }
+
+        fn store_in(&self, bucket: &str, folder: &str, token: &str) -> Store {
             let wanted = StoreSettings {
-                bucket: BUCKET.to_owned(),
-                folder: "a folder/two".to_owned(),
+                service: StoreService::S3,
+                bucket: bucket.to_owned(),
+                folder: folder.to_owned(),
                 endpoint: Some(self.bucket.url.clone()),
                 region: None,
                 credentials: Some(self.room.path().join("keys")),
@@ -476,6 +530,7 @@ mod tests {
             k3s: "v1.36.3+k3s1".to_owned(),
             salt: String::new(),
             token: None,
+            settings: None,
         }
     }
 
@@ -533,12 +588,53 @@ mod tests {
         assert!(place.bucket.refused().is_empty());
     }
 
+    #[tokio::test]
+    async fn a_folder_with_an_empty_part_keeps_the_names_of_its_objects() {
+        for odd in ["/folder", "one//two"] {
+            let place = Place::new();
+            let store = place.store_in(BUCKET, odd, "correct-horse-battery-staple");
+            let about = about(0, Reason::Schedule);
+            place.keep(&store, &about, 10).await.unwrap();
+
+            assert!(place.bucket.keys()[0].starts_with(&format!("{odd}/lab-")));
+            assert_eq!(store.about(&store.list().await.unwrap()[0]).await.unwrap(), about);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_missing_bucket_is_not_an_empty_one() {
+        let place = Place::new();
+        let store = place.store_in("another", "", "correct-horse-battery-staple");
+        let error = store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap_err();
+        assert!(error.to_string().starts_with("there is no such bucket; "), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_check_names_what_each_kind_of_store_lacks() {
+        for (mood, wanted) in [
+            (Mood::Well, &[][..]),
+            (Mood::ReadOnly, &["write"]),
+            (Mood::WriteOnly, &["read back", "list", "delete"]),
+            (Mood::Careless, &["write with a condition"]),
+            (Mood::Unconditional, &["write with a condition"]),
+        ] {
+            let place = Place::new();
+            place.bucket.feels(mood);
+            let check = place.store("correct-horse-battery-staple").check().await;
+
+            let lacks = check.lacks(&restoring_store());
+            assert_eq!(Vec::from_iter(lacks.iter().map(|lack| lack.ability.words())), wanted, "{mood:?}");
+            assert_eq!(place.bucket.keys().len(), usize::from(mood == Mood::WriteOnly), "{mood:?}");
+        }
+    }
+
     /// The same test against an independent implementation: see `tests/store/run`.
     #[tokio::test]
     #[ignore = "run by tests/store/run, which starts another server of the protocol"]
     async fn another_server_takes_it() {
         let place = Place::new();
         let wanted = StoreSettings {
+            service: StoreService::S3,
             bucket: BUCKET.to_owned(),
             folder: "a folder/two".to_owned(),
             endpoint: Some(std::env::var("MUSTER_STORE_URL").unwrap()),
@@ -668,7 +764,10 @@ mod tests {
         place.bucket.feels(Mood::Well);
         place.write("keys", "aws_access_key_id = AKIDLAB\naws_secret_access_key = wrong\n");
         let error = store.list().await.unwrap_err();
-        assert_eq!(error.to_string(), "the credentials are not taken (SignatureDoesNotMatch)");
+        assert_eq!(
+            error.to_string(),
+            "the credentials are not accepted; the store answers 403 SignatureDoesNotMatch: \"no\""
+        );
         assert_eq!(place.bucket.refused().len(), 1);
         place.write("keys", "nothing\n");
         assert!(store.list().await.unwrap_err().to_string().contains("has no aws_access_key_id"));

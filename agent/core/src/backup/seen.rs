@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::StoreCheck;
 use crate::gossip::BackupClaim;
 use crate::types::Rule;
 
@@ -24,6 +25,10 @@ pub struct BackupsSeen {
     pub attempted: Option<(Duration, u32)>,
     /// When the last upload failed, and its backup.
     pub upload_failed: Option<(Duration, String)>,
+    /// The last check of the store, and when it ended.
+    pub store_check: Option<(Duration, StoreCheck)>,
+    /// The last revision of the cluster's settings that is done, and since when this agent knows that.
+    pub last_change: Option<(u64, Duration)>,
     /// When this agent last tried to test a backup.
     pub tested_unix: Option<i64>,
     /// When the last step began.

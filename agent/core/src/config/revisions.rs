@@ -202,6 +202,11 @@ impl Revisions {
         if self.has_begun() { &self.after } else { &self.before }
     }
 
+    /// The number of the settings in force, without a change that is still on trial.
+    pub fn settled_number(&self) -> u64 {
+        if self.stamp.stage == Stage::Done { self.after.number } else { self.before.number }
+    }
+
     /// The settings that an undo brings back.
     pub fn previous(&self) -> Option<&Revision> {
         self.list_ways_back().pop()

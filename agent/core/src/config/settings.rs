@@ -287,17 +287,29 @@ impl BackupSettings {
     }
 }
 
-/// An S3-compatible bucket.
+/// The protocol of a store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoreService {
+    /// Amazon S3, or any service with its protocol.
+    S3,
+    Google,
+    Azure {
+        account: String,
+    },
+}
+
+/// A bucket for backups. On Azure, it is a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreSettings {
+    pub service: StoreService,
     pub bucket: String,
     /// A folder in the bucket, without leading or trailing slashes; empty for none.
     pub folder: String,
-    /// Base URL of the service; none for AWS.
+    /// Base URL of the service; none for the cloud's usual one.
     pub endpoint: Option<String>,
     /// Region, if configured.
     pub region: Option<String>,
-    /// File with the access key; none for the machine's role.
+    /// File with the access key; none for the machine's identity.
     pub credentials: Option<PathBuf>,
     /// File with the operator's own certificate authority.
     pub authority: Option<PathBuf>,

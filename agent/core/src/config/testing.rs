@@ -111,6 +111,7 @@ fn defaults() -> Settings {
 /// A store with `backup.restore = "latest"`.
 pub fn restoring_store() -> super::StoreSettings {
     super::StoreSettings {
+        service: super::StoreService::S3,
         bucket: "backups".to_owned(),
         folder: String::new(),
         endpoint: None,

@@ -11,8 +11,10 @@ use crate::config::Settings;
 use crate::gossip::{BackupClaim, Role};
 use crate::types::{Datastore, NodeId, Phase};
 
-/// How long a server must have served before its first backup. A new cluster has nothing to lose.
+/// How long a server without a store must have served before its first backup. A new cluster has nothing to lose.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
+/// How long a backup is left to the command that has changed the settings.
+const CHANGE_BACKUP_DELAY: Duration = Duration::from_secs(30);
 /// How long the next server waits for the one before it.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
 const RETRY_DELAY: Duration = BackupsSeen::RETRY_DELAY;
@@ -90,10 +92,7 @@ fn make_or_copy(case: &Case<'_>) -> Option<BackupStep> {
     if here.attempted.is_some_and(|(at, failures)| seen.age(at) < pause(failures)) {
         return None;
     }
-    // A backup is restored automatically only once, so the restored cluster needs one of its own.
-    let is_restored = seen.record.era > 1 && settings.backups.restores_automatically();
-    let settled = is_restored || seen.age(seen.watch.serving_since) >= FIRST_BACKUP_DELAY;
-    if settled && is_due(&seen.node.id, all, settings.backups.every, here.now_unix) {
+    if find_overdue(case).is_some_and(|overdue| has_turn(&seen.node.id, all, overdue)) {
         return Some(BackupStep::Make);
     }
     let id = fetches(&seen.node.id, all, settings.backups.copies, here.now_unix)?;
@@ -117,7 +116,8 @@ fn upload(case: &Case<'_>) -> Option<BackupStep> {
     let id = case.here.unstored.as_ref()?;
     // A newer backup does not wait for the pause of an earlier one.
     let failed = case.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
-    let paused = failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY);
+    let worked_at = case.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
+    let paused = failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
     (!paused).then(|| BackupStep::Upload { id: id.clone(), keep: proven(&case.all) })
 }
 
@@ -140,15 +140,33 @@ fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
     made.filter(|(at, _)| *at <= now_unix + MAX_CLOCK_LEAD).max().map(|(_, name)| name)
 }
 
-/// Whether this machine makes a backup now. `all` includes this machine. The servers take turns: if one makes
-/// no backup, the next one does.
-fn is_due(me: &NodeId, all: &[Holder<'_>], every: Duration, now_unix: i64) -> bool {
+/// For how long a backup has been due, if it is.
+fn find_overdue(case: &Case<'_>) -> Option<Duration> {
+    let Case { seen, settings, here, all } = case;
+    // Only a stored backup proves a store, so the first one does not wait.
+    let first_delay = if settings.backups.store.is_some() { Duration::ZERO } else { FIRST_BACKUP_DELAY };
+    let settled_for = seen.age(seen.watch.serving_since).checked_sub(first_delay);
+    let scheduled = match newest(all, here.now_unix).and_then(made_at) {
+        None => settled_for,
+        Some(made) => {
+            let age = Duration::from_secs(here.now_unix.saturating_sub(made).try_into().unwrap_or_default());
+            settled_for.and(age.checked_sub(settings.backups.every))
+        }
+    };
+
+    let backed_up = all.iter().filter_map(|one| one.has.settings).max();
+    let unsaved = here.last_change.filter(|(number, _)| Some(*number) > backed_up);
+    let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
+    scheduled.max(after_change)
+}
+
+/// Whether this machine makes a backup that is overdue. `all` includes this machine. The servers take turns: if
+/// one makes no backup, the next one does.
+fn has_turn(me: &NodeId, all: &[Holder<'_>], overdue: Duration) -> bool {
     let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| one.id).collect();
     serving.sort();
-    let Some(place) = serving.iter().position(|id| *id == me) else { return false };
-    let Some(made) = newest(all, now_unix).and_then(made_at) else { return place == 0 };
-    let wait = every.saturating_add(TAKEOVER_DELAY.saturating_mul(place as u32));
-    now_unix.saturating_sub(made) >= i64::try_from(wait.as_secs()).unwrap_or(i64::MAX)
+    let place = serving.iter().position(|id| *id == me);
+    place.is_some_and(|place| overdue >= TAKEOVER_DELAY.saturating_mul(place as u32))
 }
 
 /// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it

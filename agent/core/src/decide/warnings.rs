@@ -71,7 +71,9 @@ pub fn of_backups(seen: &Observed) -> Vec<Why> {
         let next = rule.map_or("tried again within 5 minutes".into(), |rule| logged(rule, "").next);
         Why::new(Rule::BackupFailed, cause.clone(), next)
     });
-    let not_uploaded = causes.not_uploaded.as_ref().filter(|_| here.unstored.is_some());
+    // A check that could not write has its own warning, with better advice.
+    let is_reported = here.store_check.as_ref().is_some_and(|(_, check)| !check.can_write());
+    let not_uploaded = causes.not_uploaded.as_ref().filter(|_| here.unstored.is_some() && !is_reported);
     let not_uploaded =
         not_uploaded.map(|cause| not_stored(cause, "tried again every 5 minutes; see docs/backups.md"));
     let others = seen.peers.peers.values().filter_map(|peer| peer.claim.backup.as_ref());

@@ -133,6 +133,9 @@ pub struct BackupClaim {
     /// The backup of that drill, which is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven: Option<String>,
+    /// The highest revision of the cluster's settings that a backup on its disk has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<u64>,
 }
 
 /// A machine's planned restarts and its next k3s release.

@@ -4,14 +4,26 @@ use std::collections::BTreeSet;
 
 use super::{Status, StatusPeer};
 use crate::gossip::Role;
-use crate::types::{MAX_NAMED_NODES, Phase, Rule, counted, listed, span};
+use crate::types::{MAX_NAMED_NODES, Phase, Rule, Why, counted, listed, span};
 
 /// One sentence about the cluster, or about the reason why this machine is not in it.
 pub fn headline(status: &Status) -> String {
-    match status.paused() {
-        Some(pause) => format!("{}; paused {}", state(status), pause.length()),
-        None => state(status),
+    let mut line = state(status);
+    if find_store_failure(status).is_some() {
+        line.push_str("; backups do not reach the store");
     }
+    if let Some(pause) = status.paused() {
+        line.push_str(&format!("; paused {}", pause.length()));
+    }
+    line
+}
+
+/// Why the store refuses this machine's writes, unless it has the cluster's newest backup.
+pub fn find_store_failure(status: &Status) -> Option<&Why> {
+    if status.backup.as_ref().is_some_and(|backup| backup.stored) {
+        return None;
+    }
+    status.notes.iter().find(|why| why.rule == Rule::BackupNotStored)
 }
 
 fn state(status: &Status) -> String {

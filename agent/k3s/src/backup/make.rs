@@ -102,6 +102,7 @@ impl BackupMaker {
             }
             None => Some(self.snapshot(http, scratch.path(), size).await?),
         };
+        let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
         let chance: [u8; 19] = clock::random()?;
         let about = About {
             id: rule::name(taken_unix, [chance[0], chance[1], chance[2]]),
@@ -116,6 +117,7 @@ impl BackupMaker {
             k3s: k3s.to_owned(),
             salt: hex::encode(&chance[3..]),
             token: self.key.age(),
+            settings: revisions.map(|revisions| revisions.settled_number()),
         };
         let one = self.clone();
         tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about)).await?

@@ -78,6 +78,9 @@ pub struct About {
     /// The cluster token that decrypts it. `None` for the cluster's first token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The revision of the cluster's settings that it has. `None` without one, and before Muster 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<u64>,
 }
 
 /// The list of an archive's contents.
@@ -455,6 +458,7 @@ pub mod testing {
             k3s: "v1.36.3+k3s1".to_owned(),
             salt: "00".repeat(16),
             token: None,
+            settings: None,
         }
     }
 

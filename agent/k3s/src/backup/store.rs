@@ -1,32 +1,35 @@
-//! The store of backups: a bucket with S3's protocol.
+//! The store of backups: a bucket in S3, in Google's storage or in Azure's.
 //!
 //! ```text
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
 //!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
 //!     0123456789abcdef/restored             the machine that restored that cluster; written once
 //!     alive                                 written while a cluster serves, with its servers' instance IDs
+//!     checks/ID                             written and deleted by a check of the store
 //! ```
+
+mod check;
+mod credentials;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
-use async_trait::async_trait;
+use credentials::CredentialSource;
 pub use muster_core::backup::{Heartbeat, Restorer, Roster};
 
 use super::pack::{self, About, Reason};
 use super::rule;
-use crate::config::{CloudKind, CloudSettings, Settings, StoreSettings, TokenText, is_variable, read_token};
-use crate::discovery::cloud::aws_role;
+use crate::config::{CloudSettings, Settings, StoreSettings};
 use crate::edge::fs;
-pub use crate::edge::http::s3::StoreError;
-use crate::edge::http::s3::{AccessKey, Bucket, KeyProvider, PutResult, WriteIf, failed};
 use crate::edge::http::web::Web;
+pub use crate::edge::store::StoreError;
+use crate::edge::store::{Bucket, PutResult, Version, WriteIf, failed};
 use crate::identity::BackupKey;
-use crate::types::{ClusterId, Secret};
+use crate::types::ClusterId;
 
 const END: &str = ".muster-backup";
 const ALIVE: &str = "alive";
@@ -60,52 +63,6 @@ pub struct Store {
     root: String,
 }
 
-/// The source of the access key.
-struct KeySource {
-    credentials: Option<PathBuf>,
-    aws: Option<CloudSettings>,
-    web: Arc<Web>,
-}
-
-#[async_trait]
-impl KeyProvider for KeySource {
-    async fn keys(&self) -> Result<AccessKey, StoreError> {
-        let Some(path) = self.credentials.clone() else {
-            let role = aws_role(self.aws.clone(), &self.web).await;
-            let role = role.map_err(|cause| {
-                failed(format!("no backup.credentials-file, and this machine has no role on AWS: {cause}"))
-            })?;
-            return Ok(AccessKey {
-                id: role.key_id,
-                secret: role.secret,
-                session: Some(role.session),
-                region: Some(role.region),
-                domain: Some(role.domain),
-            });
-        };
-        let shown = path.display().to_string();
-        let read = tokio::task::spawn_blocking(move || read_token(&path)).await.map_err(failed)?;
-        match read {
-            TokenText::Text(text) => {
-                let keys = credentials(&text).ok_or_else(|| {
-                    failed(format!("{shown} has no aws_access_key_id and aws_secret_access_key"))
-                })?;
-                if is_variable(&keys.id) || is_variable(keys.secret.expose()) {
-                    return Err(failed(format!(
-                        "{shown} holds a variable that was not replaced. Write the key there"
-                    )));
-                }
-                Ok(keys)
-            }
-            TokenText::Absent => Err(failed(format!("{shown} is not there"))),
-            TokenText::Open(_) => {
-                Err(failed(format!("{shown}: every user can read or replace it: chmod 600")))
-            }
-            TokenText::Unreadable(error) => Err(failed(format!("{shown}: {error}"))),
-        }
-    }
-}
-
 impl Store {
     /// The store in the settings, if there is one. A machine with a worker token has none.
     pub fn new(settings: &Settings) -> anyhow::Result<Option<Self>> {
@@ -115,13 +72,12 @@ impl Store {
         let read = |path: &Path| fs::read(path)?.with_context(|| format!("{} is not there", path.display()));
         let authority = wanted.authority.as_deref().map(read).transpose()?;
         let web = Web::trusting(authority.as_deref())?;
-        let aws = settings.discovery.clouds.iter().find(|cloud| cloud.kind == CloudKind::Aws).cloned();
-        Ok(Some(Self::build(wanted, web, &settings.cluster, &key, aws)))
+        Ok(Some(Self::build(wanted, web, &settings.cluster, &key, &settings.discovery.clouds)))
     }
 
     /// The store of the cluster with this name and key.
     pub fn of(wanted: StoreSettings, web: Web, cluster: &str, key: &BackupKey) -> Self {
-        Self::build(wanted, web, cluster, key, None)
+        Self::build(wanted, web, cluster, key, &[])
     }
 
     fn build(
@@ -129,11 +85,16 @@ impl Store {
         web: Web,
         cluster: &str,
         key: &BackupKey,
-        aws: Option<CloudSettings>,
+        clouds: &[CloudSettings],
     ) -> Self {
         let folder = if wanted.folder.is_empty() { String::new() } else { format!("{}/", wanted.folder) };
         let web = Arc::new(web);
-        let access = KeySource { credentials: wanted.credentials, aws, web: Arc::clone(&web) };
+        let access = CredentialSource {
+            service: wanted.service,
+            file: wanted.credentials,
+            clouds: clouds.to_vec(),
+            web: Arc::clone(&web),
+        };
         let bucket = Bucket {
             name: wanted.bucket,
             endpoint: wanted.endpoint,
@@ -174,7 +135,7 @@ impl Store {
     pub async fn about(&self, stored: &StoredBackup) -> Result<About, StoreError> {
         let start = self.bucket.get(&self.place(stored), 0, pack::START).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
-        pack::about_in(&start.body).map_err(failed)
+        pack::about_in(&start).map_err(failed)
     }
 
     /// Fetches a backup into a file. The caller checks whether it is complete.
@@ -227,8 +188,7 @@ impl Store {
         let Some(reply) = self.bucket.get_whole(&format!("{}/{ALIVE}", self.root)).await? else {
             return Ok(None);
         };
-        let at = |name: &str| httpdate::parse_http_date(reply.header(name)?).ok();
-        let (Some(now), Some(modified)) = (at("date"), at("last-modified")) else {
+        let (Some(now), Some(modified)) = (reply.read, reply.written) else {
             return Err(failed("the store does not say what time it is"));
         };
 
@@ -323,66 +283,13 @@ impl Store {
     }
 
     /// The machine in the mark, and the mark's tag.
-    async fn read(&self, key: &str) -> Result<Option<(Restorer, String)>, StoreError> {
+    async fn read(&self, key: &str) -> Result<Option<(Restorer, Version)>, StoreError> {
         let Some(found) = self.bucket.get_whole(key).await? else { return Ok(None) };
         let restorer = serde_json::from_slice(&found.body).map_err(failed)?;
-        let tag = found.header("etag").ok_or_else(|| failed("the store gives no tag"))?.to_owned();
-        Ok(Some((restorer, tag)))
+        Ok(Some((restorer, found.version)))
     }
 }
 
 pub fn folder(cluster: &ClusterId) -> String {
     cluster.as_str().chars().take(16).collect()
-}
-
-/// Parses the first access key in a file, in the format of AWS's tools or with the names of the environment
-/// variables.
-fn credentials(text: &str) -> Option<AccessKey> {
-    let (mut id, mut secret, mut session) = (None, None, None);
-    for line in text.lines().map(str::trim) {
-        if line.starts_with('[') && id.is_some() && secret.is_some() {
-            break;
-        }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let Some((name, value)) = line.split_once(['=', ':']) else { continue };
-        let value = value.trim().trim_matches(['"', '\'']).to_owned();
-        let name = name.trim().trim_matches(['"', '\'']).to_ascii_lowercase().replace('-', "_");
-        match name.as_str() {
-            "aws_access_key_id" | "access_key_id" | "access_key" => id = Some(value),
-            "aws_secret_access_key" | "secret_access_key" | "secret_key" => secret = Some(Secret::new(value)),
-            "aws_session_token" | "session_token" => session = Some(Secret::new(value)),
-            _ => {}
-        }
-    }
-    let filled = |text: &String| !text.is_empty();
-    Some(AccessKey {
-        id: id.filter(filled)?,
-        secret: secret.filter(|one| !one.expose().is_empty())?,
-        session,
-        region: None,
-        domain: None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_are_read_as_people_save_them() {
-        for text in [
-            "[default]\naws_access_key_id = AKID\naws_secret_access_key = s/e+c\n[other]\naws_access_key_id = X\naws_secret_access_key = Y\n",
-            "AWS_ACCESS_KEY_ID=AKID\r\nAWS_SECRET_ACCESS_KEY=s/e+c\r\n",
-            "export AWS_ACCESS_KEY_ID='AKID'\nexport AWS_SECRET_ACCESS_KEY=\"s/e+c\"\n",
-            "access-key: AKID\nsecret-key: s/e+c",
-        ] {
-            let keys = credentials(text).unwrap();
-            assert_eq!((keys.id.as_str(), keys.secret.expose()), ("AKID", "s/e+c"), "{text}");
-        }
-        for text in
-            ["", "AKID:s/e+c", "aws_access_key_id = AKID", "aws_access_key_id=\naws_secret_access_key=x"]
-        {
-            assert!(credentials(text).is_none(), "{text}");
-        }
-    }
 }

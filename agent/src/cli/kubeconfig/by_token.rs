@@ -116,6 +116,7 @@ mod tests {
                 server_ca: String::new(),
                 client_ca: String::new(),
                 client_ca_key: String::new(),
+                store_failure: None,
             }),
         };
         Ok(wait_for_authority("server", Duration::from_secs(60), None, fetch).await?.is_some())

@@ -20,6 +20,8 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
+use muster_core::status::headline::find_store_failure;
+
 use super::{DONE, Invocation, WAITING, output, runtime, workstation};
 use crate::access::Authority;
 use crate::access::fetch::fetch_authority;
@@ -137,12 +139,19 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
             "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
         );
     }
-    let authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
+    let mut authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
         .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
+    authority.store_failure =
+        ctx.status().ok().as_ref().and_then(find_store_failure).map(|why| why.detail.to_string());
     print_kubeconfig(args, server, &authority)
 }
 
 fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
+    if let Some(cause) = &authority.store_failure {
+        let advice = "To see what is missing, run this on a server: muster backup check";
+        eprintln!("muster: backups do not reach the store; {}. {advice}", crate::types::brief(cause));
+    }
+
     let (user, group) = match &args.user {
         Some(user) => (user.as_str(), args.group.as_deref()),
         None => ("muster-admin", Some(MASTERS)),
@@ -336,6 +345,7 @@ mod tests {
             server_ca: String::new(),
             client_ca: certificate,
             client_ca_key: key,
+            store_failure: None,
         }
     }
 

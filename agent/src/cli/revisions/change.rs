@@ -104,7 +104,16 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
 
     let begun = proposal.copy.begin(lines, clock::wall_seconds());
-    roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)
+    let code =
+        roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)?;
+
+    if code == DONE && !args.no_wait {
+        match backup::taken(ctx, &proposal.after.settings) {
+            Ok(about) => println!("Backup {} has the change.", about.id),
+            Err(cause) => paragraph!("The change is complete, although {cause:#}."),
+        }
+    }
+    Ok(code)
 }
 
 /// The advice of some hazards is for requests that wait.

@@ -4,6 +4,7 @@ mod final_backup;
 mod probes;
 pub(super) mod restore;
 mod sources;
+mod store_check;
 mod worker;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use super::tasks::{Job, Probe};
 use crate::backup::store::{Roster, Store};
 use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
 use crate::config::Settings;
+use crate::config::revisions::Stage;
 use crate::decide::Fault;
 use crate::decide::{BackupStep, Observed, loss, tasks, warnings};
 use crate::edge::clock;
@@ -21,12 +23,13 @@ use crate::edge::http::Http;
 use crate::edge::http::serve::HttpServer;
 use crate::edge::systemd::Init;
 use crate::founding::Certificate;
-use crate::gossip::{BackupClaim, Claim};
+use crate::gossip::{BackupClaim, Claim, WantedRole};
 use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
 use crate::types::{ClusterId, Known, Why};
 use probes::{HeartbeatWriter, Search, StoreReading};
+use store_check::StoreChecker;
 use worker::{Finished, Worker};
 
 pub(super) struct Backups {
@@ -40,6 +43,7 @@ pub(super) struct Backups {
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
     roster: watch::Sender<Option<Roster>>,
+    store_check: Probe<StoreChecker>,
     served: Option<HttpServer>,
     seen: BackupsSeen,
     /// The directory's file names when it was last read for this cluster, and when it was last pruned.
@@ -76,6 +80,7 @@ impl Backups {
             sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
             roster: watch::Sender::default(),
+            store_check: Probe::new(wake),
             served: Some(served),
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
             listed: None,
@@ -85,6 +90,7 @@ impl Backups {
 
     pub(super) fn run_probes(&mut self, seen: &Observed) {
         self.final_backup.discard_outdated_work(seen);
+        self.note_last_change(seen);
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
         let restores = worker.settings.backups.restores_automatically();
@@ -92,6 +98,11 @@ impl Backups {
             store: Arc::clone(store),
             restores,
         });
+
+        if let Some(wanted) = &worker.settings.backups.store {
+            let may_serve = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
+            self.store_check.run_if(may_serve, || StoreChecker::new(store, wanted));
+        }
 
         let release = &seen.heal.restart.release;
         // A change of the release stops the check, so that it begins again with the new one.
@@ -108,6 +119,14 @@ impl Backups {
         }
         self.heartbeat
             .run_if(writes, || HeartbeatWriter { store: Arc::clone(store), roster: self.roster.subscribe() });
+    }
+
+    fn note_last_change(&mut self, seen: &Observed) {
+        let stamp = seen.heal.restart.revision.claim.as_ref().and_then(|claim| claim.stamp.as_ref());
+        let done = stamp.filter(|stamp| stamp.stage == Stage::Done).map(|stamp| stamp.number);
+        if done != self.seen.last_change.map(|(number, _)| number) {
+            self.seen.last_change = done.map(|number| (number, seen.now));
+        }
     }
 
     /// Starts a step in the background.
@@ -164,6 +183,7 @@ impl Backups {
             let newest_first = found.iter().rev().map(|(about, _)| about);
             let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
             seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
+            seen.own.settings = ours.clone().filter_map(|about| about.settings).max();
             let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
             seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
             self.listed = listed;
@@ -175,6 +195,7 @@ impl Backups {
         let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
         (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
+        seen.store_check = self.store_check.output.peek(Clone::clone);
         seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.read());
         Some(seen.clone())
     }
@@ -233,13 +254,19 @@ impl Backups {
             self.unfit.as_ref().map(|cause| Fault::StoreUnusable(format!("{cause:#}"))),
             unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
         ];
-        faults.iter().flatten().map(Fault::why).chain(warnings::of_backups(seen)).collect()
+        let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
+        let lack = checked.and_then(|((_, check), store)| check.warning(store));
+        lack.into_iter()
+            .chain(faults.iter().flatten().map(Fault::why))
+            .chain(warnings::of_backups(seen))
+            .collect()
     }
 
     pub(super) fn stop(&mut self) {
         self.job = Job::default();
         self.search.stop();
         self.heartbeat.stop();
+        self.store_check.stop();
         self.served = None;
     }
 }

@@ -199,7 +199,9 @@ impl Real {
 
         let token = if is_server { self.rotation.token_in_use() } else { None };
         let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
-        self.reporter.offer.get_or_insert_with(new_offer).update(now, token);
+        let offer = self.reporter.offer.get_or_insert_with(new_offer);
+        offer.note_store_failure(status::headline::find_store_failure(status).map(|why| &*why.detail));
+        offer.update(now, token);
 
         if is_server {
             let kube_client = self.kube_client();

@@ -9,5 +9,6 @@ pub mod http;
 pub mod net;
 pub mod protobuf;
 pub mod secrecy;
+pub mod store;
 pub mod systemd;
 pub mod task;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde_json::json;
 
 use super::{Account, HOOK_TIMEOUT, Instance, Lifecycle};
-use crate::bucket::{Answer, KEY_ID, Request, SECRET, answer, error, plain};
+use crate::bucket::{Answer, KEY_ID, Request, SECRET, answer, error, forged, plain};
 
 const LAUNCH_HOOK: &str = "muster-launch";
 const TERMINATION_HOOK: &str = "muster-terminate";
@@ -43,6 +43,14 @@ pub(super) fn respond(account: &mut Account, from: IpAddr, request: &Request) ->
     }
 
     let form = Form::parse(&request.body);
+    let service = if form.get("Version") == "2016-11-15" { "ec2" } else { "autoscaling" };
+    if let Some(code) = forged(request, service) {
+        account
+            .violations
+            .push(format!("{address} called {:?} with a wrong signature: {code}", form.get("Action")));
+        return error(403, code);
+    }
+
     match form.get("Action") {
         "DescribeInstances" => describe_instances(account, &form),
         "DescribeAutoScalingInstances" => describe_membership(caller),

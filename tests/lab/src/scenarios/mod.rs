@@ -58,6 +58,7 @@ mod revisions_carry;
 mod revisions_undo;
 mod routine;
 pub mod runner;
+mod stores;
 mod surroundings;
 mod terraform;
 mod token;
@@ -253,6 +254,7 @@ const FILES: &[&[Scenario]] = &[
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,
     backups::SCENARIOS,
+    stores::SCENARIOS,
     clouds::SCENARIOS,
     token::SCENARIOS,
     volumes::SCENARIOS,
@@ -420,6 +422,10 @@ mod tests {
                 "ca-ends",
                 "api-certificate",
                 "restore-unfinished",
+                "store-seaweedfs",
+                "store-azurite",
+                "store-fake-gcs",
+                "store-memory",
                 "token-new-cas",
                 "budgets",
                 "cuts-image",

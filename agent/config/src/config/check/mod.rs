@@ -1,6 +1,7 @@
 //! Checks merged values into [`Settings`]. Every refusal names the key, the value, its origin and the allowed
 //! values.
 
+mod bucket;
 mod datastore;
 mod discovery;
 mod founders;
@@ -24,7 +25,7 @@ use super::merge::Merged;
 use super::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use super::settings::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
-    Seed, Settings, StoreSettings, Timing,
+    Seed, Settings, StoreService, StoreSettings, Timing,
 };
 use super::show::{key_of, masked_text};
 use crate::founding::FoundingDays;
@@ -357,19 +358,7 @@ impl<'a> Checker<'a> {
     }
 
     fn store(&mut self) -> Option<StoreSettings> {
-        let place = self.text(Key::BackupBucket, |text| {
-            let text = text.trim_matches('/');
-            let (bucket, folder) = text.split_once('/').unwrap_or((text, ""));
-            let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
-            if !(3..=63).contains(&bucket.len()) || !bucket.chars().all(plain) {
-                bail!("use the name of a bucket, such as \"my-backups\", or \"my-backups/folder\"");
-            }
-            let word = |c: char| c.is_ascii_alphanumeric() || "-._/".contains(c);
-            if folder.len() > 200 || !folder.chars().all(word) || folder.split('/').any(|part| part == "..") {
-                bail!("a folder is named with letters, digits and - . _ /");
-            }
-            Ok((bucket.to_owned(), folder.to_owned()))
-        });
+        let place = self.text(Key::BackupBucket, bucket::parse);
         let endpoint = self.text(Key::BackupEndpoint, names::web_url);
         let region = self.text(Key::BackupRegion, discovery::plain_word);
         let credentials = self.text(Key::BackupCredentialsFile, names::absolute);
@@ -378,8 +367,12 @@ impl<'a> Checker<'a> {
         if let (None, Some(url)) = (self.merged.text(Key::BackupBucket), &endpoint) {
             self.refuse(Key::BackupEndpoint, url, "backup.bucket is missing");
         }
-        let (bucket, folder) = place?;
-        Some(StoreSettings { bucket, folder, endpoint, region, credentials, authority, restores })
+        let (service, bucket, folder) = place?;
+        if let Some(file) = credentials.as_ref().filter(|_| service != StoreService::S3) {
+            let advice = "gs:// and az:// use the machine's identity. Remove this setting";
+            self.refuse(Key::BackupCredentialsFile, &file.display().to_string(), advice);
+        }
+        Some(StoreSettings { service, bucket, folder, endpoint, region, credentials, authority, restores })
     }
 
     fn k3s(&mut self, secrets: Option<&Secrets>) -> Option<K3sSettings> {

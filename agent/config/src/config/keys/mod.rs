@@ -377,13 +377,13 @@ keys! {
     BackupCopies "backup.copies" Cluster Servers Whole whole(BackupSettings::default().copies as u64),
         "How many other machines keep a copy of the newest backup, up to 16.";
     BackupBucket "backup.bucket" Cluster Servers Text None,
-        "A [bucket](backups.md#a-store) for copies of the backups, optionally with a folder: `bucket/folder`.";
+        "A [bucket](backups.md#a-store) for copies of the backups, optionally with a folder: `bucket/folder` in S3, `gs://bucket/folder` at Google, `az://account/container/folder` at Azure.";
     BackupEndpoint "backup.endpoint" Cluster Servers Text None,
-        "URL of the service that the bucket is in. Without it, AWS.";
+        "URL of the service that the bucket is in. Without it, that of AWS, Google or Azure.";
     BackupRegion "backup.region" Cluster Servers Text None,
-        "Region of the bucket.";
+        "Region of a bucket in S3.";
     BackupCredentialsFile "backup.credentials-file" Cluster Servers Text None,
-        "File with the access key of the bucket. Without it, the role of the machine on AWS.";
+        "File with the access key of a bucket in S3. Without it, the machine's identity in its cloud.";
     BackupCaFile "backup.ca-file" Cluster Servers Text None,
         "File with the authority that signed the service's certificate, where that is your own.";
     BackupRestore "backup.restore" ["ask", "latest"] Cluster Servers Text text("ask"),

@@ -1,4 +1,7 @@
 use super::*;
+use crate::backup::{Ability, Outcome, StoreCheck};
+use crate::config::StoreSettings;
+use crate::config::testing::restoring_store;
 use crate::decide::plan::{Act, waits};
 use crate::decide::tests::{address, alone, hears, record, server, settings};
 use crate::founding::testing::{certificate, id};
@@ -41,22 +44,27 @@ fn holders(all: &[Machine]) -> Vec<Holder<'_>> {
 
 #[test]
 fn one_server_makes_it_and_the_next_one_steps_in() {
-    let hour = Duration::from_secs(3_600);
-    let due = |newest: Option<i64>| -> Vec<u8> {
+    let due = |overdue: u64| -> Vec<u8> {
         let mut all: Vec<Machine> = (1..=3).map(|n| machine(n, "", true, None)).collect();
-        all.push(machine(4, "", false, newest));
-        let mut due: Vec<u8> = (1..=4).filter(|n| is_due(&id(*n), &holders(&all), hour, NOW)).collect();
+        all.push(machine(4, "", false, None));
+        let overdue = Duration::from_secs(overdue);
+        let mut due: Vec<u8> = (1..=4).filter(|n| has_turn(&id(*n), &holders(&all), overdue)).collect();
         due.sort_by_key(|n| id(*n));
         due
     };
     let mut servers = [1, 2, 3];
     servers.sort_by_key(|n| id(*n));
-    assert_eq!(due(None), servers[..1], "none yet");
-    for (age, count) in [(0, 0), (3_599, 0), (3_600, 1), (3_779, 1), (3_780, 2), (3_960, 3)] {
-        assert_eq!(due(Some(age)), servers[..count], "{age}");
+    for (overdue, count) in [(0, 1), (179, 1), (180, 2), (360, 3)] {
+        assert_eq!(due(overdue), servers[..count], "{overdue}");
     }
-    // A clock that is a year ahead must not stop all backups.
-    assert_eq!(due(Some(-30 * DAY)), servers[..1]);
+}
+
+#[test]
+fn a_backup_is_due_when_the_newest_is_an_hour_old() {
+    // A clock that is a month ahead must not stop all backups.
+    for (age, is_due) in [(0, false), (3_599, false), (3_600, true), (-30 * DAY, true)] {
+        assert_eq!(step(&serving(Some(age))) == Some(BackupStep::Make), is_due, "{age}");
+    }
 }
 
 #[test]
@@ -118,17 +126,58 @@ fn add_peer(seen: &mut Observed, has: BackupClaim) {
 }
 
 fn step(seen: &Observed) -> Option<BackupStep> {
+    step_with(seen, &settings(&[]))
+}
+
+fn step_with(seen: &Observed, settings: &Settings) -> Option<BackupStep> {
     let plan = waits(Phase::Serving, Why::new(Rule::Serving, "", ""), Duration::ZERO);
-    next_step(seen, &settings(&[]), &Plan { role: Role::Server, ..plan })
+    next_step(seen, settings, &Plan { role: Role::Server, ..plan })
 }
 
 #[test]
-fn the_first_backup_waits_until_the_server_has_served_for_ten_minutes() {
+fn without_a_store_the_first_backup_waits_until_the_server_has_served_for_ten_minutes() {
     let mut seen = serving(None);
     seen.watch.serving_since = Some(seen.now - FIRST_BACKUP_DELAY);
     assert_eq!(step(&seen), Some(BackupStep::Make));
     seen.now -= Duration::from_secs(1);
     assert_eq!(step(&seen), None);
+}
+
+#[test]
+fn with_a_store_the_first_backup_is_made_at_once() {
+    let mut ours = settings(&[]);
+    ours.backups.store = Some(StoreSettings { restores: false, ..restoring_store() });
+    let mut seen = serving(None);
+    seen.watch.serving_since = Some(seen.now);
+    assert_eq!(step_with(&seen, &ours), Some(BackupStep::Make));
+}
+
+#[test]
+fn a_change_of_settings_is_followed_by_one_backup() {
+    let mut seen = serving(Some(10));
+    here(&mut seen).own.settings = Some(1);
+    here(&mut seen).last_change = Some((2, seen.now));
+    assert_eq!(step(&seen), None, "the command makes it");
+
+    seen.now += CHANGE_BACKUP_DELAY;
+    assert_eq!(step(&seen), Some(BackupStep::Make));
+    here(&mut seen).own.settings = Some(2);
+    assert_eq!(step(&seen), None);
+}
+
+#[test]
+fn an_upload_is_repeated_as_soon_as_the_store_works_again() {
+    let mut check = StoreCheck::default();
+    check.note(Ability::Write, Outcome::Works);
+    let mut seen = serving(Some(10));
+    let second = Duration::from_secs(1);
+    here(&mut seen).unstored = Some(named(10));
+    here(&mut seen).upload_failed = Some((seen.now - second, named(10)));
+
+    here(&mut seen).store_check = Some((seen.now - 2 * second, check.clone()));
+    assert_eq!(step(&seen), None);
+    here(&mut seen).store_check = Some((seen.now, check));
+    assert_eq!(step(&seen), Some(BackupStep::Upload { id: named(10), keep: None }));
 }
 
 #[test]

@@ -39,6 +39,23 @@ fn well() -> Status {
     status
 }
 
+#[test]
+fn a_store_that_refuses_writes_is_in_the_headline_until_it_has_the_newest_backup() {
+    let mut status = crate::status::testing::cluster();
+    status.notes.push(Why::new(Rule::BackupNotStored, "denied", ""));
+    assert!(crate::status::headline::headline(&status).ends_with("; backups do not reach the store"));
+
+    let backup = StatusBackup {
+        id: "one".to_owned(),
+        taken_unix: NOW,
+        on: Vec::new(),
+        stored: true,
+        drilled_unix: None,
+    };
+    status.backup = Some(backup);
+    assert!(!crate::status::headline::headline(&status).contains("store"));
+}
+
 fn context() -> FindingContext {
     let takes_requests = [("node1".to_owned(), true), ("node2".to_owned(), true)].into();
     FindingContext { now_unix: NOW, takes_requests }

@@ -1467,9 +1467,13 @@ rules! {
             | "tries again every 5 minutes; another server makes one meanwhile"
             | "make room on the disk, and open TCP 7846 between the machines";
         BackupNotStored "backup-not-stored" Either:
-            "the newest backup is not in the [store](backups.md#a-store); `muster why` quotes the store's answer"
+            "the [store](backups.md#a-store) refuses backups, or lacks the newest one; `muster why` quotes the store's answer"
             | "tries again every 5 minutes; other machines have copies"
-            | "fix the cause: the clock, the credentials or the region";
+            | "`muster backup check` names what the store or the credentials lack";
+        StoreLimited "store-limited" Either:
+            "the [store](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
+            | "checks it again within 5 minutes"
+            | "`muster backup check` names what the store or the credentials lack";
         DrillFailed "drill-failed" Either:
             "a backup could not be restored in a [test](backups.md#drills)"
             | "tries another one tomorrow"

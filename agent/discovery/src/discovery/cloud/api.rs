@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{Failure, Wall};
+use super::Failure;
 use crate::config::{CloudSettings, TokenText, is_variable, read_token};
 use crate::edge::clock;
 use crate::edge::http::HttpResponse;
@@ -33,7 +33,6 @@ pub(super) const METADATA: &str = "http://169.254.169.254";
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) web: Arc<Web>,
-    pub(super) wall: Arc<Wall>,
 }
 
 /// A request to the API of a cloud.

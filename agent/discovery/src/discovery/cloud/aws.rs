@@ -5,7 +5,6 @@
 mod hooks;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,13 +18,10 @@ use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
 };
-use crate::config::{CloudKind, CloudSettings, Find};
+use crate::config::{CloudSettings, Find};
 use crate::decide::group::{Answers, GroupSeen};
-use crate::edge::clock;
 use crate::edge::http::HttpResponse;
-use crate::edge::http::s3::aws_domain;
-use crate::edge::http::sigv4::{self, RequestSigner, SignedRequest};
-use crate::edge::http::web::Web;
+use crate::edge::http::aws::{AccessKey, aws_domain};
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
 /// The requested lifetime of a token for the metadata service.
@@ -53,31 +49,6 @@ struct AwsGroup {
     name: String,
     max: Option<u32>,
     instances: Vec<(String, String)>,
-}
-
-/// The credentials of this machine's role, and its region.
-pub struct InstanceRole {
-    pub key_id: String,
-    pub secret: Secret,
-    pub session: Secret,
-    pub region: String,
-    /// The domain of the services.
-    pub domain: String,
-}
-
-/// Fetches this machine's role from the metadata service.
-pub async fn role(settings: Option<CloudSettings>, web: &Arc<Web>) -> Result<InstanceRole, Failure> {
-    let usual = || CloudSettings {
-        kind: CloudKind::Aws,
-        find: Find::Metadata,
-        endpoint: None,
-        metadata: None,
-        region: None,
-        token_file: None,
-        credential: None,
-    };
-    let api = Api { web: Arc::clone(web), wall: Arc::new(clock::wall_seconds) };
-    Aws::new(settings.unwrap_or_else(usual)).role(&api).await
 }
 
 type QueryParameters<'a> = Vec<(&'a str, String)>;
@@ -158,7 +129,7 @@ impl Aws {
         Ok(identity)
     }
 
-    async fn role(&mut self, api: &Api) -> Result<InstanceRole, Failure> {
+    pub(super) async fn role(&mut self, api: &Api) -> Result<AccessKey, Failure> {
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let place = "meta-data/iam/security-credentials/";
         let role = self.metadata(api, place).await?.map(|reply| read_text(&reply));
@@ -172,12 +143,12 @@ impl Aws {
             let found = text(&json, name).map(str::to_owned);
             found.ok_or_else(|| Failure::new(format!("role credentials: no {name}")))
         };
-        Ok(InstanceRole {
-            key_id: field("/AccessKeyId")?,
+        Ok(AccessKey {
+            id: field("/AccessKeyId")?,
             secret: Secret::new(field("/SecretAccessKey")?),
-            session: Secret::new(field("/Token")?),
-            region,
-            domain,
+            session: Some(Secret::new(field("/Token")?)),
+            region: Some(region),
+            domain: Some(domain),
         })
     }
 
@@ -201,43 +172,24 @@ impl Aws {
         action: &str,
         parameters: &[(&str, String)],
     ) -> Result<HttpResponse, Failure> {
-        let InstanceRole { key_id, secret, session, region, domain } = self.role(api).await?;
+        let key = self.role(api).await?;
+        let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let region = self.settings.region.clone().unwrap_or(region);
         let usual = format!("https://{service}.{region}.{domain}");
         let url = format!("{}/", of_service(base(&self.settings.endpoint, &usual), service));
-        let host = url.split_once("://").map_or("", |(_, rest)| rest);
-        let (host, path) =
-            host.split_once('/').map_or((host, "/".to_owned()), |(host, path)| (host, format!("/{path}")));
         let version = if service == "ec2" { "2016-11-15" } else { "2011-01-01" };
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in parameters {
             body.push_str(&format!("&{}={}", url_encoded(name), url_encoded(value)));
         }
-        let unix = (api.wall)();
-        let date = clock::utc_short(unix);
-        let form = "application/x-www-form-urlencoded; charset=utf-8";
-        let signed = [
-            ("content-type", form),
-            ("host", host),
-            ("x-amz-date", &date),
-            ("x-amz-security-token", session.expose()),
-        ];
-        let signer = RequestSigner { key_id: &key_id, secret: &secret, region: &region, service, unix };
-        let request = SignedRequest {
-            method: "POST",
-            path: &path,
-            query: &[],
-            headers: &signed,
-            body: body.as_bytes(),
-        };
-        let authorization = Secret::new(sigv4::authorization(&signer, &request));
+        let headers = key.sign_form(service, &region, &url, &body).map_err(Failure::new)?;
         api.send(&CloudRequest {
             what: action,
             method: Method::POST,
-            url: url.clone(),
-            headers: vec![("content-type", form), ("x-amz-date", &date)],
-            secrets: vec![("x-amz-security-token", &session), ("authorization", &authorization)],
-            body: Some(body.clone().into_bytes()),
+            url,
+            headers: Vec::new(),
+            secrets: headers.iter().map(|(name, value)| (name.as_str(), value)).collect(),
+            body: Some(body.into_bytes()),
         })
         .await
     }

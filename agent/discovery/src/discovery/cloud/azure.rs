@@ -100,13 +100,20 @@ impl Azure {
             return Ok(token);
         }
         // Sovereign clouds have their own URL, and tokens for it.
-        let resource = url_encoded(&format!("{}/", base(&self.settings.endpoint, API)));
+        let (token, life) =
+            self.fetch_token(api, &format!("{}/", base(&self.settings.endpoint, API))).await?;
+        Ok(self.token.keep(bearer(&token), life))
+    }
+
+    /// A token of the managed identity for this service, and how long it is valid.
+    pub(super) async fn fetch_token(&self, api: &Api, service: &str) -> Result<(Secret, Duration), Failure> {
+        let resource = url_encoded(service);
         let path = format!("identity/oauth2/token?api-version=2018-02-01&resource={resource}");
         let json = self.metadata(api, &path).await?;
         let token = text(&json, "/access_token")
             .ok_or_else(|| Failure::new("the managed identity gives no token"))?;
         let life = text(&json, "/expires_in").and_then(|life| life.parse().ok()).unwrap_or(0);
-        Ok(self.token.keep(bearer(&Secret::new(token.to_owned())), Duration::from_secs(life)))
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {

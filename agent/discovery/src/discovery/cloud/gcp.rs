@@ -55,11 +55,17 @@ impl Gcp {
         if let Some(token) = self.token.good() {
             return Ok(token);
         }
+        let (token, life) = self.fetch_token(api).await?;
+        Ok(self.token.keep(bearer(&token), life))
+    }
+
+    /// A token of the service account, and how long it is valid.
+    pub(super) async fn fetch_token(&self, api: &Api) -> Result<(Secret, Duration), Failure> {
         let json = self.metadata(api, "instance/service-accounts/default/token").await?;
         let token =
             text(&json, "/access_token").ok_or_else(|| Failure::new("the service account gives no token"))?;
         let life = json.pointer("/expires_in").and_then(Value::as_u64).unwrap_or(0);
-        Ok(self.token.keep(bearer(&Secret::new(token.to_owned())), Duration::from_secs(life)))
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
     }
 
     async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {

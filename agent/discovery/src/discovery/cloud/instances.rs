@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use super::api::InstanceApi;
 use super::{Api, Failure, MOST_ALONE, aws, azure, gcp};
 use crate::config::{CloudKind, CloudSettings};
-use crate::edge::clock;
 use crate::edge::http::web::Web;
 use crate::types::{Fate, Instance, InstancesSeen};
 
@@ -108,7 +107,7 @@ impl InstanceLookup {
             return Ok(api.clone());
         }
         let web = Arc::new(Web::new().map_err(Failure::new)?);
-        Ok(self.api.insert(Api { web, wall: Arc::new(clock::wall_seconds) }).clone())
+        Ok(self.api.insert(Api { web }).clone())
     }
 
     /// An API that does not find this machine, as in a wrong region, would report every other one as gone, too.

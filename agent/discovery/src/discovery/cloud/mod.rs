@@ -9,6 +9,7 @@
 mod api;
 mod aws;
 mod azure;
+mod credentials;
 mod digitalocean;
 mod gcp;
 mod hetzner;
@@ -35,7 +36,6 @@ use super::pace::Pace;
 use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 use crate::config::{CloudKind, CloudSettings, Find, Settings};
 use crate::decide::group::{Answers, GroupSeen};
-use crate::edge::clock;
 use crate::edge::http::web::Web;
 
 /// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
@@ -61,11 +61,8 @@ const MOST_ALONE: Duration = Duration::from_secs(600);
 /// How long an earlier answer stays valid while new requests fail.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
-pub use aws::role as aws_role;
+pub use credentials::store_access;
 pub use instances::InstanceLookup;
-
-/// Seconds since 1970: signatures carry them.
-pub type Wall = dyn Fn() -> i64 + Send + Sync;
 
 /// The state of a machine in a cloud.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,16 +183,11 @@ impl Cloud {
     /// A client for each configured cloud. `port` is the gossip port of peers.
     pub fn all(settings: &Settings, port: u16) -> Vec<Self> {
         let web = std::cell::LazyCell::new(|| Web::new().map(Arc::new).map_err(Failure::new));
-        let connect = |cloud| Self::new(cloud, port, web.clone(), Arc::new(clock::wall_seconds));
+        let connect = |cloud| Self::new(cloud, port, web.clone());
         settings.discovery.clouds.iter().cloned().map(connect).collect()
     }
 
-    pub(super) fn new(
-        settings: CloudSettings,
-        port: u16,
-        web: Result<Arc<Web>, Failure>,
-        wall: Arc<Wall>,
-    ) -> Self {
+    pub(super) fn new(settings: CloudSettings, port: u16, web: Result<Arc<Web>, Failure>) -> Self {
         let provider: Box<dyn Provider> = match settings.kind {
             CloudKind::Aws => Box::new(aws::Aws::new(settings.clone())),
             CloudKind::Gcp => Box::new(gcp::Gcp::new(settings.clone())),
@@ -204,7 +196,7 @@ impl Cloud {
             CloudKind::OpenStack => Box::new(openstack::OpenStack::new(settings.clone())),
             CloudKind::DigitalOcean => Box::new(digitalocean::DigitalOcean { settings: settings.clone() }),
         };
-        let api = web.map(|web| Api { web, wall });
+        let api = web.map(|web| Api { web });
         let machines = Machines::of(settings.kind.word());
         let (ending, group_max, list_state) = (CachedFact(None), CachedFact(None), ListState::default());
         Self { settings, port, api, provider, zone: None, ending, group_max, machines, list_state }

@@ -1,15 +1,14 @@
 //! The HTTP client for machines of the cluster: every call has a deadline, a limit for the body and explicit
-//! trust, and follows no redirects. The submodules have the clients for external services and S3, and a small
+//! trust, and follows no redirects. The submodules have the client for external services, and a small
 //! server.
 //!
 //! A request names the servers that it trusts ([`Trust`]) and its [`Credentials`]. Clients are cached by
 //! both, so that a tick needs no new TLS handshake. If certificates on disk change, the next request gets a
 //! new client.
 
+pub mod aws;
 pub mod challenge;
-pub mod s3;
 pub mod serve;
-pub mod sigv4;
 pub mod web;
 
 use std::collections::HashMap;

@@ -73,11 +73,7 @@ impl Web {
             value.set_sensitive(is_secret);
             headers.append(name, value);
         }
-        let client = match (&self.proxied, is_on_link(call.url)) {
-            (_, true) => &self.direct,
-            (Ok(proxied), false) => proxied,
-            (Err(error), false) => return Err(prepare(&error.to_string())),
-        };
+        let client = self.client_for(call.url)?;
         // hyper sends no length if there is no body, and S3 answers 411 to such a PUT or POST.
         if matches!(call.method, Method::PUT | Method::POST) && call.body.as_ref().is_none_or(Vec::is_empty) {
             headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
@@ -87,6 +83,28 @@ impl Web {
             request = request.body(body.clone());
         }
         exchange(request, call.url, call.deadline, call.most_bytes, None).await
+    }
+
+    /// Like [`Web::call`], for a request that a library has prepared. Its URL must hold no secret.
+    pub async fn send(
+        &self,
+        request: http::Request<bytes::Bytes>,
+        deadline: Duration,
+        most_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
+        let (head, body) = request.into_parts();
+        let url = head.uri.to_string();
+
+        let request = self.client_for(&url)?.request(head.method, &url).headers(head.headers).body(body);
+        exchange(request, &url, deadline, most_bytes, None).await
+    }
+
+    fn client_for(&self, url: &str) -> Result<&Client, HttpError> {
+        match (&self.proxied, is_on_link(url)) {
+            (_, true) => Ok(&self.direct),
+            (Ok(proxied), false) => Ok(proxied),
+            (Err(error), false) => Err(HttpError::Prepare { url: url.to_owned(), cause: error.to_string() }),
+        }
     }
 }
 

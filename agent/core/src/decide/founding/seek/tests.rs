@@ -129,6 +129,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     // The configuration alone may allow a restore, once no server reports that the cluster serves.
     let mut alone = ours.clone();
     alone.backups.store = Some(crate::config::StoreSettings {
+        service: crate::config::StoreService::S3,
         bucket: "b".to_owned(),
         folder: String::new(),
         endpoint: None,

@@ -1,10 +1,9 @@
-//! AWS Signature Version 4, for requests whose whole body is in memory. Checked against AWS's published test
-//! suite.
+//! AWS Signature Version 4, with which the mocks check what Muster's signer sends. Checked against AWS's
+//! published test suite.
 
+use muster::edge::clock;
+use muster::types::{Secret, url_encoded};
 use ring::{digest, hmac};
-
-use crate::edge::clock;
-use crate::types::{Secret, url_encoded};
 
 /// The credentials, scope and time of a signature.
 pub struct RequestSigner<'a> {
@@ -50,7 +49,7 @@ pub fn authorization(signer: &RequestSigner<'_>, request: &SignedRequest<'_>) ->
     let day = &moment[..8];
     let scope = format!("{day}/{}/{}/aws4_request", signer.region, signer.service);
     let to_sign = format!("AWS4-HMAC-SHA256\n{moment}\n{scope}\n{}", sha(canonical.as_bytes()));
-    let start = zeroize::Zeroizing::new(format!("AWS4{}", signer.secret.expose()).into_bytes());
+    let start = format!("AWS4{}", signer.secret.expose()).into_bytes();
     let mut key = hmac::Key::new(hmac::HMAC_SHA256, &start);
     for part in [day, signer.region, signer.service, "aws4_request"] {
         key = hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());

@@ -1,0 +1,185 @@
+//! What a check found out about the store, and what that means for the cluster.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::config::{StoreService, StoreSettings};
+use crate::types::{Rule, Why};
+
+/// Something that Muster asks of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Ability {
+    Write,
+    Read,
+    List,
+    WriteConditionally,
+    WriteInParts,
+    Delete,
+}
+
+impl Ability {
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Write => "write",
+            Self::Read => "read back",
+            Self::List => "list",
+            Self::WriteConditionally => "write with a condition",
+            Self::WriteInParts => "write in parts",
+            Self::Delete => "delete",
+        }
+    }
+
+    /// What does not work without it.
+    pub fn consequence(self) -> &'static str {
+        match self {
+            Self::Write => "no backup reaches the store",
+            Self::Read => "this machine cannot restore from the store",
+            Self::List => "new machines do not see the backups of a lost cluster",
+            Self::WriteConditionally => "only a person can restore a lost cluster",
+            Self::WriteInParts => "no backup above 16 MiB reaches the store",
+            Self::Delete => "old backups stay, unless a life-cycle rule deletes them",
+        }
+    }
+
+    fn permission(self, service: &StoreService) -> &'static str {
+        match (service, self) {
+            (StoreService::Azure { .. }, _) => "the role Storage Blob Data Contributor",
+            (StoreService::S3, Self::Write | Self::WriteInParts) => "s3:PutObject",
+            (StoreService::S3, Self::WriteConditionally) => "s3:PutObject and s3:GetObject",
+            (StoreService::S3, Self::Read) => "s3:GetObject",
+            (StoreService::S3, Self::List) => "s3:ListBucket",
+            (StoreService::S3, Self::Delete) => "s3:DeleteObject",
+            (StoreService::Google, Self::Write) => "storage.objects.create, and a scope that allows writing",
+            (StoreService::Google, Self::Read) => "storage.objects.get",
+            (StoreService::Google, Self::List) => "storage.objects.list",
+            // Google counts the replacement of an object as its deletion.
+            (StoreService::Google, Self::WriteConditionally | Self::Delete) => "storage.objects.delete",
+            (StoreService::Google, Self::WriteInParts) => {
+                "storage.multipartUploads.create and storage.objects.delete"
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase", tag = "result", content = "cause")]
+pub enum Outcome {
+    Works,
+    /// The credentials do not permit it.
+    Denied(String),
+    Fails(String),
+}
+
+/// The abilities that were tried. If a write fails, no other one is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct StoreCheck(BTreeMap<Ability, Outcome>);
+
+/// An ability that the store or the credentials lack.
+pub struct Lack<'a> {
+    pub ability: Ability,
+    pub cause: &'a str,
+    pub advice: String,
+    /// Whether the settings need it.
+    pub is_needed: bool,
+}
+
+impl StoreCheck {
+    pub fn note(&mut self, ability: Ability, outcome: Outcome) {
+        self.0.insert(ability, outcome);
+    }
+
+    pub fn outcomes(&self) -> impl Iterator<Item = (Ability, &Outcome)> {
+        self.0.iter().map(|(ability, outcome)| (*ability, outcome))
+    }
+
+    pub fn can_write(&self) -> bool {
+        self.0.get(&Ability::Write) == Some(&Outcome::Works)
+    }
+
+    pub fn lacks(&self, store: &StoreSettings) -> Vec<Lack<'_>> {
+        self.outcomes().filter_map(|(ability, outcome)| find_lack(ability, outcome, store)).collect()
+    }
+
+    /// The first lack that matters with these settings.
+    pub fn warning(&self, store: &StoreSettings) -> Option<Why> {
+        let Lack { ability, cause, advice, .. } =
+            self.lacks(store).into_iter().find(|lack| lack.is_needed)?;
+        let next = format!("{advice}. Muster tries again within 5 minutes. To try now: muster backup check");
+
+        Some(match ability {
+            Ability::Write => {
+                Why::new(Rule::BackupNotStored, format!("the store takes no backup: {cause}"), next)
+            }
+            _ => {
+                let detail = format!(
+                    "Muster cannot {} in the store, so {}: {cause}",
+                    ability.words(),
+                    ability.consequence()
+                );
+                Why::new(Rule::StoreLimited, detail, next)
+            }
+        })
+    }
+}
+
+fn find_lack<'a>(ability: Ability, outcome: &'a Outcome, store: &StoreSettings) -> Option<Lack<'a>> {
+    let (cause, is_denied) = match outcome {
+        Outcome::Works => return None,
+        Outcome::Denied(cause) => (cause, true),
+        Outcome::Fails(cause) => (cause, false),
+    };
+
+    let is_needed = match ability {
+        Ability::Write => true,
+        // Credentials that may only write are a choice. A store that fails to return its objects is not.
+        Ability::Read | Ability::List => store.restores || !is_denied,
+        Ability::WriteConditionally => store.restores,
+        Ability::WriteInParts | Ability::Delete => false,
+    };
+    let advice = match ability {
+        _ if is_denied => format!("grant {}", ability.permission(&store.service)),
+        Ability::WriteConditionally => "use another store, or set backup.restore = \"ask\"".to_owned(),
+        _ => "check the store, and the settings under [backup]".to_owned(),
+    };
+    Some(Lack { ability, cause, advice, is_needed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::testing::restoring_store;
+
+    fn warn(ability: Ability, outcome: &Outcome, restores: bool) -> Option<Why> {
+        let mut check = StoreCheck::default();
+        check.note(Ability::Write, Outcome::Works);
+        check.note(ability, outcome.clone());
+        check.warning(&StoreSettings { restores, ..restoring_store() })
+    }
+
+    #[test]
+    fn a_denied_write_names_the_answer_and_the_permission() {
+        let why = warn(Ability::Write, &Outcome::Denied("403".into()), false).unwrap();
+        assert_eq!(
+            (why.rule == Rule::BackupNotStored, &*why.detail),
+            (true, "the store takes no backup: 403")
+        );
+        assert!(why.next.starts_with("grant s3:PutObject. "));
+    }
+
+    #[test]
+    fn only_an_automatic_restore_needs_more_than_writes() {
+        let denied = Outcome::Denied("403".into());
+        for ability in [Ability::Read, Ability::List, Ability::WriteConditionally] {
+            assert!(warn(ability, &denied, false).is_none());
+            assert!(warn(ability, &denied, true).unwrap().rule == Rule::StoreLimited);
+        }
+        assert!(warn(Ability::Delete, &denied, true).is_none());
+    }
+
+    #[test]
+    fn a_store_that_loses_its_objects_is_always_reported() {
+        assert!(warn(Ability::Read, &Outcome::Fails("other bytes".into()), false).is_some());
+    }
+}

@@ -1,0 +1,84 @@
+//! Proves a store: tries each thing that Muster asks of it, on a small object of its own.
+
+use muster_core::backup::{Ability, Outcome, StoreCheck};
+
+use super::Store;
+use crate::edge::clock;
+use crate::edge::store::{PutResult, StoreError, WholeObject, WriteIf, failed};
+
+impl Store {
+    pub async fn check(&self) -> StoreCheck {
+        let mut check = StoreCheck::default();
+        let written = self.write_sample().await;
+        check.note(Ability::Write, judge(&written));
+        let Ok(key) = written else { return check };
+
+        let read = self.read_sample(&key).await;
+        check.note(Ability::Read, judge(&read));
+        check.note(Ability::List, judge(&self.list_sample(&key).await));
+        check.note(Ability::WriteConditionally, judge(&self.try_conditions(&key, read.ok()).await));
+        check.note(Ability::WriteInParts, judge(&self.bucket.upload_in_parts(&key, key.as_bytes()).await));
+        check.note(Ability::Delete, judge(&self.bucket.delete(&key).await));
+        check
+    }
+
+    /// Returns the new object's key, which is also its content.
+    async fn write_sample(&self) -> Result<String, StoreError> {
+        let name = hex::encode(clock::random::<8>().map_err(failed)?);
+        let key = format!("{}/checks/{name}", self.root);
+
+        self.bucket.put(&key, key.as_bytes(), WriteIf::Always).await?;
+        Ok(key)
+    }
+
+    async fn read_sample(&self, key: &str) -> Result<WholeObject, StoreError> {
+        let missing = || failed("the store does not have the object that it has just accepted");
+        let whole = self.bucket.get_whole(key).await?.ok_or_else(missing)?;
+        // Backups are fetched in parts.
+        let part = self.bucket.get(key, 1, 4).await?.ok_or_else(missing)?;
+
+        if whole.body != key.as_bytes() || part != key.as_bytes()[1..5] {
+            return Err(failed("the store returns other bytes than it was given"));
+        }
+        if whole.written.is_none() || whole.read.is_none() {
+            return Err(failed("the store does not say what time it is"));
+        }
+        Ok(whole)
+    }
+
+    async fn list_sample(&self, key: &str) -> Result<(), StoreError> {
+        let listed = self.bucket.list(&format!("{}/checks/", self.root)).await?;
+        if listed.iter().all(|object| object.key != key) {
+            return Err(failed("the store's list lacks the object that it has just accepted"));
+        }
+        Ok(())
+    }
+
+    /// A false condition must stop a write, and a true one must not.
+    async fn try_conditions(&self, key: &str, read: Option<WholeObject>) -> Result<(), StoreError> {
+        let mut trials = vec![(WriteIf::Absent, PutResult::Unmet)];
+        if let Some(WholeObject { version, .. }) = &read {
+            trials.push((WriteIf::Same(version), PutResult::Done));
+            trials.push((WriteIf::Same(version), PutResult::Unmet));
+        }
+
+        for (condition, wanted) in trials {
+            let fault = match self.bucket.put(key, b"changed", condition).await? {
+                result if result == wanted => continue,
+                PutResult::Done => "the store ignores the condition, and overwrites the object",
+                PutResult::Unmet => "the store refuses a write whose condition is true",
+                PutResult::Unconditional => "the store does not support conditions",
+            };
+            return Err(failed(fault));
+        }
+        Ok(())
+    }
+}
+
+fn judge<T>(result: &Result<T, StoreError>) -> Outcome {
+    match result {
+        Ok(_) => Outcome::Works,
+        Err(StoreError::Denied(cause)) => Outcome::Denied(cause.clone()),
+        Err(StoreError::Failed(cause)) => Outcome::Fails(cause.clone()),
+    }
+}

@@ -1,0 +1,56 @@
+//! `muster backup check`: tries the store with this machine's credentials.
+
+use anyhow::Context;
+use muster_core::backup::{Lack, Outcome, StoreCheck};
+
+use super::{WORKS_ONLY, store};
+use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
+use crate::config::{Settings, StoreSettings};
+use crate::types::columns;
+
+pub(super) fn check(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
+    let wanted = settings.backups.store.as_ref();
+    let wanted = wanted.context("no store is configured. Set backup.bucket: see docs/backups.md")?;
+    let store = store(settings)?.context(WORKS_ONLY)?;
+
+    let check = runtime()?.block_on(store.check());
+    let is_sufficient = check.warning(wanted).is_none();
+    if ctx.json {
+        print_json(&serde_json::json!({ "sufficient": is_sufficient, "checks": check }))?;
+    } else {
+        print_check(&check, wanted);
+    }
+    Ok(if is_sufficient { DONE } else { FAILED })
+}
+
+fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
+    let rows = check.outcomes().map(|(ability, outcome)| {
+        let word = match outcome {
+            Outcome::Works => "works",
+            Outcome::Denied(_) => "is denied",
+            Outcome::Fails(_) => "fails",
+        };
+        [ability.words().to_owned(), word.to_owned()]
+    });
+    println!("{}", columns(&rows.collect::<Vec<_>>()));
+
+    let lacks = check.lacks(wanted);
+    for Lack { ability, cause, advice, .. } in &lacks {
+        paragraph!(
+            "Muster cannot {}, so {}. The cause: {cause}. To fix it, {advice}.",
+            ability.words(),
+            ability.consequence()
+        );
+        println!();
+    }
+
+    if lacks.is_empty() {
+        println!("The store does everything that Muster needs.");
+    } else if lacks.iter().all(|lack| !lack.is_needed) {
+        println!("Backups reach the store, with these limits.");
+    } else if check.can_write() {
+        println!("Backups reach the store, but do not rely on a restore from it.");
+    } else {
+        println!("Backups do not reach the store.");
+    }
+}
