@@ -20,6 +20,8 @@ use crate::lab::Lab;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade-fifth", "as mixed-upgrade, from the fifth release", |ctx| upgrades(ctx, &FIFTH)).long().with_released(FIFTH.commit),
+    Scenario::new("mixed-form-fifth", "as mixed-formation, with machines of the fifth release", |ctx| founds(ctx, &FIFTH)).long().with_released(FIFTH.commit),
     Scenario::new("mixed-upgrade-fourth", "as mixed-upgrade, from the fourth release", |ctx| upgrades(ctx, &FOURTH)).long().with_released(FOURTH.commit),
     Scenario::new("mixed-form-fourth", "as mixed-formation, with machines of the fourth release", |ctx| founds(ctx, &FOURTH)).long().with_released(FOURTH.commit),
     Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long().with_released(THIRD.commit),
@@ -42,7 +44,8 @@ struct Release {
 }
 
 /// The latest release, which mixed groups use.
-const LATEST: Release = Release { commit: "ed035f2", unit: THIRD.unit };
+const LATEST: Release = Release { commit: "b2f0af2", unit: THIRD.unit };
+const FIFTH: Release = Release { commit: "ed035f2", unit: THIRD.unit };
 const FOURTH: Release = Release { commit: "372f1c9", unit: THIRD.unit };
 const THIRD: Release =
     Release { commit: "3784cd8", unit: include_str!("../../released/3784cd8/muster.service") };
