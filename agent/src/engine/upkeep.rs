@@ -63,7 +63,7 @@ impl Real {
         self.etcd_space.steer_probe(seen, &surveyor);
         self.survey.run_if(surveys, surveyor, questions);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
-        self.survey.follow_leave(&self.node.name, seen.heal.requests.leave.as_ref());
+        self.survey.follow_leave(seen);
         if !seen.heal.needs_own_drain() {
             self.survey.forget_drain(&self.node.name);
         }

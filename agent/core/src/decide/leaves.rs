@@ -160,7 +160,8 @@ fn starts_first(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
-    RuleResult::note(Why::new(Rule::LeavingWaits, format!("this server leaves: {}", reason(case)), next))
+    let kind = if case.is_server() { "server" } else { "agent" };
+    RuleResult::note(Why::new(Rule::LeavingWaits, format!("this {kind} leaves: {}", reason(case)), next))
 }
 
 /// The quorum may need this member, so it keeps running and reports the cluster's fault first.
@@ -199,12 +200,15 @@ fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let Refusal { hazard: cause, why } = admit_now(seen, leave_operation(seen)).err()?;
     let needs_a_person = [Hazard::Needed, Hazard::KeysDiffer, Hazard::Budget].contains(&cause)
+        && why.rule != Rule::LeavingWaits
         && !hazard(seen, cause).is_unknown();
     if !needs_a_person {
         return waits_to_leave(case, why.next.into_owned());
     }
     let detail = format!("asked to leave ({}), but {}", reason(case), why.detail);
-    let next = format!("it remains a member; {}. To take the request back: muster leave --cancel", why.next);
+    let way_back =
+        if hand_over::is_unattended(seen) { "" } else { ". To take the request back: muster leave --cancel" };
+    let next = format!("it remains a member; {}{way_back}", why.next);
     RuleResult::note(Why::new(Rule::LeaveRefused, detail, next))
 }
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::admission::{Operation, admit_now};
+use super::hand_over::pods::drain_while_waiting;
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
 use super::join::{give_up, removed, roles, server};
@@ -12,7 +13,7 @@ use super::plan::{
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, RuleResult, Step, first};
-use super::{by_hand, damage, database, drill, hand_over, leaves};
+use super::{by_hand, damage, database, drill, leaves};
 use crate::config::{HealingMode, Settings};
 use crate::decide::change;
 use crate::gossip::{Ask, Role, WantedRole};
@@ -135,8 +136,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     if case.is_server() {
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
-        hand_over::drain_while_waiting(case, &mut plan);
     }
+    drain_while_waiting(seen, &mut plan);
     change::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
     plan.acts.extend(frees_a_name(case));
@@ -172,7 +173,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     plan.why.extend(notes);
 
     heal::heals(case, &mut plan);
-    hand_over::drain_while_waiting(case, &mut plan);
+    drain_while_waiting(case.seen, &mut plan);
     plan
 }
 
@@ -226,6 +227,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let trouble: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
     plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(earlier).chain(notes).collect();
     change::expired::renew_certificates(case, &mut plan);
+    drain_while_waiting(seen, &mut plan);
     plan
 }
 

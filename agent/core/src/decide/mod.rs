@@ -21,7 +21,7 @@ pub mod gate;
 mod gossip_mode;
 pub mod group;
 pub mod guard;
-pub(crate) mod hand_over;
+pub mod hand_over;
 pub mod heal;
 mod join;
 mod k3s_file_fault;

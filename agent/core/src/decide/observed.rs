@@ -81,6 +81,8 @@ pub struct GroupSeen {
     /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
     /// notice.
     pub hook_holds: bool,
+    /// Set if its heartbeats fail, and the hook is about to run out.
+    pub hook_expires_in: Option<Duration>,
     /// The time that this machine's notice leaves it, if the cloud promises one.
     pub notice_period: Option<Duration>,
     /// How long the cloud lets a shutdown take, if it has a fixed limit.

@@ -32,7 +32,7 @@ pub enum NodeChange<'a> {
 /// Why a machine is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainFor {
-    /// It leaves, or gets another role. Only a leave that a person asked for stops at a disruption budget.
+    /// It leaves, or gets another role. Only a leave stops at a disruption budget.
     Change,
     /// It reboots. A pod that cannot move blocks the reboot unless it is forced.
     Reboot { forced: bool },

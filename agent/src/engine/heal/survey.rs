@@ -11,19 +11,20 @@ use tokio::sync::{Notify, watch};
 use super::census::{node_seen, take_census};
 use super::kubelets::KubeletLeases;
 use crate::decide::change::RebootHeld;
+use crate::decide::hand_over::pods;
 use crate::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
-use crate::decide::{Drains, SurveyReading};
+use crate::decide::{Drains, Observed, SurveyReading};
 use crate::edge::clock;
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::config::spec::server_url;
 use crate::k3s::kube::KubeApi;
-use crate::k3s::kube::drain::{holds_reboot, refused_evictions};
+use crate::k3s::kube::drain::{holds_reboot, refused_evictions, stopping_pods};
 use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::labels::{CORDONED, DESTROYED, Labelled};
-use crate::types::{Known, chain, try_known, try_yes};
+use crate::types::{Known, brief, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
@@ -35,6 +36,7 @@ const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
 const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
 /// How many Nodes of terminated machines are read in one round.
 const MAX_ENDED_PER_ROUND: usize = 16;
+const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -46,6 +48,8 @@ pub(crate) struct Survey {
     drains: Drains,
     /// This machine's request to leave.
     leave: Option<LeaveRequest>,
+    /// Whether this machine ends, and can still wait for its pods.
+    can_wait: bool,
     /// When this server last changed a Node or a member.
     remedied: Option<Duration>,
 }
@@ -60,6 +64,8 @@ enum Drained {
     Held(String),
     /// This machine leaves, and Kubernetes has refused to evict these pods.
     Refused(String),
+    /// This machine leaves, and pods may still run. That holds only a machine that ends, while it can wait.
+    Unfinished(String),
 }
 
 #[derive(Clone, Default)]
@@ -95,6 +101,7 @@ impl Survey {
             drain: Job::default(),
             drains: Drains::default(),
             leave: None,
+            can_wait: false,
             remedied: None,
         }
     }
@@ -117,10 +124,11 @@ impl Survey {
     }
 
     pub(crate) fn read_drains(&mut self, now: Duration) -> Drains {
-        let (drains, stops) =
-            (&mut self.drains, self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets));
+        let stops = self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
+        let drains = &mut self.drains;
         let ended = self.drain.poll().map(|ended| match ended {
             Drained::Refused(_) if !stops => Drained::Yes,
+            Drained::Unfinished(_) if !self.can_wait => Drained::Yes,
             other => other,
         });
         match ended.zip(drains.draining.clone()) {
@@ -128,7 +136,7 @@ impl Survey {
                 drains.held.remove(&name);
                 drains.drained = Some(name);
             }
-            Some((Drained::Held(cause) | Drained::Refused(cause), name)) => {
+            Some((Drained::Held(cause) | Drained::Refused(cause) | Drained::Unfinished(cause), name)) => {
                 let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
                 drains.held.insert(name, RebootHeld { cause, at: now, earlier });
             }
@@ -139,10 +147,13 @@ impl Survey {
     }
 
     /// A new request to leave does not wait for the drain that held an earlier one.
-    pub(crate) fn follow_leave(&mut self, own: &str, leave: Option<&LeaveRequest>) {
+    pub(crate) fn follow_leave(&mut self, seen: &Observed) {
+        self.can_wait = pods::can_wait(seen);
+
+        let leave = seen.heal.requests.leave.as_ref();
         if self.leave.as_ref() != leave {
             self.leave = leave.cloned();
-            self.drains.held.remove(own);
+            self.drains.held.remove(&seen.node.name);
         }
     }
 
@@ -326,7 +337,13 @@ impl Surveyor {
                 api.drain(&node.name, &node.uid, leaves, at_most).await?
             })
         };
-        match drained.await.map_err(|error| format!("{error:#}")) {
+        let drained = drained.await.map_err(|error| format!("{error:#}"));
+        if drained.is_err() {
+            // A machine that waits for its pods begins the next drain at once.
+            tokio::time::sleep(DRAIN_RETRY_DELAY).await;
+        }
+
+        match drained {
             Ok(left) => {
                 if let Some(cause) = holds_reboot(&left).filter(|_| gives_way) {
                     tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
@@ -347,12 +364,15 @@ impl Surveyor {
                     };
                     tracing::warn!(node = %node.name, pods = ?bare, "pods without a controller {fate}");
                 }
-                refused_evictions(&left).filter(|_| leaves).map_or(Drained::Yes, Drained::Refused)
+                if !leaves {
+                    return Drained::Yes;
+                }
+                let stopping = || stopping_pods(&left, clock::wall_seconds()).map(Drained::Unfinished);
+                refused_evictions(&left).map(Drained::Refused).or_else(stopping).unwrap_or(Drained::Yes)
             }
             Err(error) if self.role == K3sRole::Agent => {
-                // An operator asked it to leave, so it does not wait for evictions that may be refused.
-                tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved: they go down with k3s");
-                Drained::Yes
+                tracing::warn!(node = %node.name, %error, "the pods of this agent were not moved");
+                Drained::Unfinished(format!("its pods could not be moved: {}", brief(&error)))
             }
             Err(error) => {
                 tracing::warn!(node = %node.name, %error, "the machine was not drained; tried again");

@@ -40,6 +40,9 @@ fn power_off(ctx: &mut Context) -> Result<()> {
     let [staying, absent, leaving] = &servers[..] else { bail!("the cluster has {} servers", servers.len()) };
 
     leaving.shell("systemctl enable --now muster-leave.service")?;
+    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("the cluster has no spare")?;
+    spare.shell("systemctl stop muster")?;
+    // The pause must hold neither the dead server's removal nor the successor.
     staying.shell("muster pause --for 1h")?;
     absent.power_cut()?;
     ctx.until("the absent server is missed", 60, || {
@@ -55,7 +58,7 @@ fn power_off(ctx: &mut Context) -> Result<()> {
     })?;
     ctx.fact("receipt", read_peer(staying, leaving)?["receipts"][0].to_string());
 
-    staying.shell("muster resume")?;
+    spare.shell("systemctl start muster")?;
     let is_replaced = |names: &[String]| {
         names.len() == 2 && !names.contains(&absent.name) && !names.contains(&leaving.name)
     };

@@ -3,6 +3,7 @@
 
 use super::{Admitted, Operation, Refusal, admit_now};
 use crate::decide::change::operations_of_restart;
+use crate::decide::hand_over::{is_any_server_ending, is_unattended};
 use crate::decide::heal::Remedy;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, TokenStep};
@@ -62,19 +63,18 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
     }
 }
 
-fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
+pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
     let is_leaving = seen.heal.requests.leave.is_some();
     match remedy {
-        // A server whose machine ends moves its pods while it waits. Its member stays.
-        Remedy::DrainSelf { .. } if seen.record.is_member_server() => Operation::Repair,
+        // A machine that ends moves its pods while it waits. It remains a member.
+        Remedy::DrainSelf { .. } if is_unattended(seen) => Operation::Repair,
         Remedy::DrainSelf { .. } | Remedy::Resign { .. } => leave_operation(seen),
         Remedy::Demote { name, .. } if is_leaving && *name == seen.node.name => leave_operation(seen),
-        Remedy::Remove { .. }
-        | Remedy::RemoveMember { .. }
-        | Remedy::Demote { .. }
-        | Remedy::Promote { .. }
-        | Remedy::Appoint { .. }
-        | Remedy::Reboot { .. } => Operation::Heal,
+        // etcd admits no successor while a dead member is listed.
+        Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Appoint { .. } => {
+            replacement_operation(seen)
+        }
+        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::Reboot { .. } => Operation::Heal,
         // These change no member, and stop no machine.
         Remedy::Free { .. }
         | Remedy::Forget { .. }
@@ -86,14 +86,18 @@ fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
     }
 }
 
+/// The row for the replacement of a server. A machine that ends does not wait for the end of a pause.
+pub(in crate::decide) fn replacement_operation(seen: &Observed) -> Operation {
+    if is_any_server_ending(seen) { Operation::HandOver } else { Operation::Heal }
+}
+
 /// The row for this machine's request to leave. Waiting for other servers gains nothing if this one is broken
 /// itself, and nothing stops a half-removed one.
 pub fn leave_operation(seen: &Observed) -> Operation {
-    let is_unattended = seen.heal.requests.leave.as_ref().is_some_and(|request| request.unattended);
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let is_broken = seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts);
 
-    if is_unattended || is_half_removed {
+    if is_unattended(seen) || is_half_removed {
         Operation::LeaveUnattended
     } else if is_broken || !seen.record.is_member_server() {
         Operation::LeaveAtOnce

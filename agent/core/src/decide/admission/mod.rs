@@ -14,6 +14,7 @@ pub mod wipe;
 use std::fmt;
 
 pub use acts::{admit_act, leave_operation};
+pub(in crate::decide) use acts::{operation_of_remedy, replacement_operation};
 pub use commits::admit_commit;
 pub(crate) use running::watched_elsewhere;
 pub use running::{admit_now, admit_revision, hazard, refused_requests};
@@ -38,6 +39,7 @@ described! {
         RotateToken "`token rotate`",
         AddPasswords "new passwords",
         Heal "healing",
+        HandOver "replacing a server that ends",
         Rejoin "rejoining",
         TakeOver "`adopt --take-over`",
         Undo "`adopt --undo`",
@@ -105,12 +107,13 @@ impl Operation {
             Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
             Self::AddPasswords    => [R, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, W, A, A, A],
             Self::Heal            => [R, W, W, W, W, A, A, W, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::HandOver        => [R, W, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
             Self::Rejoin          => [R, W, W, A, W, A, A, W, W, A, W, A, A, A, W, W, A, W, A, A, A],
             Self::TakeOver        => [A, W, A, A, A, A, R, W, R, W, A, A, A, A, A, A, A, A, A, W, A],
             Self::Undo            => [A, R, A, A, A, A, A, A, R, A, A, A, A, A, A, R, A, A, A, A, A],
             Self::Leave           => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, W, W],
             Self::LeaveAtOnce     => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, W],
-            Self::LeaveUnattended => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, A],
+            Self::LeaveUnattended => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, W],
             Self::Remove          => [R, R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A],
             Self::Wipe            => [R, R, A, R, A, A, A, A, A, A, R, R, A, A, A, A, A, A, A, A, A],
             Self::GiveUp          => [R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A, A],

@@ -8,6 +8,7 @@ use crate::decide::change::due::{is_barred, just_restarted};
 use crate::decide::change::secrets::{has_own_key, is_driven};
 use crate::decide::change::settings::may_have_changed;
 use crate::decide::change::upgrade::has_given_up;
+use crate::decide::hand_over::pods;
 use crate::decide::heal::own::split;
 use crate::decide::heal::quorum::{self, MemberChange};
 use crate::decide::observed::Observed;
@@ -46,7 +47,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         PasswordsChanging => passwords_change(seen),
         Unwell if is_server => found(server_is_unwell(seen)),
         Unwell => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
-        Budget => found(budget_holds(seen)),
+        Budget => found(budget_holds(seen).or_else(|| pods::find_hold(seen))),
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
         // The command has ruled it out before it gave the order.
         Unmanaged => Known::Absent,

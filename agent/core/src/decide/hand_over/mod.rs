@@ -8,22 +8,21 @@
 //! ```
 //!
 //! Nothing is stored: each machine derives its next step from the claims. This file has the departing
-//! server's side, and `heal/succession.rs` the healer's.
+//! server's side, and `heal/succession.rs` the healer's. `pods.rs` says how long a machine waits for its pods.
 
+pub mod pods;
 mod timer;
 
 use std::time::Duration;
 
-pub use timer::DepartureTimer;
+pub use timer::{DepartureTimer, HOOK_PERIOD};
 
-use super::admission::{Operation, admit_now};
-use super::heal::Remedy;
+use super::admission::{admit_now, replacement_operation};
 use super::observed::Observed;
-use super::plan::{Act, Plan, WAITING_TICK};
 use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
-use crate::gossip::{Claim, Departure};
-use crate::types::{Datastore, Phase, Rule, Why};
+use crate::gossip::{Claim, Departure, Role, WantedRole};
+use crate::types::{Datastore, Phase, Rule, Why, span};
 
 /// The time that several servers need to leave one after the other, behind a join that has just begun.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(45);
@@ -52,10 +51,26 @@ pub(super) fn is_short_of_time(seen: &Observed) -> bool {
 }
 
 fn is_overdue(seen: &Observed, settings: &Settings) -> bool {
-    // One spare may fail, and the next one must still have its chance.
-    let limit = (settings.healing.drain + settings.healing.patience) * 2;
+    is_short_of_time(seen) || (!seen.heal.since.departure.is_held && is_successor_late(seen, settings))
+}
 
-    is_short_of_time(seen) || seen.age(seen.heal.since.departure.began) >= limit
+fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
+    // One spare may fail, and the next one must still have its chance.
+    seen.age(seen.heal.since.departure.began) >= (settings.healing.drain + settings.healing.patience) * 2
+}
+
+/// Whether this server or another one powers off, or has a notice.
+pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
+    let is_ending = |claim: &Claim| claim.departure.is_some_and(|one| one != Departure::Requested);
+
+    is_unattended(seen) || seen.heal.requests.notice.is_some() || seen.other_servers().any(is_ending)
+}
+
+/// How much longer this machine waits before it leaves in any case.
+fn describe_patience(seen: &Observed) -> String {
+    let left = seen.heal.since.departure.time_left(seen.now).unwrap_or_default();
+    // Whole minutes, because the text is gossiped.
+    span(left.saturating_sub(REMOVAL_RESERVE).as_secs().div_ceil(60) * 60)
 }
 
 /// The other servers that serve and will stay.
@@ -70,6 +85,14 @@ fn find_successor(seen: &Observed) -> Option<&Claim> {
     seen.live_in_own().find(|claim| claim.hands_over && (claim.is_spare() || is_joining(claim)))
 }
 
+/// A machine that was meant to become a server, and is none: its promotion has failed, or its host is unfit.
+fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
+    let was_meant = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
+    let mut outsiders = seen.live_in_own().filter(|claim| claim.role != Role::Server || !claim.serves());
+
+    outsiders.find(|claim| claim.hands_over && was_meant(claim) && !claim.balances && !claim.is_departing())
+}
+
 /// Whether a machine without a notice could keep the cluster.
 pub(super) fn has_survivor(seen: &Observed) -> bool {
     seen.live_in_own().any(|claim| claim.may_become_server())
@@ -80,7 +103,8 @@ pub(super) fn is_cluster_powering_off(seen: &Observed) -> bool {
     is_unattended(seen) && seen.heal.requests.notice.is_none() && !has_survivor(seen)
 }
 
-fn is_unattended(seen: &Observed) -> bool {
+/// Whether this machine leaves because it ends.
+pub(super) fn is_unattended(seen: &Observed) -> bool {
     seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
 
@@ -93,6 +117,10 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
     }
 
     if expects_successor(case) {
+        if let Some(why) = report_failed_successor(case, reason) {
+            return RuleResult::note(why);
+        }
+
         let staying = list_staying_servers(seen).count();
         let detail = format!("this server leaves: {reason}");
         let next = format!(
@@ -115,6 +143,24 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
     None
 }
 
+/// Calls for a person while a hook keeps this server, and the machine that should replace it does not.
+fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
+    let Case { seen, settings, .. } = *case;
+    let timer = &seen.heal.since.departure;
+    let is_hopeless = find_successor(seen).is_none() && seen.age(timer.began) >= settings.healing.patience;
+    if !timer.is_held || !(is_hopeless || is_successor_late(seen, settings)) {
+        return None;
+    }
+
+    let name = &find_failed_successor(seen)?.name;
+    let detail = format!("asked to leave ({reason}), but {name} has not become a server in its place");
+    let next = format!(
+        "it keeps its vote for up to {}. Run muster why on {name}, and stop the group's refresh",
+        describe_patience(seen)
+    );
+    Some(Why::new(Rule::LeaveRefused, detail, next))
+}
+
 fn expects_successor(case: &Case<'_>) -> bool {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
@@ -130,6 +176,10 @@ fn expects_successor(case: &Case<'_>) -> bool {
         return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
     }
 
+    if timer.is_held && is_unattended(seen) && find_failed_successor(seen).is_some() {
+        return true;
+    }
+
     // A server that its group holds has the time to wait for a new machine to boot.
     let patience = if timer.deadline.is_some() { SUCCESSOR_GRACE } else { settings.healing.patience };
     is_in_sight || (is_unattended(seen) && seen.age(timer.began) < patience)
@@ -139,24 +189,7 @@ fn expects_successor(case: &Case<'_>) -> bool {
 fn can_promote(case: &Case<'_>) -> bool {
     case.settings.healing.mode != HealingMode::Off
         && case.seen.other_servers().all(|claim| claim.hands_over)
-        && admit_now(case.seen, Operation::Heal).is_ok()
-}
-
-/// Lets a server with a deadline move its pods while it waits, because no time may be left afterwards.
-pub(super) fn drain_while_waiting(case: &Case<'_>, plan: &mut Plan) {
-    let seen = case.seen;
-    let Some(leave) = &seen.heal.requests.leave else { return };
-    plan.wake = plan.wake.min(WAITING_TICK);
-
-    let name = &seen.node.name;
-    let has_begun = seen.heal.draining.is_some() || seen.heal.drained.as_ref() == Some(name);
-    let has_deadline = leave.unattended && seen.heal.since.departure.deadline.is_some();
-    if has_begun || !has_deadline || !has_survivor(seen) {
-        return;
-    }
-
-    let why = Why::new(Rule::Leaving, format!("this server leaves: {}", leave.reason), "its pods move away");
-    plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });
+        && admit_now(case.seen, replacement_operation(case.seen)).is_ok()
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! Node 1 is a server that holds the Lease, next to the servers 2 and 3.
 
 use super::*;
+use crate::decide::Act;
+use crate::decide::change::RebootHeld;
 use crate::decide::heal::tests::{healer, node};
-use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen};
-use crate::decide::tests::{claim, decide, heal_of, hears, server, settings, view};
+use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Remedy};
+use crate::decide::tests::{claim, decide, heal_of, hears, pause, server, settings, view};
 use crate::founding::testing::id;
-use crate::gossip::Role;
 use crate::types::Known;
 
 struct Cluster {
@@ -27,6 +28,34 @@ impl Cluster {
 
     fn powering_off() -> Self {
         Self::leaving(LeaveRequest::unattended("powered off"))
+    }
+
+    /// Its group's hook holds it, and the notice has just become a request to leave.
+    fn under_hook() -> Self {
+        let mut cluster = Self::leaving(LeaveRequest::new("replaced by the notice"));
+        cluster.seen.discovery.group.hook_holds = true;
+        heal_of(&mut cluster.seen).requests.notice = Some("it ends".to_owned());
+        cluster.plan_after(12);
+        cluster
+    }
+
+    fn with_successor(mut self) -> Self {
+        let born = self.seen.record.certificate.clone().unwrap();
+        hears(&mut self.seen, Claim { hands_over: true, ..server(4, &born, &self.settings) }, &self.settings);
+        self.seen.k3s.members = Known::Yes((1..=4).map(crate::decide::tests::etcd_voter).collect());
+        heal_of(&mut self.seen).nodes = Known::Yes((1..=4).map(node).collect());
+        self
+    }
+
+    fn with_protected_pod(mut self) -> Self {
+        let held = RebootHeld { cause: "a budget holds db-0".into(), at: self.seen.now, earlier: 0 };
+        heal_of(&mut self.seen).held.insert("node1".into(), held);
+        self
+    }
+
+    fn find_reason(&self, rule: Rule) -> Option<String> {
+        let why = decide(&self.seen, &self.settings).why.into_iter().find(|why| why.rule == rule)?;
+        Some(format!("{}; {}", why.detail, why.next))
     }
 
     fn with_spare(mut self) -> Self {
@@ -51,8 +80,12 @@ impl Cluster {
     fn plan_after(&mut self, seconds: u64) -> Vec<Remedy> {
         let mut heal = HealSeen::clone(&self.seen.heal);
         let mut since = heal.since.clone();
+        // The agent reads its request again in every tick. One that follows from a notice is in no file.
+        let request =
+            heal.requests.leave.clone().filter(|one| !one.unattended || heal.requests.notice.is_none());
         for passed in [0, seconds] {
             self.seen.now += Duration::from_secs(passed);
+            heal.requests.leave.clone_from(&request);
             since.update(&self.seen, &mut heal, self.settings.servers, self.settings.healing.grace);
         }
         if let Known::Yes(lease) = &mut heal.lease {
@@ -174,4 +207,89 @@ fn of_two_servers_that_have_deleted_their_nodes_only_the_later_name_waits() {
     assert_eq!(plan_next_to("node2", true), [Remedy::Resign { name: "node1".into() }]);
     assert_eq!(plan_next_to("node0", true), []);
     assert_eq!(plan_next_to("node2", false), []);
+}
+
+fn drain() -> Remedy {
+    Remedy::DrainSelf { name: "node1".into() }
+}
+
+fn resign() -> Remedy {
+    Remedy::Resign { name: "node1".into() }
+}
+
+#[test]
+fn a_pause_holds_no_successor_of_a_server_that_ends() {
+    let plan_in_pause = |mut cluster: Cluster| {
+        heal_of(&mut cluster.seen).pause = pause();
+        cluster.plan_after(20)
+    };
+    let appoint = Remedy::Appoint { name: "node4".into() };
+
+    assert_eq!(plan_in_pause(Cluster::powering_off().with_spare()), [appoint.clone(), drain()]);
+
+    let mut healer = Cluster::powering_off().with_spare();
+    heal_of(&mut healer.seen).requests.leave = None;
+    healer.peer(2).departure = Some(Departure::Ending);
+    assert_eq!(plan_in_pause(healer), [appoint]);
+
+    let by_person = plan_in_pause(Cluster::leaving(LeaveRequest::new("workshop")).with_spare());
+    assert!(matches!(by_person[..], [Remedy::Demote { .. }]), "{by_person:?}");
+}
+
+#[test]
+fn a_budget_holds_a_server_for_as_long_as_its_hook_does() {
+    let mut cluster = Cluster::under_hook().with_successor().with_protected_pod();
+
+    assert_eq!(cluster.plan_after(100), [drain()]);
+    assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("db-0"));
+
+    assert_eq!(cluster.plan_after(3_000), [drain()]);
+    assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("--ignore-budgets"));
+
+    assert_eq!(cluster.plan_after(450), [resign()]);
+}
+
+#[test]
+fn a_budget_holds_a_server_until_its_notice_runs_out() {
+    let mut cluster = Cluster::under_hook().with_successor().with_protected_pod();
+    cluster.seen.discovery.group.hook_holds = false;
+    cluster.seen.discovery.group.notice_period = Some(Duration::from_secs(120));
+
+    assert_eq!(cluster.plan_after(60), [drain()]);
+    assert_eq!(cluster.plan_after(10), [resign()]);
+}
+
+#[test]
+fn a_budget_holds_an_agent_unless_the_cluster_ends_or_a_person_overrides_it() {
+    let is_held = |change: fn(&mut Cluster)| {
+        let mut cluster = Cluster::under_hook().with_protected_pod();
+        let born = cluster.seen.record.certificate.clone().unwrap();
+        crate::decide::tests::record(&mut cluster.seen).data =
+            crate::ledger::Data::member(Role::Agent, &born);
+        cluster.seen.k3s.agent_data = Known::Yes(());
+        change(&mut cluster);
+
+        assert!(cluster.plan_after(100).contains(&drain()), "its other pods move in any case");
+        cluster.find_reason(Rule::LeavingWaits).is_some() && pods::can_wait(&cluster.seen)
+    };
+
+    assert!(is_held(|_| ()));
+    assert!(!is_held(|cluster| (2..=3).for_each(|n| cluster.peer(n).departure = Some(Departure::Ending))));
+    assert!(!is_held(|cluster| {
+        heal_of(&mut cluster.seen).requests.leave = Some(LeaveRequest::by_person("now", true, 0));
+    }));
+}
+
+#[test]
+fn a_hook_keeps_a_server_whose_successor_has_failed() {
+    let mut cluster = Cluster::under_hook().with_spare();
+    cluster.peer(4).eligible = false;
+
+    assert_eq!(cluster.plan_after(1_000), []);
+    assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("muster why on node4"));
+    assert_eq!(cluster.plan_after(2_550), [resign()]);
+
+    let mut with_worker = Cluster::under_hook().with_spare();
+    with_worker.peer(4).wants = WantedRole::Agent;
+    assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Demote { .. }]));
 }

@@ -8,6 +8,8 @@ use crate::decide::observed::Observed;
 
 /// How long `muster-leave.service` delays a power-off.
 const POWER_OFF_PERIOD: Duration = Duration::from_secs(220);
+/// How long a machine that cannot leave makes its group's hook wait.
+pub const HOOK_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// How old a notice may be when discovery finds it.
 const NOTICE_LATENCY: Duration = Duration::from_secs(10);
 
@@ -17,6 +19,10 @@ pub struct DepartureTimer {
     pub began: Option<Duration>,
     /// When the machine ends, whether or not it has left.
     pub deadline: Option<Duration>,
+    /// Whether a hook keeps the machine running. It then has no deadline, and up to [`HOOK_PERIOD`].
+    pub is_held: bool,
+    /// Whether its shutdown has begun.
+    pub is_powering_off: bool,
     /// When a possible successor was last seen.
     pub successor_seen: Option<Duration>,
 }
@@ -35,23 +41,30 @@ impl DepartureTimer {
 
         let announced = read_period(seen, requests).map(|period| seen.now + period);
         self.deadline = announced.map(|at| self.deadline.map_or(at, |earlier| earlier.min(at)));
+        self.is_held = requests.notice.is_some() && self.deadline.is_none();
+        self.is_powering_off = is_powering_off(requests);
     }
 
     pub(super) fn time_left(&self, now: Duration) -> Option<Duration> {
-        self.deadline.map(|at| at.saturating_sub(now))
+        let end_of_hook = self.began.filter(|_| self.is_held).map(|began| began + HOOK_PERIOD);
+
+        self.deadline.or(end_of_hook).map(|at| at.saturating_sub(now))
     }
+}
+
+/// A notice becomes a request only after the timer has read the requests.
+fn is_powering_off(requests: &Requests) -> bool {
+    requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
 
 /// How long the machine lives after its end is announced; `None` if it lives until it has left.
 fn read_period(seen: &Observed, requests: &Requests) -> Option<Duration> {
-    let is_powering_off = requests.leave.as_ref().is_some_and(|leave| leave.unattended);
-
     let group = &seen.discovery.group;
-    let of_shutdown = is_powering_off.then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
+    let of_shutdown = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));
 
     let is_notice_running = requests.notice.is_some() && !group.hook_holds;
     let promised = group.notice_period.map(|period| period.saturating_sub(NOTICE_LATENCY));
     let of_notice = is_notice_running.then(|| promised.unwrap_or(POWER_OFF_PERIOD));
 
-    of_shutdown.into_iter().chain(of_notice).min()
+    of_shutdown.into_iter().chain(of_notice).chain(group.hook_expires_in).min()
 }

@@ -11,8 +11,9 @@ use super::succession::order_successor;
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
-use crate::decide::admission::{Operation, waits};
+use crate::decide::admission::{operation_of_remedy, waits};
 use crate::decide::change::reboot;
+use crate::decide::hand_over::is_unattended;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
@@ -26,10 +27,11 @@ pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
-const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 9] = [
+const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 10] = [
     // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
     order_successor,
-    is_draining,
+    // The drain of a healer that ends may take an hour, and must not keep a dead server in the cluster.
+    |healer| is_draining(healer).filter(|_| !is_unattended(healer.seen)),
     // Nothing may change while there may be two clusters.
     members_differ,
     // One change at a time: these four finish a change in progress.
@@ -39,6 +41,7 @@ const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 9] = [
     has_a_learner,
     // A dead server is removed before a live one.
     lost,
+    is_draining,
     has_too_many_servers,
 ];
 
@@ -98,7 +101,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. } => return advice,
     };
-    let Some(next) = waits(healer.seen, Operation::Heal) else { return advice };
+    let Some(next) = waits(healer.seen, operation_of_remedy(healer.seen, remedy)) else { return advice };
     advice.why.push(Why::new(rule, why.detail.clone(), next).about(remedy.subject().0));
     Advice { remedy: None, ..advice }
 }

@@ -161,6 +161,7 @@ impl LeaveRequest {
         Self { unattended: true, ..Self::new(reason) }
     }
 
+    /// Whether it waits for a budget without a limit in time.
     pub fn stops_at_budgets(&self) -> bool {
         !self.ignores_budgets && !self.unattended
     }

@@ -102,7 +102,11 @@ impl Since {
                 None => Ok(()),
             };
             match follows {
-                Ok(()) => heal.requests.leave = Some(LeaveRequest::unattended(notice)),
+                Ok(()) => {
+                    let ignores_budgets = heal.requests.leave.as_ref().is_some_and(|one| one.ignores_budgets);
+                    heal.requests.leave =
+                        Some(LeaveRequest { ignores_budgets, ..LeaveRequest::unattended(notice) });
+                }
                 Err(why) => heal.requests.stays = Some(why),
             }
         }

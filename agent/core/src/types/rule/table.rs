@@ -865,7 +865,7 @@ rules! {
             | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
         LeavingWaits "leaving-waits" Muster:
-            "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its own k3s is starting, or a cloud's notice is less than 12 s old"
+            "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its pods are still moving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
         FinalBackup "final-backup" Muster:
@@ -905,8 +905,8 @@ rules! {
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
         LeaveRefused "leave-refused" Either:
-            "leaving would cost the quorum or the only key to some Secrets, or a disruption budget holds a pod"
-            | "stays, and tries again"
+            "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, or no successor votes"
+            | "stays, and tries again. A machine that ends stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` ends the pod; `muster leave --cancel` takes the request back";
         LeftCluster "left-cluster" Muster:
             "this machine has left the cluster"

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{KubeApi, KubeError, NodeInfo, message, says_not_found};
+use crate::edge::clock;
 use crate::edge::http::WriteMode;
 use crate::types::labels::CORDONED;
 use crate::types::{Known, brief, chain, url_encoded};
@@ -15,6 +16,8 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
+const TEARDOWN_SECONDS: i64 = 30;
 
 /// A pod that must be moved away.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +30,8 @@ pub struct Pod {
     pub controlled: bool,
     /// Whether it was evicted or deleted, and has not stopped yet.
     terminating: bool,
+    /// When its grace period ends, in UTC, once Kubernetes reports that.
+    grace_ends: Option<String>,
     /// Why its last eviction was not granted.
     refusal: Option<String>,
 }
@@ -42,6 +47,16 @@ fn named<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod
 pub fn refused_evictions(left: &[Pod]) -> Option<String> {
     let (pods, first) = named(left.iter().filter(|pod| pod.refusal.is_some()))?;
     Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
+}
+
+/// The pods that a drain has evicted, and whose grace period is not over.
+pub fn stopping_pods(left: &[Pod], now_unix: i64) -> Option<String> {
+    // Times in this format sort like their texts.
+    let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
+    let has_time = |pod: &&Pod| pod.grace_ends.as_ref().is_none_or(|end| *end > stuck_before);
+
+    let (pods, _) = named(left.iter().filter(|pod| pod.terminating).filter(has_time))?;
+    Some(format!("the grace period of the pod {pods} is not over"))
 }
 
 /// Why these pods, which a drain has left on a machine, hold its reboot.
@@ -143,8 +158,8 @@ async fn evict_all(
         match api.movable_pods(node).await {
             Ok(now) => left.retain_mut(|pod| {
                 let same = now.iter().find(|same| same.uid == pod.uid);
-                if same.is_some_and(|same| same.terminating) {
-                    (pod.terminating, pod.refusal) = (true, None);
+                if let Some(same) = same.filter(|same| same.terminating) {
+                    pod.clone_from(same);
                 }
                 same.is_some()
             }),
@@ -208,6 +223,7 @@ fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
             refusal: None,
             controlled: owners(pod).any(|owner| owner["controller"] == true),
             terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
+            grace_ends: pod["metadata"]["deletionTimestamp"].as_str().map(str::to_owned),
         })
         .collect())
 }
@@ -256,6 +272,15 @@ mod tests {
         assert_eq!((count(30), count(0)), (1, 0));
     }
 
+    #[test]
+    fn an_evicted_pod_is_awaited_for_its_grace_period_and_no_longer() {
+        let meta = json!({ "namespace": "n", "name": "db", "deletionTimestamp": "1970-01-01T00:10:00Z" });
+        let left = movable(json!({ "items": [{ "metadata": meta }] }).to_string().as_bytes()).unwrap();
+
+        assert_eq!(stopping_pods(&left, 620).unwrap(), "the grace period of the pod n/db is not over");
+        assert_eq!(stopping_pods(&left, 640), None);
+    }
+
     fn pod(name: &str, controlled: bool) -> Pod {
         Pod {
             namespace: "n".into(),
@@ -263,6 +288,7 @@ mod tests {
             uid: name.into(),
             controlled,
             terminating: false,
+            grace_ends: None,
             refusal: None,
         }
     }

@@ -59,7 +59,10 @@ fn prepare(operation: Operation) -> Observed {
             heal.since.keys_behind = Some(Duration::ZERO);
         }
         Operation::Leave => heal.requests.leave = Some(LeaveRequest::new("workshop")),
-        Operation::LeaveUnattended => heal.requests.leave = Some(LeaveRequest::unattended("spot")),
+        Operation::LeaveUnattended | Operation::HandOver => {
+            heal.requests.notice = Some("spot".to_owned());
+            heal.requests.leave = Some(LeaveRequest::unattended("spot"));
+        }
         Operation::LeaveAtOnce => {
             heal.requests.leave = Some(LeaveRequest::new("workshop"));
             heal.restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
@@ -176,6 +179,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         AddPasswords => performs(Act::ChangeToken { step: TokenStep::AddPassword }),
         Drill => performs(Act::StopForDrill { costs_quorum: false }),
         Heal => heals(Remedy::Promote { name: "node6".into() }),
+        HandOver => heals(Remedy::Appoint { name: "node6".into() }),
         Repair => heals(Remedy::Settle { name: "node6".into() }),
         Leave | LeaveAtOnce | LeaveUnattended => {
             heals(Remedy::Demote { name: "node1".into(), uid: String::new(), stuck: false })
@@ -227,11 +231,10 @@ fn endangered_server(seen: &Observed) -> WipeFacts {
     }
 }
 
-/// Whether the operation never meets the hazard, so that its cell must say "allow".
-fn is_impossible(operation: Operation, hazard: Hazard) -> bool {
+/// Whether most operations never meet the hazard, so that their cells must say "allow".
+fn is_impossible(hazard: Hazard) -> bool {
     use Hazard::*;
     matches!(hazard, Unmanaged | WouldFound | MayRun | NotServing)
-        || (operation, hazard) == (Operation::LeaveUnattended, Budget)
 }
 
 #[test]
@@ -248,7 +251,7 @@ fn flipping_any_cell_changes_what_happens() {
             let allows = operation.under(hazard) == Verdict::Allow;
             let is_sound = match (if_allowed, if_refused) {
                 (true, false) => allows || !begins(operation, hazard),
-                (true, true) => allows && is_impossible(operation, hazard),
+                (true, true) => allows && is_impossible(hazard),
                 // A machine that is watched or recovers follows other rules, and never gets to this change.
                 (false, false) => matches!(hazard, Hazard::Watched | Hazard::Recovery),
                 (false, true) => false,

@@ -7,18 +7,17 @@ use tokio::time::Instant;
 
 use super::{Api, Aws, Failure, Find, SpotNotice, accept, child_text, find_text, parse};
 use crate::decide::group::{Answers, GroupFailure, GroupSeen};
+use crate::decide::hand_over::HOOK_PERIOD;
 use crate::discovery::cloud::error_text;
 use crate::edge::clock;
 
 /// How often the group is asked while this instance moves between two states.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The longest pause between retries. All machines of an account share the API's rate limit.
-const LONGEST_BACK_OFF: Duration = Duration::from_secs(15 * 60);
-/// The shortest heartbeat timeout that AWS allows.
+/// The shortest heartbeat timeout that AWS allows. No retry waits longer, because a hook may be running out.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a machine that cannot leave delays its termination.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// If heartbeats fail, the hook's last seconds count as a notice, so that a server still gives up its vote.
+const LAST_CALL: Duration = Duration::from_secs(90);
 const SPOT_NOTICE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,9 +105,8 @@ impl Transition {
                 self.failure = None;
             }
             Err(failure) => {
-                let longest = if self.hooks.is_some() { SHORTEST_TIMEOUT } else { LONGEST_BACK_OFF };
-                self.due = Some(now + self.back_off.min(longest));
-                self.back_off = longest.min(self.back_off * 2);
+                self.due = Some(now + self.back_off);
+                self.back_off = SHORTEST_TIMEOUT.min(self.back_off * 2);
                 self.failure = Some(failure);
             }
         }
@@ -159,6 +157,10 @@ impl Aws {
         seen.awaits_arrival = transition.awaits_arrival;
         seen.hook_holds = !is_reclaimed && transition.held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
+        if seen.hook_holds && seen.failure.is_some() {
+            seen.hook_expires_in =
+                transition.held_until.map(|until| until - now).filter(|left| *left <= LAST_CALL);
+        }
         self.transition = Some(transition);
         Ok(seen)
     }
@@ -223,7 +225,7 @@ impl Aws {
         }
 
         transition.awaits_arrival |= is_launch;
-        let is_leaving = answers.is_ending && now < transition.began + LEAVE_TIMEOUT;
+        let is_leaving = answers.is_ending && now < transition.began + HOOK_PERIOD;
         let needs_time = if is_launch { answers.needs_time } else { is_leaving };
         if needs_time {
             let accepted = self.call_group(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
@@ -290,6 +292,19 @@ fn read_own_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_throttled_call_is_retried_within_half_a_minute_before_the_hooks_are_known() {
+        let now = Instant::now();
+        let mut transition = Transition::begin("Terminated".to_owned(), now);
+
+        let pauses = [(); 6].map(|()| {
+            transition.schedule(Err(GroupFailure::Request("Throttling".to_owned())), now);
+            (transition.due.unwrap() - now).as_secs()
+        });
+
+        assert_eq!(pauses, [5, 10, 20, 30, 30, 30]);
+    }
 
     #[test]
     fn a_notice_that_is_found_late_leaves_less_time() {

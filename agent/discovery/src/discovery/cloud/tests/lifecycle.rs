@@ -139,7 +139,9 @@ async fn a_hold_ends_with_its_last_heartbeat_or_a_spot_notice() {
     instance.answer_at(0, LEAVING).await;
 
     lock(&instance.group).is_down = true;
-    assert!(instance.answer_at(60, LEAVING).await.hook_holds);
+    let seen = instance.answer_at(60, LEAVING).await;
+    assert!(seen.hook_holds);
+    assert_eq!(seen.hook_expires_in, Some(Duration::from_secs(30)), "the machine must leave in time");
     assert!(!instance.answer_at(90, LEAVING).await.hook_holds);
 
     lock(&instance.group).is_down = false;

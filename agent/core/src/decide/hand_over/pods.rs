@@ -1,0 +1,72 @@
+//! A machine that ends waits for its pods for as long as its hook or its notice lets it: for their disruption
+//! budgets, and for their grace periods. A server keeps its vote next to its successor meanwhile, because k3s and
+//! its kubelet end with that vote.
+
+use std::time::Duration;
+
+use super::{describe_patience, has_survivor, is_short_of_time, is_unattended, list_staying_servers};
+use crate::decide::heal::Remedy;
+use crate::decide::observed::Observed;
+use crate::decide::plan::{Act, Plan, WAITING_TICK};
+use crate::types::{Rule, Why};
+
+/// After this time, pods that cannot move need a person. Until then, their replicas may just be starting.
+const PERSON_DELAY: Duration = Duration::from_secs(600);
+
+/// Whether this machine ends, and can still wait for its pods.
+pub fn can_wait(seen: &Observed) -> bool {
+    let requests = &seen.heal.requests;
+    let is_asked_to_wait = requests.leave.as_ref().is_some_and(|one| one.unattended && !one.ignores_budgets);
+    // In a shutdown, the kubelet ends all pods itself.
+    let has_time =
+        requests.notice.is_some() && !seen.heal.since.departure.is_powering_off && !is_short_of_time(seen);
+    let has_no_node = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+
+    // If the whole cluster ends, the pods have nowhere to go.
+    is_asked_to_wait
+        && has_time
+        && !has_no_node
+        && (has_survivor(seen) || list_staying_servers(seen).count() > 0)
+}
+
+/// What keeps a machine that ends in the cluster.
+pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
+    if !can_wait(seen) {
+        return None;
+    }
+
+    let cause = &seen.heal.held.get(&seen.node.name)?.cause;
+    let patience = describe_patience(seen);
+    if seen.age(seen.heal.since.departure.began) < PERSON_DELAY {
+        return Some(Why::new(
+            Rule::LeavingWaits,
+            cause.clone(),
+            format!("{cause}. It waits for up to {patience}"),
+        ));
+    }
+
+    let name = &seen.node.name;
+    let next =
+        format!("it waits for up to {patience}. To end its pods now: muster remove {name} --ignore-budgets");
+    Some(Why::new(Rule::LeaveRefused, cause.clone(), next))
+}
+
+/// Moves the pods of a machine that waits to leave. It tries again while they hold it. A server with a deadline
+/// begins before its successor votes, because no time may be left afterwards.
+pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
+    let Some(leave) = &seen.heal.requests.leave else { return };
+    plan.wake = plan.wake.min(WAITING_TICK);
+
+    let name = &seen.node.name;
+    let has_begun = seen.heal.draining.is_some() || seen.heal.drained.as_ref() == Some(name);
+    if has_begun || !is_unattended(seen) || seen.k3s.ready.yes().is_none() {
+        return;
+    }
+
+    let has_deadline = seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
+    if (has_deadline && has_survivor(seen)) || find_hold(seen).is_some() {
+        let why =
+            Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
+        plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });
+    }
+}
