@@ -135,8 +135,8 @@ impl Real {
                 self.floating.stop().await;
                 self.k3s.discard(number).await
             }
-            Act::RemoveNode { name, by, seen_dead, .. } => {
-                self.remove_node(&name, by.short(), seen_dead).await?
+            Act::RemoveNode { name, by, seen_dead, is_agent, .. } => {
+                self.remove_node(&name, &by, seen_dead, is_agent).await?
             }
         })
     }

@@ -248,6 +248,7 @@ pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
         address: seen.node.address,
         by: seen.node.id.clone(),
         seen_dead: false,
+        is_agent: false,
     })
 }
 

@@ -1,10 +1,12 @@
-//! The last server of a cluster stores a backup before its machine ends.
+//! If no server stays, each one that ends stores a snapshot at once, because it may never get to leave. The last one
+//! stores a final backup.
 //!
-//! The invariant: once the machine may go, the store has every acknowledged write. So k3s stops before the final
+//! The invariant: once the last machine may go, the store has every acknowledged write. So k3s stops before the final
 //! copy is made. The server remains a member with its data, because the machine may be switched on again.
 
 use std::time::Duration;
 
+use super::hand_over::{is_short_of_time, is_unattended, list_staying_servers};
 use super::heal::quorum::voters;
 use super::observed::Observed;
 pub use super::plan::FinalStep;
@@ -16,18 +18,51 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
+/// How far the end of a server has come. A later stage needs a backup of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    Ending,
+    /// Its time is almost over, and it has not become the last server.
+    Stuck,
+    /// It has become the last server, and its k3s runs.
+    Last,
+    /// It is the last server, and its k3s is down.
+    Stopped,
+}
+
+impl Stage {
+    pub fn of(seen: &Observed) -> Option<Self> {
+        read_ending(seen)?;
+
+        Some(if has_stopped(seen) {
+            Self::Stopped
+        } else if is_due(seen) {
+            Self::Last
+        } else if is_short_of_time(seen) {
+            Self::Stuck
+        } else {
+            Self::Ending
+        })
+    }
+
+    /// Whether the backup of an earlier stage still counts. A server that was stuck has no time for another one.
+    pub fn continues(self, earlier: Self) -> bool {
+        self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
+    }
+}
+
 /// Whether the store has every write, so that this machine may go.
 pub fn is_stored(seen: &Observed) -> bool {
     has_stopped(seen) && read_progress(seen).is_some_and(|progress| progress.has_database)
 }
 
 /// Whether this is the last server, its machine ends, and its k3s is down.
-pub fn has_stopped(seen: &Observed) -> bool {
+pub(super) fn has_stopped(seen: &Observed) -> bool {
     is_due(seen) && seen.is_stopped(Role::Server)
 }
 
 /// Whether this is the last server of a cluster with a store, and its machine ends.
-pub fn is_due(seen: &Observed) -> bool {
+pub(super) fn is_due(seen: &Observed) -> bool {
     read_progress(seen).is_some()
 }
 
@@ -38,14 +73,31 @@ pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
     is_ending && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
 }
 
-fn read_progress(seen: &Observed) -> Option<&FinalBackupSeen> {
+/// The progress on a server that ends, in a cluster with a store.
+fn read_ending(seen: &Observed) -> Option<&FinalBackupSeen> {
     let progress = seen.backups.as_ref()?.final_backup.as_ref()?;
-    let is_ending = seen.heal.requests.leave.as_ref()?.unattended;
-    let is_last = seen.record.is_member_server() && seen.record.voters.keys().eq([&seen.node.name]);
+    let is_ending = is_unattended(seen) && seen.record.is_member_server();
 
     // Old data must not become the newest backup of a cluster that has continued elsewhere.
     let is_outdated = seen.live().any(|claim| claim.era > seen.record.era);
-    (is_ending && is_last && !is_outdated && seen.datastore() == Datastore::Etcd).then_some(progress)
+    (is_ending && !is_outdated && seen.datastore() == Datastore::Etcd).then_some(progress)
+}
+
+/// The progress on the last server.
+fn read_progress(seen: &Observed) -> Option<&FinalBackupSeen> {
+    read_ending(seen).filter(|_| seen.record.voters.keys().eq([&seen.node.name]))
+}
+
+/// The snapshot of a server that ends while no other one stays. It runs in the background, next to any plan.
+pub(super) fn store_snapshot(seen: &Observed) -> Option<Act> {
+    let progress = read_ending(seen)?;
+    let is_needed = seen.serves() && !progress.has_snapshot && list_staying_servers(seen).next().is_none();
+
+    (is_needed && may_begin(seen, progress)).then_some(Act::FinalBackup { step: FinalStep::StoreSnapshot })
+}
+
+fn may_begin(seen: &Observed, progress: &FinalBackupSeen) -> bool {
+    !progress.is_busy && progress.failure.as_ref().is_none_or(|failure| seen.age(failure.at) >= RETRY_DELAY)
 }
 
 pub(super) fn is_only_voter(members: &[MemberSeen], name: &str) -> bool {
@@ -60,8 +112,7 @@ pub(super) fn begin(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
 
-    let step = if progress.has_snapshot { FinalStep::StopK3s } else { FinalStep::StoreSnapshot };
-    plan_step(seen, progress, step)
+    plan_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
 }
 
 /// The steps once k3s is down. It stays down until the machine boots again, or its notice is withdrawn.
@@ -72,7 +123,7 @@ pub(super) fn finish(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     if !progress.has_database {
-        return plan_step(seen, progress, FinalStep::StoreDatabase);
+        return plan_step(seen, progress, Some(FinalStep::StoreDatabase));
     }
 
     let detail = "this is the last server; k3s is stopped, and the store has its final backup";
@@ -80,15 +131,14 @@ pub(super) fn finish(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(waits(Phase::Degraded, Why::new(Rule::FinalBackupStored, detail, next), WAITING_TICK))
 }
 
-fn plan_step(seen: &Observed, progress: &FinalBackupSeen, step: FinalStep) -> Option<RuleResult> {
+fn plan_step(seen: &Observed, progress: &FinalBackupSeen, step: Option<FinalStep>) -> Option<RuleResult> {
     let next = match &progress.failure {
         Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
         None => "it stops k3s, and puts a final backup into the store".to_owned(),
     };
     let why = Why::new(Rule::FinalBackup, "this is the last server, and its machine ends", next);
 
-    let backs_off = progress.failure.as_ref().is_some_and(|failure| seen.age(failure.at) < RETRY_DELAY);
-    let act = (!progress.is_busy && !backs_off).then_some(Act::FinalBackup { step });
+    let act = step.filter(|_| may_begin(seen, progress)).map(|step| Act::FinalBackup { step });
     RuleResult::plan(acts(Phase::Degraded, why, act, FAST_TICK))
 }
 
@@ -102,6 +152,7 @@ mod tests {
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{address, etcd_voter, heal_of, record, settings, view};
     use crate::decide::{UnitSeen, decide};
+    use crate::founding::testing::id;
     use crate::types::Known;
 
     /// Without healing, no successor is awaited.
@@ -166,6 +217,29 @@ mod tests {
 
         let mut seen = last_server(LeaveRequest::unattended("powered off"));
         seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(2)]);
+        progress(&mut seen).has_snapshot = true;
         assert_eq!(next_step(&seen), None);
+    }
+
+    #[test]
+    fn a_server_that_cannot_leave_stores_a_snapshot_at_once_and_in_its_last_seconds() {
+        let mut seen = last_server(LeaveRequest::unattended("powered off"));
+        let (three, _) = healer(&with_store());
+        seen.peers = three.peers;
+        seen.k3s.members = three.k3s.members;
+        record(&mut seen).voters = (1..=3).map(|n| (format!("node{n}"), address(n))).collect();
+        view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
+        assert_eq!(next_step(&seen), None, "node2 stays");
+
+        view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().ending = true;
+        assert_eq!(next_step(&seen), Some(FinalStep::StoreSnapshot));
+
+        progress(&mut seen).has_snapshot = true;
+        assert_eq!(next_step(&seen), None);
+
+        let first = Stage::of(&seen).unwrap();
+        assert!(!Stage::of(&last_server(LeaveRequest::unattended("powered off"))).unwrap().continues(first));
+        heal_of(&mut seen).since.departure.deadline = Some(seen.now + Duration::from_secs(40));
+        assert!(!Stage::of(&seen).unwrap().continues(first));
     }
 }

@@ -85,13 +85,14 @@ pub fn asks(act: &Act) -> Vec<Question> {
             vec![Question::Quorum]
         }
         Act::ResetEtcd { .. } | Act::Restore { .. } | Act::RaiseDatabase => vec![Question::ServerDown],
-        Act::FinalBackup { step: FinalStep::StoreSnapshot | FinalStep::StopK3s } => vec![Question::Quorum],
+        Act::FinalBackup { step: FinalStep::StopK3s } => vec![Question::Quorum],
         Act::FinalBackup { step: FinalStep::StoreDatabase } => vec![Question::ServerDown],
         Act::Heal { remedy, .. } => remedy::asks(remedy),
         Act::PrepareHost
         | Act::HoldAddress { .. }
         | Act::FetchK3s
         | Act::Backup { .. }
+        | Act::FinalBackup { step: FinalStep::StoreSnapshot }
         | Act::FreeSpace { .. }
         | Act::FetchMuster { .. }
         | Act::TryMuster
@@ -160,7 +161,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         // Pruning deletes only expired backups, and never the newest.
         Act::Backup { .. } => Ok(()),
         Act::FinalBackup { step: FinalStep::StoreDatabase } => is_down(facts),
-        Act::FinalBackup { step: FinalStep::StoreSnapshot | FinalStep::StopK3s } => {
+        Act::FinalBackup { step: FinalStep::StoreSnapshot } => ledger(record.is_member_server()),
+        Act::FinalBackup { step: FinalStep::StopK3s } => {
             let is_last = is_only_voter(&needed(&facts.quorum, "the members of etcd")?.members, &facts.name);
             if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
         }

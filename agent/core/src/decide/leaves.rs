@@ -223,8 +223,10 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
     let next = if is_deleting && seen.heal.requests.leave.as_ref()?.unattended {
         // k3s's controller may have run on the server that left before, and then needs a minute to move.
         "its member is removed, then k3s is stopped here"
-    } else if hand_over::is_cluster_powering_off(seen) {
+    } else if hand_over::may_return(seen) && !hand_over::has_survivor(seen) {
         "its member is removed; its Node stays, because the whole cluster powers off"
+    } else if hand_over::may_return(seen) && seen.heal.instances.own.is_some() && is_drained(case) {
+        "its member is removed; its Node stays until the cloud confirms that the machine is gone"
     } else if hand_over::is_short_of_time(seen) && !is_drained(case) {
         // Deleting the Node would free the volumes of pods that still run.
         "its member is removed before its pods have moved, because the machine ends soon"

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::admission::{Operation, admit_now};
+use super::admission::admit_act;
 use super::hand_over::pods::drain_while_waiting;
 use super::heal::quorum::{self, MemberChange};
 use super::heal::{self, NodeSeen};
@@ -257,7 +257,7 @@ fn split(case: &Case<'_>) -> Option<Why> {
 fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let (members, nodes) = (seen.k3s.members.yes()?, seen.heal.nodes.yes()?);
-    if !case.is_server() || admit_now(seen, Operation::Heal).is_err() {
+    if !case.is_server() {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
@@ -271,12 +271,14 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
         return None;
     }
     quorum::allows(members, &seen.alive(certificate), &MemberChange::RemoveDead(&newcomer.name)).ok()?;
-    Some(Act::RemoveNode {
+    let removal = Act::RemoveNode {
         name: newcomer.name.clone(),
         address: newcomer.address,
         by: newcomer.owner.clone(),
         seen_dead,
-    })
+        is_agent: newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name),
+    };
+    admit_act(seen, &removal).is_ok().then_some(removal)
 }
 
 pub(super) fn serving(settings: &Settings, role: Role) -> Why {

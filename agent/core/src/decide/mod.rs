@@ -121,6 +121,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     let backup = backups::next_step(seen, settings, &plan);
     plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
     if plan.commit.as_deref().is_none_or(Record::is_member_server) {
+        plan.acts.splice(0..0, final_backup::store_snapshot(seen));
         plan.acts.splice(0..0, change::etcd_space::next_step(seen).map(|step| Act::FreeSpace { step }));
     }
     plan

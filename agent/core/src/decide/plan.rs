@@ -247,6 +247,9 @@ pub enum Act {
         /// Whether the old identity was seen dead in gossip. If it is not known, Kubernetes must show that
         /// the Node is not Ready and has the newcomer's address.
         seen_dead: bool,
+        /// Whether the machine joins as an agent, and has no member. If the Node is the one that it had as a server,
+        /// that Node stays, and only loses its password and a server's marks.
+        is_agent: bool,
     },
 }
 

@@ -1,4 +1,4 @@
-//! Carries out the last server's final backup. It has a job of its own, so that no drill or copy delays it.
+//! Makes the backups of a server that ends. They have a job of their own, so that no drill or copy delays them.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use muster_core::backup::{FailedAttempt, FinalBackupSeen};
 use super::worker::Worker;
 use crate::backup::Reason;
 use crate::decide::Observed;
-use crate::decide::final_backup::{FinalStep, has_stopped, is_due};
+use crate::decide::final_backup::{FinalStep, Stage};
 use crate::edge::clock;
 use crate::engine::tasks::Job;
 use crate::engine::{Outcome, Real};
@@ -18,8 +18,8 @@ use crate::types::{Rule, lock};
 #[derive(Default)]
 pub(super) struct FinalBackup {
     job: Job<Attempt>,
-    /// Whether the work so far is on the database of a stopped k3s.
-    is_k3s_stopped: bool,
+    /// The stage to which the work so far belongs.
+    stage: Option<Stage>,
     /// A backup whose upload has failed. It is not made again.
     unstored: Option<String>,
     seen: FinalBackupSeen,
@@ -36,7 +36,7 @@ impl FinalBackup {
             Some(Attempt::Stored) => {
                 self.seen = FinalBackupSeen {
                     has_snapshot: true,
-                    has_database: self.is_k3s_stopped,
+                    has_database: self.stage == Some(Stage::Stopped),
                     ..Default::default()
                 };
             }
@@ -51,11 +51,11 @@ impl FinalBackup {
         FinalBackupSeen { is_busy: self.job.runs(), ..self.seen.clone() }
     }
 
-    /// A backup from before k3s stopped or started may lack writes.
+    /// A backup from an earlier stage may lack writes.
     pub(super) fn discard_outdated_work(&mut self, seen: &Observed) {
-        let is_k3s_stopped = has_stopped(seen);
-        if !is_due(seen) || self.is_k3s_stopped != is_k3s_stopped {
-            *self = Self { is_k3s_stopped, ..Self::default() };
+        let stage = Stage::of(seen);
+        if !stage.zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier)) {
+            *self = Self { stage, ..Self::default() };
         }
     }
 }

@@ -18,10 +18,10 @@ use crate::k3s::K3sRole;
 use crate::k3s::config::own;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::taints;
+use crate::k3s::kube::{former_server, taints};
 use crate::ledger::Data;
 use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
-use crate::types::{Instance, Known, MemberSeen, Why, chain, lock, try_yes};
+use crate::types::{Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
 
 impl Real {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -143,14 +143,25 @@ impl Real {
     pub(crate) async fn remove_node(
         &mut self,
         name: &str,
-        by: &str,
+        by: &NodeId,
         seen_dead: bool,
+        is_agent: bool,
     ) -> anyhow::Result<Outcome> {
         let surveyor = self.surveyor();
         let api = surveyor.kube().required(NO_ADMIN)?;
         let (what, deleted) = match api.node(name).await.into_result()? {
             Some(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
                 return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
+            }
+            Some(node) if is_agent && former_server::belongs_to(&node, by) => {
+                let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
+                let patch = |node: &_| former_server::for_an_agent(node, by, &k3s, &self.settings.labels);
+                api.edit_node(name, &node.uid, patch).await?;
+
+                let Some(uid) = api.node_password(name).await.into_result()? else {
+                    return Ok(Outcome::AlreadySo);
+                };
+                ("node password", api.delete_node_password(name, &uid).await?)
             }
             Some(node) => ("node", api.delete_node(name, &node.uid).await?),
             None => match api.node_password(name).await.into_result()? {
@@ -163,7 +174,7 @@ impl Real {
         }
         tracing::warn!(
             node = name,
-            new_identity = by,
+            new_identity = by.short(),
             "{what} removed: a new machine of this name asks to join"
         );
         self.k3s.forget();
@@ -186,6 +197,10 @@ impl ClusterOps for Real {
 
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
         if member.seen.node == self.node.name {
+            // A server that had the time to move its pods also lets its clients go elsewhere first.
+            if self.survey.is_drained(&self.node.name) && !self.ready.may_stop() {
+                return Outcome::Begun;
+            }
             self.pass_leadership_on().await;
         }
         let etcd =

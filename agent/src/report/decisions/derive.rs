@@ -327,10 +327,11 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::Discard { number } => {
             step("k3s data", "discard", &format!("stop k3s and move its data aside as number {number}"))
         }
-        Act::RemoveNode { name, address, by, seen_dead } => {
+        Act::RemoveNode { name, address, by, seen_dead, is_agent } => {
+            let unless = if *is_agent { ", unless this agent had it as a server" } else { "" };
             let seen = if *seen_dead { "was seen dead" } else { "is not remembered by anybody" };
             let detail = format!(
-                "delete the Node {name} at {address}: {} asks for its name and the old identity {seen}",
+                "delete the Node {name} at {address}{unless}: {} asks for its name and the old identity {seen}",
                 by.short()
             );
             step(name, "remove-node", &detail)

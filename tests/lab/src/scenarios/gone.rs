@@ -47,6 +47,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 switch_off,
     )
     .long(),
+    Scenario::new(
+        "gone-maintenance",
+        "a server is switched off in a pause, and a spare takes its place; it returns as an agent with its Node",
+        maintain_server,
+    )
+    .long(),
 ];
 
 /// Writes rising numbers until the host is off, and saves the last one that the API has acknowledged.
@@ -297,6 +303,28 @@ fn switch_off(ctx: &mut Context) -> Result<()> {
     ensure!(list_nodes(&hosts[0])? == nodes, "a Node was replaced while the cluster was off");
 
     scale_to_zero(ctx, &group)
+}
+
+fn maintain_server(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 3, 1, "")?;
+    let (server, others) = group.lab.hosts.split_first().context("there is no host")?;
+    let nodes = list_nodes(server)?;
+    enable_leaving(server)?;
+    server.shell("muster pause --for 4h --reason disks")?;
+
+    server.power_off()?;
+    ctx.until("the spare is a server", 30, || {
+        Ok(others.iter().all(|host| role(host) == "server").then_some(()))
+    })?;
+
+    group.lab.start(std::slice::from_ref(server))?;
+    group.await_cluster(ctx)?;
+    ensure!(role(server) == "agent", "the old server has taken its place back");
+    ensure!(list_nodes(&others[0])? == nodes, "a Node was replaced");
+
+    let node = others[0].shell(&format!("kubectl get node {} -o json", server.name))?;
+    ensure!(!node.contains("node-role.kubernetes.io/etcd"), "the agent's Node has a server's labels");
+    Ok(())
 }
 
 fn enable_leaving(host: &Host) -> Result<()> {

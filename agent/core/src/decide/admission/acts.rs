@@ -7,6 +7,7 @@ use crate::decide::hand_over::{is_any_server_ending, is_unattended};
 use crate::decide::heal::Remedy;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, TokenStep};
+use crate::types::NodeId;
 
 /// The only way to get the value that [`crate::engine::World::perform`] takes.
 pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
@@ -25,6 +26,9 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::ChangeToken { step: TokenStep::AddPassword } => vec![Operation::AddPasswords],
         Act::StopForDrill { .. } => vec![Operation::Drill],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
+        Act::RemoveNode { name, by, is_agent: true, .. } if was_its_node(seen, name, by) => {
+            vec![Operation::Repair]
+        }
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
         Act::RemoveNode { .. } | Act::Repair { .. } | Act::FreeSpace { .. } => vec![Operation::Repair],
 
@@ -61,6 +65,10 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::RecordInstance { .. }
         | Act::Backup { .. } => Vec::new(),
     }
+}
+
+fn was_its_node(seen: &Observed, name: &str, machine: &NodeId) -> bool {
+    seen.heal.node(name).is_some_and(|node| node.identity.as_deref() == Some(machine.as_str()))
 }
 
 pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {

@@ -154,7 +154,13 @@ fn a_cluster_is_founded_only_for_a_provisional_one_and_beside_no_certificate() {
 fn without_an_answer_nothing_is_done_that_asks() {
     let why = || Why::named("dead", "", "");
     let remedy = Remedy::Demote { name: "node3".into(), uid: String::new(), stuck: false };
-    let removes = Act::RemoveNode { name: "node3".into(), address: OTHER.into(), by: id(3), seen_dead: true };
+    let removes = Act::RemoveNode {
+        name: "node3".into(),
+        address: OTHER.into(),
+        by: id(3),
+        seen_dead: true,
+        is_agent: false,
+    };
     let rows = [
         (Act::ResetEtcd { number: 2, attempt: 1 }, recovering(RecoveryStep::Resetting)),
         (Act::Restart { role: Role::Server, next: false }, member(Role::Server)),
@@ -233,6 +239,7 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
         address: [10, 0, 0, at].into(),
         by: id(7),
         seen_dead,
+        is_agent: false,
     };
     let rows = [
         ("its kubelet is silent", removes("node3", 3, false), three(), node(silent(), 3, true, false), true),

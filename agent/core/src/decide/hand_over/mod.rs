@@ -74,7 +74,7 @@ fn describe_patience(seen: &Observed) -> String {
 }
 
 /// The other servers that serve and will stay.
-fn list_staying_servers(seen: &Observed) -> impl Iterator<Item = &Claim> {
+pub(super) fn list_staying_servers(seen: &Observed) -> impl Iterator<Item = &Claim> {
     seen.other_servers().filter(|claim| claim.serves() && !claim.is_departing())
 }
 
@@ -98,9 +98,9 @@ pub(super) fn has_survivor(seen: &Observed) -> bool {
     seen.live_in_own().any(|claim| claim.may_become_server())
 }
 
-/// Whether the whole cluster is being switched off. Its machines may be switched on again.
-pub(super) fn is_cluster_powering_off(seen: &Observed) -> bool {
-    is_unattended(seen) && seen.heal.requests.notice.is_none() && !has_survivor(seen)
+/// Whether this machine powers off without a notice, so that it may be switched on again.
+pub(super) fn may_return(seen: &Observed) -> bool {
+    is_unattended(seen) && seen.heal.requests.notice.is_none()
 }
 
 /// Whether this machine leaves because it ends.

@@ -293,3 +293,36 @@ fn a_hook_keeps_a_server_whose_successor_has_failed() {
     with_worker.peer(4).wants = WantedRole::Agent;
     assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Demote { .. }]));
 }
+
+#[test]
+fn a_server_that_is_switched_off_keeps_its_node_if_a_cloud_can_confirm_its_end() {
+    let plan_after_drain = |mut cluster: Cluster, has_cloud: bool| {
+        let heal = heal_of(&mut cluster.seen);
+        heal.instances.own = has_cloud.then(|| "aws i-1".into());
+        heal.drained = Some("node1".into());
+        cluster.with_successor().plan_after(1)
+    };
+
+    assert_eq!(plan_after_drain(Cluster::powering_off(), true), [resign()]);
+    assert!(matches!(plan_after_drain(Cluster::powering_off(), false)[..], [Remedy::Demote { .. }]));
+    assert!(matches!(plan_after_drain(Cluster::under_hook(), true)[..], [Remedy::Demote { .. }]));
+}
+
+#[test]
+fn after_all_servers_were_switched_off_the_wait_names_the_last_one() {
+    let mut cluster = Cluster::powering_off();
+    let voters = (1..=3).map(|n| (format!("node{n}"), crate::decide::tests::address(n)));
+    crate::decide::tests::record(&mut cluster.seen).voters = voters.collect();
+    cluster.seen.k3s.voter = Known::Yes(false);
+    let heal = heal_of(&mut cluster.seen);
+    heal.requests.leave = None;
+    heal.own.tombstone = Known::Yes(());
+
+    view(&mut cluster.seen).peers.remove(&id(3));
+    cluster.peer(2).voter = None;
+    cluster.peer(2).no_vote = Some(crate::gossip::NoVote::Removed);
+    assert!(cluster.find_reason(Rule::RemovalUnverified).unwrap().contains("start node3:"));
+
+    view(&mut cluster.seen).peers.remove(&id(2));
+    assert!(cluster.find_reason(Rule::RemovalUnverified).unwrap().contains("start node2 and node3:"));
+}

@@ -68,13 +68,29 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     }
     let Some(server) = seen.target(certificate) else {
         let detail = format!("{symptom}; no working server can be asked");
-        let next = "continues when one answers: its member list decides";
+        let next =
+            name_last_servers(seen).unwrap_or("continues when one answers: its member list decides".into());
         let mut plan = waits(Phase::Degraded, Why::new(Rule::RemovalUnverified, detail, next), WAITING_TICK);
         // Without a quorum no server will answer. A removed server's list of voters is out of date.
         plan.why.splice(0..0, quorum_lost(seen).filter(|_| !tombstone));
         return RuleResult::plan(plan);
     };
     by_member_list(case, server, symptom, tombstone || moved || voteless)
+}
+
+/// Servers that power off together shrink etcd to one member, and only that one can bring the cluster back.
+fn name_last_servers(seen: &Observed) -> Option<String> {
+    let is_off = |name: &&str| *name != seen.node.name && seen.live().all(|claim| claim.name != *name);
+    let off: Vec<&str> = seen.record.voters.keys().map(String::as_str).filter(is_off).collect();
+    if !seen.has_tombstone() || seen.other_servers().any(Claim::could_vote) {
+        return None;
+    }
+
+    match off[..] {
+        [] => None,
+        [last] => Some(format!("start {last}: it was the last server, and has the cluster's data")),
+        _ => Some(format!("start {}: the cluster's data is on the server that left last", off.join(" and "))),
+    }
 }
 
 /// Decides by the members that `server` lists. Without `shown_here`, k3s's message is the only sign.

@@ -855,7 +855,7 @@ rules! {
         RemovalUnverified "removal-unverified" Either:
             "the cluster may have removed this machine while it was offline, and no server can be asked"
             | "waits for a server that serves"
-            | "start another server";
+            | "start another server. After all servers were switched off, `muster why` names the one that has the data";
         QuorumLost "quorum-lost" Person:
             "too few servers are alive, so nothing can be changed in the cluster. The missing ones are named"
             | "changes nothing; running pods keep running"

@@ -236,7 +236,7 @@ pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
 }
 
 /// Gives a machine that joins again the password with which its Node is known. A former server that joins as an
-/// agent gets a new one, so that the Node with a server's labels is replaced.
+/// agent gets a new one, so that its Node must lose a server's labels first.
 pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     if role == K3sRole::Server {
         fs::remove(&agent_mark(paths))?;

@@ -5,6 +5,7 @@
 //! agent, each with the cluster's CA as the only authority.
 
 pub mod drain;
+pub mod former_server;
 pub mod heal;
 pub mod objects;
 pub mod reports;

@@ -1,5 +1,5 @@
-//! The taints of a worker that has become a server. The kubelet applies `node-taint` only when it registers a
-//! Node, and a promoted worker keeps its Node.
+//! The taints of a machine that changes its role. The kubelet applies `node-taint` only when it registers a Node,
+//! and such a machine keeps its Node.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,14 @@ use crate::k3s::config::config_file::items;
 /// The patch that gives a Node the servers' taints, and removes those that only agents have. Others write the
 /// list too, so the patch names the version that was read.
 pub fn for_a_server(node: &Value, settings: &K3sSettings) -> Value {
+    exchange(node, &settings.agent_config, &settings.server_config)
+}
+
+pub(super) fn for_an_agent(node: &Value, settings: &K3sSettings) -> Value {
+    exchange(node, &settings.server_config, &settings.agent_config)
+}
+
+fn exchange(node: &Value, old_role: &BTreeMap<String, Value>, new_role: &BTreeMap<String, Value>) -> Value {
     let configured = |keys: &BTreeMap<String, Value>| -> Vec<Value> {
         let lists = keys.iter().filter(|(key, _)| plain_key(key) == "node-taint").map(|(_, value)| value);
         lists
@@ -20,16 +28,13 @@ pub fn for_a_server(node: &Value, settings: &K3sSettings) -> Value {
             .filter_map(parse)
             .collect()
     };
-    let (servers, agents) = (configured(&settings.server_config), configured(&settings.agent_config));
+    let (new, old) = (configured(new_role), configured(old_role));
     let is_configured = |taint: &&Value| {
-        servers
-            .iter()
-            .chain(&agents)
-            .any(|one| one["key"] == taint["key"] && one["effect"] == taint["effect"])
+        new.iter().chain(&old).any(|one| one["key"] == taint["key"] && one["effect"] == taint["effect"])
     };
     let others =
         node["spec"]["taints"].as_array().into_iter().flatten().filter(|taint| !is_configured(taint));
-    let taints: Vec<&Value> = others.chain(&servers).collect();
+    let taints: Vec<&Value> = others.chain(&new).collect();
     json!({ "metadata": { "resourceVersion": node["metadata"]["resourceVersion"] }, "spec": { "taints": taints } })
 }
 

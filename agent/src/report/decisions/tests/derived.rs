@@ -195,7 +195,7 @@ fn at(seconds: u64) -> Duration {
 
 fn removal() -> Act {
     let address = IpAddr::from(Ipv4Addr::new(10, 0, 0, 2));
-    Act::RemoveNode { name: "node2".into(), address, by: id(7), seen_dead: true }
+    Act::RemoveNode { name: "node2".into(), address, by: id(7), seen_dead: true, is_agent: false }
 }
 
 #[test]
