@@ -94,6 +94,7 @@ pub struct Real {
     ready: Arc<Ready>,
     vitals: tasks::Probe<report::vitals::Vitals>,
     etcd_space: etcd_space::EtcdSpace,
+    local_volumes: heal::local_volumes::LocalVolumes,
     pruner: tasks::Probe<prune::Pruner>,
     /// The lineage for which the pruner runs.
     prunes: Option<crate::ledger::Lineage>,

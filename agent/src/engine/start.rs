@@ -138,6 +138,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         ready,
         vitals: Probe::new(&wake),
         etcd_space: super::etcd_space::EtcdSpace::new(&wake),
+        local_volumes: super::heal::local_volumes::LocalVolumes::new(&wake),
         pruner: Probe::new(&wake),
         prunes: None,
         check: Job::default(),

@@ -6,6 +6,7 @@
 //! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
+//! | local volumes | `heal/local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |

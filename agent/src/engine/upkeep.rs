@@ -61,6 +61,7 @@ impl Real {
         self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
         self.etcd_space.steer_probe(seen, &surveyor);
+        self.local_volumes.steer(seen, &surveyor);
         self.survey.run_if(surveys, surveyor, questions);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         self.survey.follow_leave(seen);

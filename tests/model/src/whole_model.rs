@@ -54,6 +54,7 @@ impl Whole {
                 | Act::Check { .. }
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
+                | Act::LocalVolume { .. }
                 | Act::Mark
                 | Act::RecordInstance { .. }
                 | Act::Adopt { .. }

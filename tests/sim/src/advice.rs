@@ -90,6 +90,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::TokenChanging, FILES),
     (Rule::RebootDue, Restores),
     (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
+    (Rule::VolumeLocal, Outside("there are no local volumes in the simulator")),
+    (Rule::VolumeStranded, Outside("there are no local volumes in the simulator")),
     (Rule::Rebooting, Restores),
     (Rule::SecretsKeyChanging, Looks),
     (Rule::MusterUpgrade, FILES),

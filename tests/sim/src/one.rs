@@ -373,6 +373,7 @@ impl Door for One<'_> {
                 self.world.hold_address(number, may);
                 Outcome::Done
             }
+            Act::LocalVolume { .. } => unreachable!("there are no local volumes here"),
             Act::HoldDatabase { .. } | Act::FreeDatabase | Act::Halt | Act::RaiseDatabase => {
                 unreachable!("k3s's own etcd keeps every cluster here")
             }

@@ -57,9 +57,11 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 
 /// Whether the cluster loses nothing when this machine ends.
 pub fn may_go(seen: &Observed) -> bool {
-    (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
+    let is_out = (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
         || super::final_backup::is_stored(seen)
-        || super::final_backup::is_removed_without_witness(seen)
+        || super::final_backup::is_removed_without_witness(seen);
+
+    is_out && super::local_volumes::list_own_claims(seen).is_empty()
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.

@@ -109,6 +109,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::StopInTurn { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::Adopt { .. }
         | Act::StopForDrill { costs_quorum: true }
+        | Act::LocalVolume { .. }
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::PromoteLearner { .. }
@@ -211,6 +212,9 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
         }
+        // The step reads the claim and the Nodes again itself.
+        Act::LocalVolume { .. } if facts.heals => Ok(()),
+        Act::LocalVolume { .. } => Err(Refusal::no("another server holds the Lease, or nobody does")),
         // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
         Act::RecordInstance { .. } => ledger(record.is_member()),

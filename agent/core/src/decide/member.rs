@@ -13,7 +13,7 @@ use super::plan::{
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, RuleResult, Step, first};
-use super::{by_hand, damage, database, drill, leaves};
+use super::{by_hand, damage, database, drill, leaves, local_volumes};
 use crate::config::{HealingMode, Settings};
 use crate::decide::change;
 use crate::gossip::{Ask, Role, WantedRole};
@@ -149,6 +149,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     change::fetches_muster(seen, role, &mut plan);
     change::passwords::change(seen, certificate, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
+    plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
     plan.why.extend(notes);
     plan.why.extend(super::pod_test::report_tests(seen));
     plan.why.extend(database::notes(seen));

@@ -27,6 +27,7 @@ mod join;
 mod k3s_file_fault;
 mod late_disk;
 mod leaves;
+pub mod local_volumes;
 pub mod loss;
 mod member;
 mod observed;
@@ -155,6 +156,8 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(retired::named(seen));
     redundant::record_redundancy(seen, &mut plan);
     plan.why.extend(group::explain_wait(seen, settings, &plan));
+    plan.why.extend(local_volumes::explain_silence(seen));
+    local_volumes::save(seen, &mut plan);
     keep_node_name(seen, &mut plan);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();

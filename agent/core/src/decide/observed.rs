@@ -75,6 +75,8 @@ impl Observed {
 pub struct GroupSeen {
     /// Whether a cloud is configured whose metadata service has not answered yet.
     pub awaits_metadata: bool,
+    /// Whether its cloud says that a group controls its life. Only AWS does.
+    pub has_lifecycle: bool,
     pub in_warm_pool: bool,
     /// Whether Muster's launch hook keeps this machine out of service.
     pub awaits_arrival: bool,

@@ -191,6 +191,8 @@ pub enum Act {
     PromoteLearner { member: u64 },
     /// A step of the last server's final backup.
     FinalBackup { step: FinalStep },
+    /// As the healer, look after a volume on a machine's own disk.
+    LocalVolume { step: super::local_volumes::VolumeStep },
     /// Write this machine's identity on its Node.
     Mark,
     /// Write this machine's instance ID on its Node.

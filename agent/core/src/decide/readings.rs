@@ -73,6 +73,7 @@ pub struct HealReadings {
     /// The wall clock, in seconds since 1970. It only ends a pause.
     pub now_unix: i64,
     pub restore: RestoreSeen,
+    pub volumes: super::local_volumes::VolumesSeen,
     /// Without `since`.
     pub adoption: AdoptionSeen,
 }
@@ -286,6 +287,7 @@ impl HealReadings {
             requests: self.requests,
             restore: self.restore,
             adoption: self.adoption,
+            volumes: self.volumes,
             since: Since::default(),
             judged: None,
             pause: None,

@@ -19,6 +19,7 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
         .chain(address_shared(seen))
         .chain(seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges()))
         .chain(super::group::warn_of_failure(seen))
+        .chain(super::local_volumes::list_warnings(seen))
         .chain(hazards)
         .chain(super::token::progress(seen))
         .chain(workloads_down(seen))

@@ -211,6 +211,9 @@ pub struct Record {
     /// The newest `muster pause` or `muster resume` for the cluster that it names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Pause>,
+    /// The claims whose volumes are on this machine's disk, as its Node last named them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub local_claims: Vec<String>,
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 

@@ -157,6 +157,7 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
         Rule::SeedsGone,
         Rule::PauseIgnored,
         Rule::WorkloadDown,
+        Rule::VolumeStranded,
     ];
     let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));

@@ -18,6 +18,10 @@ pub const ORDER: &str = "muster.internal/order";
 pub const CORDONED: &str = "muster.internal/cordoned";
 /// Node label of a machine that an operator or its cloud has declared permanently gone.
 pub const DESTROYED: &str = "muster.internal/destroyed";
+/// Node annotation with the claims that would be lost with its machine. A label of this name marks such a Node.
+pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
+/// Annotation on a claim or its storage class: the data of a local volume may be lost.
+pub const EXPENDABLE: &str = "muster.internal/expendable";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 

@@ -6,6 +6,7 @@ pub(super) mod instances;
 mod kubelets;
 mod leadership;
 pub(crate) mod leave_order;
+pub(super) mod local_volumes;
 pub(super) mod survey;
 
 use std::path::Path;
@@ -13,9 +14,11 @@ use std::time::Duration;
 
 use super::Real;
 use crate::decide::heal::{Order, Requests};
+use crate::decide::local_volumes::VolumesSeen;
 use crate::decide::{HealReadings, K3sSeen, OwnNode};
 use crate::gossip::PeerView;
 use crate::k3s::facts::K3sFacts;
+use crate::k3s::kube::local_volumes::read_named_claims;
 use crate::k3s::{K3sRole, loopback};
 use crate::ledger::Record;
 use crate::report::StatusVitals;
@@ -52,7 +55,9 @@ impl Real {
         let senders = self.gossip.speakers();
         let facts = self.k3s.facts();
         let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
+        let own_claims = node.clone().unwrap_or_default().map(read_named_claims);
         HealReadings {
+            volumes: VolumesSeen { list: self.local_volumes.read(now), own: own_claims },
             node: node.unwrap_or_default().map(|node| OwnNode {
                 // An older version has written only the identity, so that Node is marked again.
                 identity: node

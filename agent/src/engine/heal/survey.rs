@@ -13,6 +13,7 @@ use super::kubelets::KubeletLeases;
 use crate::decide::change::RebootHeld;
 use crate::decide::hand_over::pods;
 use crate::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
+use crate::decide::local_volumes::list_own_claims;
 use crate::decide::{Drains, Observed, SurveyReading};
 use crate::edge::clock;
 use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
@@ -50,6 +51,8 @@ pub(crate) struct Survey {
     leave: Option<LeaveRequest>,
     /// Whether this machine ends, and can still wait for its pods.
     can_wait: bool,
+    /// The claims whose pods keep running meanwhile, because they could start nowhere else.
+    kept: Vec<String>,
     /// When this server last changed a Node or a member.
     remedied: Option<Duration>,
 }
@@ -102,6 +105,7 @@ impl Survey {
             drains: Drains::default(),
             leave: None,
             can_wait: false,
+            kept: Vec::new(),
             remedied: None,
         }
     }
@@ -149,6 +153,7 @@ impl Survey {
     /// A new request to leave does not wait for the drain that held an earlier one.
     pub(crate) fn follow_leave(&mut self, seen: &Observed) {
         self.can_wait = pods::can_wait(seen);
+        self.kept = if self.can_wait { list_own_claims(seen).to_vec() } else { Vec::new() };
 
         let leave = seen.heal.requests.leave.as_ref();
         if self.leave.as_ref() != leave {
@@ -197,8 +202,10 @@ impl Survey {
         at_most: Duration,
     ) -> bool {
         let (wake, one) = (Arc::clone(&surveyor.wake), node.clone());
-        let begun =
-            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, leaves, at_most).await });
+        let kept = if leaves { self.kept.clone() } else { Vec::new() };
+        let begun = self
+            .drain
+            .begin(&wake, async move { surveyor.drain(&one, purpose, leaves, &kept, at_most).await });
         if begun {
             (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
@@ -327,14 +334,21 @@ impl Surveyor {
     }
 
     /// Evicts a machine's pods.
-    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, leaves: bool, at_most: Duration) -> Drained {
+    async fn drain(
+        &self,
+        node: &NodeSeen,
+        purpose: DrainFor,
+        leaves: bool,
+        kept: &[String],
+        at_most: Duration,
+    ) -> Drained {
         let gives_way = purpose == DrainFor::Reboot { forced: false };
         let drained = async {
             let api = self.kube().required("there is no admin certificate")?;
             anyhow::Ok(if gives_way {
                 api.drain_unless_lost(&node.name, &node.uid, at_most).await?
             } else {
-                api.drain(&node.name, &node.uid, leaves, at_most).await?
+                api.drain(&node.name, &node.uid, leaves, kept, at_most).await?
             })
         };
         let drained = drained.await.map_err(|error| format!("{error:#}"));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{Decision, Kind};
 use crate::decide::change::etcd_space::SpaceStep;
+use crate::decide::local_volumes::VolumeStep;
 use crate::decide::{Act, Outcome, Report};
 use crate::founding::{Ballot, Certificate};
 use crate::gossip::Role;
@@ -376,7 +377,12 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::FinalBackup { step: crate::decide::final_backup::FinalStep::StopK3s } => {
             step("k3s server", "stop-last-server", "stop k3s, so that the final backup has every write")
         }
-        Act::FinalBackup { .. } => None,
+        Act::LocalVolume { step: VolumeStep::Free { claim, volume } } => step(
+            claim,
+            "free-claim",
+            &format!("replace this expendable claim: the machine of {volume} is gone"),
+        ),
+        Act::FinalBackup { .. } | Act::LocalVolume { step: VolumeStep::Name { .. } } => None,
         Act::Halt => {
             let detail = "stop k3s: the database does not hold this machine's cluster as it was";
             step("k3s server", "halt-k3s", detail)

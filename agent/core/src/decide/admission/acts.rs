@@ -5,6 +5,7 @@ use super::{Admitted, Operation, Refusal, admit_now};
 use crate::decide::change::operations_of_restart;
 use crate::decide::hand_over::{is_any_server_ending, is_unattended};
 use crate::decide::heal::Remedy;
+use crate::decide::local_volumes::VolumeStep;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, TokenStep};
 use crate::types::NodeId;
@@ -25,6 +26,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::ChangeKeys { .. } => vec![Operation::RotateKey],
         Act::ChangeToken { step: TokenStep::AddPassword } => vec![Operation::AddPasswords],
         Act::StopForDrill { .. } => vec![Operation::Drill],
+        Act::LocalVolume { step: VolumeStep::Free { .. } } => vec![Operation::Heal],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
         Act::RemoveNode { name, by, is_agent: true, .. } if was_its_node(seen, name, by) => {
             vec![Operation::Repair]
@@ -61,6 +63,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::Configure { .. }
         | Act::Start { .. }
         | Act::Enable { .. }
+        | Act::LocalVolume { step: VolumeStep::Name { .. } }
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::Backup { .. } => Vec::new(),

@@ -1,11 +1,12 @@
 //! A machine that ends waits for its pods for as long as its hook or its notice lets it: for their disruption
-//! budgets, and for their grace periods. A server keeps its vote next to its successor meanwhile, because k3s and
+//! budgets, their grace periods, and their local volumes. A server keeps its vote next to its successor meanwhile, because k3s and
 //! its kubelet end with that vote.
 
 use std::time::Duration;
 
 use super::{describe_patience, has_survivor, is_short_of_time, is_unattended, list_staying_servers};
 use crate::decide::heal::Remedy;
+use crate::decide::local_volumes;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::types::{Rule, Why};
@@ -24,6 +25,7 @@ pub fn can_wait(seen: &Observed) -> bool {
 
     // If the whole cluster ends, the pods have nowhere to go.
     is_asked_to_wait
+        && seen.record.is_member()
         && has_time
         && !has_no_node
         && (has_survivor(seen) || list_staying_servers(seen).count() > 0)
@@ -35,8 +37,12 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let cause = &seen.heal.held.get(&seen.node.name)?.cause;
     let patience = describe_patience(seen);
+    if let Some(why) = local_volumes::object_to_end(seen, &format!("it waits for up to {patience}")) {
+        return Some(why);
+    }
+
+    let cause = &seen.heal.held.get(&seen.node.name)?.cause;
     if seen.age(seen.heal.since.departure.began) < PERSON_DELAY {
         return Some(Why::new(
             Rule::LeavingWaits,

@@ -222,6 +222,7 @@ pub struct HealSeen {
     pub requests: Requests,
     pub restore: RestoreSeen,
     pub adoption: AdoptionSeen,
+    pub volumes: crate::decide::local_volumes::VolumesSeen,
 }
 
 /// This machine's Node and its etcd data.

@@ -644,6 +644,14 @@ rules! {
             "a machine is gone for good, and Kubernetes keeps its pods and volumes"
             | "frees them, so that its programs start on other machines"
             | "";
+        VolumeLocal "volume-local" Either:
+            "a claim is bound to the own disk of a machine that its group may replace"
+            | "[does not let that machine go](clouds.md#local-volumes)"
+            | "move the data to the volumes of a storage driver, or mark the claim as expendable";
+        VolumeStranded "volume-stranded" Person:
+            "a claim is bound to the disk of a machine that is gone, so its pod cannot start"
+            | "changes nothing"
+            | "bring the machine back. To start with an empty volume, [mark the claim as expendable](clouds.md#local-volumes)";
         MachineGone "machine-gone" Muster:
             "a machine is [gone](recovery.md#machines-that-are-gone), and still has a Node"
             | "deletes the Node"
@@ -905,7 +913,7 @@ rules! {
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
         LeaveRefused "leave-refused" Either:
-            "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, or no successor votes"
+            "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that ends stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` ends the pod; `muster leave --cancel` takes the request back";
         LeftCluster "left-cluster" Muster:

@@ -1,20 +1,19 @@
-//! Moves a machine's pods away, and finds the volumes that cannot follow them.
+//! Moves a machine's pods away.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::{KubeApi, KubeError, NodeInfo, message, says_not_found};
+use super::{KubeApi, KubeError, message, says_not_found};
 use crate::edge::clock;
 use crate::edge::http::WriteMode;
 use crate::types::labels::CORDONED;
-use crate::types::{Known, brief, chain, url_encoded};
+use crate::types::{brief, chain, url_encoded};
 
-/// Most bytes of a list of one machine's pods, or of all volumes.
+/// Most bytes of a list of one machine's pods.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
-const HOSTNAME: &str = "kubernetes.io/hostname";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
 const TEARDOWN_SECONDS: i64 = 30;
@@ -30,6 +29,8 @@ pub struct Pod {
     pub controlled: bool,
     /// Whether it was evicted or deleted, and has not stopped yet.
     terminating: bool,
+    /// The claims of its volumes, as `namespace/name`.
+    claims: Vec<String>,
     /// When its grace period ends, in UTC, once Kubernetes reports that.
     grace_ends: Option<String>,
     /// Why its last eviction was not granted.
@@ -113,28 +114,22 @@ impl KubeApi<'_> {
         if pods.iter().any(|pod| !pod.controlled && !pod.terminating) {
             return Ok(pods);
         }
-        self.drain(node, uid, false, at_most).await
+        self.drain(node, uid, false, &[], at_most).await
     }
 
     /// Keeps new pods away from a machine and moves its own away, for at most this long. Returns the pods that
     /// remain. Pods without a controller are evicted only from a machine that `ends` as a member: the eviction
-    /// deletes them, and no other machine starts them again.
+    /// deletes them, and no other machine starts them again. Pods that use one of the `kept` claims stay.
     pub async fn drain(
         &self,
         node: &str,
         uid: &str,
         ends: bool,
+        kept: &[String],
         at_most: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
         self.edit_node(node, uid, cordoned).await?;
-        evict_all(self, node, ends, at_most).await
-    }
-
-    /// The claims, as `namespace/name`, whose volumes only this machine can use.
-    pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
-        let host = node.labels.get(HOSTNAME).unwrap_or(&node.name);
-        let list = self.find("/api/v1/persistentvolumes", LIST_BYTES, "the volumes".to_owned()).await;
-        list.map(|list: Value| claims_on(&list, host))
+        evict_all(self, node, ends, kept, at_most).await
     }
 }
 
@@ -144,6 +139,7 @@ async fn evict_all(
     api: &impl Evictions,
     node: &str,
     ends: bool,
+    kept: &[String],
     at_most: Duration,
 ) -> Result<Vec<Pod>, KubeError> {
     let end = Instant::now() + at_most;
@@ -151,7 +147,11 @@ async fn evict_all(
     let mut left = api.movable_pods(node).await?;
     while left.iter().any(moves) {
         for pod in left.iter_mut().filter(|pod| moves(pod) && !pod.terminating) {
-            pod.refusal = api.evict(pod).await.err();
+            pod.refusal = if pod.claims.iter().any(|claim| kept.contains(claim)) {
+                Some("its volume is on this machine's own disk".to_owned())
+            } else {
+                api.evict(pod).await.err()
+            };
             pod.terminating = pod.refusal.is_none();
         }
         sleep(RETRY_INTERVAL).await;
@@ -172,23 +172,6 @@ async fn evict_all(
     Ok(left)
 }
 
-fn claims_on(volumes: &Value, host: &str) -> Vec<String> {
-    fn each(list: &Value) -> impl Iterator<Item = &Value> {
-        list.as_array().into_iter().flatten()
-    }
-    let is_local = |volume: &&Value| {
-        let terms = each(&volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]);
-        let mut rules =
-            terms.flat_map(|term| each(&term["matchExpressions"]).chain(each(&term["matchFields"])));
-        rules.any(|rule| rule["operator"] == "In" && rule["values"] == json!([host]))
-    };
-    let name = |volume: &Value| {
-        let claim = &volume["spec"]["claimRef"];
-        Some(brief(&format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?)))
-    };
-    each(&volumes["items"]).filter(is_local).filter_map(name).collect()
-}
-
 /// The label records who cordoned the Node first.
 fn cordoned(node: &Value) -> Value {
     let before = node["metadata"]["labels"][CORDONED].as_str().unwrap_or("operator");
@@ -199,6 +182,14 @@ fn cordoned(node: &Value) -> Value {
 /// The owners of a pod.
 fn owners(pod: &Value) -> impl Iterator<Item = &Value> {
     pod["metadata"]["ownerReferences"].as_array().into_iter().flatten()
+}
+
+fn list_claims(pod: &Value) -> Vec<String> {
+    let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
+    let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+
+    let names = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+    names.map(|name| format!("{namespace}/{name}")).collect()
 }
 
 fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
@@ -223,6 +214,7 @@ fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
             refusal: None,
             controlled: owners(pod).any(|owner| owner["controller"] == true),
             terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
+            claims: list_claims(pod),
             grace_ends: pod["metadata"]["deletionTimestamp"].as_str().map(str::to_owned),
         })
         .collect())
@@ -288,6 +280,7 @@ mod tests {
             uid: name.into(),
             controlled,
             terminating: false,
+            claims: Vec::new(),
             grace_ends: None,
             refusal: None,
         }
@@ -326,7 +319,7 @@ mod tests {
     /// Why the reboot is held, and the uids of the evicted pods.
     async fn drained(pods: &[Pod]) -> (Option<String>, Vec<String>) {
         let machine = Machine { pods: RefCell::new(pods.to_vec()), ..Machine::default() };
-        let left = evict_all(&machine, "node4", false, Duration::from_secs(60)).await.unwrap();
+        let left = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
         (holds_reboot(&left), machine.evicted.into_inner())
     }
 
@@ -347,20 +340,15 @@ mod tests {
         assert_eq!((&*held.unwrap(), evicted.len()), ("no controller would start the pod n/bare again", 0));
     }
 
-    #[test]
-    fn a_volume_is_local_if_only_this_machine_can_use_it() {
-        let volume = |claim: &str, hosts: &[&str]| {
-            let term =
-                json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": hosts }] });
-            let affinity = json!({ "required": { "nodeSelectorTerms": [term] } });
-            json!({ "spec": { "claimRef": { "namespace": "shop", "name": claim }, "nodeAffinity": affinity } })
-        };
-        let items = [
-            volume("here", &["node4"]),
-            volume("there", &["node3"]),
-            volume("both", &["node3", "node4"]),
-            json!({}),
-        ];
-        assert_eq!(claims_on(&json!({ "items": items }), "node4"), ["shop/here"]);
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_whose_volume_is_kept_is_not_evicted() {
+        let with_volume = Pod { claims: vec!["n/data".to_owned()], ..pod("wiki", true) };
+        let machine =
+            Machine { pods: RefCell::new(vec![pod("web", true), with_volume]), ..Machine::default() };
+
+        let left = evict_all(&machine, "node4", true, &["n/data".to_owned()], Duration::from_secs(60)).await;
+
+        assert!(refused_evictions(&left.unwrap()).unwrap().contains("n/wiki"));
+        assert_eq!(machine.evicted.into_inner(), ["web"]);
     }
 }

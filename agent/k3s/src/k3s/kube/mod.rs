@@ -7,6 +7,7 @@
 pub mod drain;
 pub mod former_server;
 pub mod heal;
+pub mod local_volumes;
 pub mod objects;
 pub mod reports;
 pub mod snapshots;

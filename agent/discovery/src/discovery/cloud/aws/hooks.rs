@@ -141,6 +141,7 @@ impl Aws {
         let is_reclaimed = seen.notice_period.is_some();
 
         let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
+        seen.has_lifecycle = true;
         seen.in_warm_pool = target.starts_with("Warmed:");
         if self.settings.find == Find::Metadata {
             return Ok(seen);

@@ -162,7 +162,8 @@ async fn hooks_of_other_tools_are_never_answered() {
     let mut instance = Instance::start("Terminating:Wait", "Terminated").await;
     lock(&instance.group).hooks = vec![["drain", "TERMINATING"], ["muster-launch", "TERMINATING"]];
 
-    assert_eq!(instance.answer_at(0, Answers { has_arrived: true, ..LEFT }).await, GroupSeen::default());
+    let seen = instance.answer_at(0, Answers { has_arrived: true, ..LEFT }).await;
+    assert_eq!(seen, GroupSeen { has_lifecycle: true, ..GroupSeen::default() });
     assert!(instance.take_answers().is_empty());
 }
 
@@ -173,7 +174,10 @@ async fn each_missing_permission_is_named_until_it_is_granted() {
         let answers = if denied == COMPLETE { LEFT } else { LEAVING };
         lock(&instance.group).denied = denied;
         let failure = Some(GroupFailure::Denied { permission: format!("autoscaling:{denied}") });
-        assert_eq!(instance.answer_at(0, answers).await, GroupSeen { failure, ..GroupSeen::default() });
+        assert_eq!(
+            instance.answer_at(0, answers).await,
+            GroupSeen { has_lifecycle: true, failure, ..GroupSeen::default() }
+        );
 
         lock(&instance.group).denied = "";
         assert_eq!(instance.answer_at(10, answers).await.failure, None);

@@ -54,7 +54,11 @@ impl Group<'_> {
         let server = newest.context("no machine votes")?;
 
         let name = format!("postgres-{}", server.number);
-        self.apply_objects(&manifests::build_database(&name, &server.host, &locate_volume(server.number))?)?;
+        let mut objects = manifests::build_database(&name, &server.host, &locate_volume(server.number))?;
+        let [_, claim, ..] = &mut objects;
+        claim["metadata"]["annotations"]["muster.internal/expendable"] = "true".into();
+        self.apply_objects(&objects)?;
+
         Ok(Database { instance: server.number, workloads: Workloads::connect(&server.host) })
     }
 

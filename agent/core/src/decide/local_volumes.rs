@@ -1,0 +1,200 @@
+//! Volumes on a machine's own disk, which end with that machine.
+//!
+//! ```text
+//!  servers list the claims  -->  the healer names them on each Node  -->  that machine saves them in its ledger
+//! ```
+//!
+//! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
+//! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::admission::{Operation, admit_now};
+use super::hand_over::{is_unattended, pods};
+use super::observed::Observed;
+use super::plan::{Act, Plan};
+use crate::gossip::{Departure, Role};
+use crate::ledger::Record;
+use crate::types::labels::EXPENDABLE;
+use crate::types::{Known, Phase, Rule, Why};
+
+/// A claim whose volume only one machine can use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalClaim {
+    /// As `namespace/name`.
+    pub name: String,
+    pub volume: String,
+    /// The name of the machine's Node.
+    pub node: String,
+    /// Whether that Node exists.
+    pub has_node: bool,
+    pub is_expendable: bool,
+}
+
+/// A server's list of the cluster's local claims.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClaimList {
+    pub claims: Vec<LocalClaim>,
+    /// The claims that each Node names. Nodes that name none are left out.
+    pub named: BTreeMap<String, Vec<String>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumesSeen {
+    /// None on an agent, and while the list cannot be read.
+    pub list: Option<Arc<ClaimList>>,
+    /// The claims that this machine's Node names.
+    pub own: Known<Vec<String>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeStep {
+    /// Write on a Node which claims would be lost with its machine.
+    Name { node: String, claims: Vec<String> },
+    /// Replace an expendable claim by an empty one, so that its pod starts on another machine.
+    Free { claim: String, volume: String },
+}
+
+/// The claims that would be lost with this machine. The disk of a machine in a warm pool stays.
+pub fn list_own_claims(seen: &Observed) -> &[String] {
+    if seen.discovery.group.in_warm_pool {
+        return &[];
+    }
+    seen.heal.volumes.own.yes().filter(|_| seen.record.is_member()).unwrap_or(&seen.record.local_claims)
+}
+
+/// Saves the claims, because the machine cannot read its Node after it has left. A parked one writes nothing.
+pub(super) fn save(seen: &Observed, plan: &mut Plan) {
+    // The command has named the volumes to the person who takes this machine out.
+    let is_accepted = plan.discarded_by == Some(Rule::Leaving) && !is_unattended(seen);
+    let claims = match seen.heal.volumes.own.yes() {
+        _ if is_accepted => &[][..],
+        Some(claims) if seen.record.is_member() => claims,
+        _ => return,
+    };
+
+    if plan.phase != Phase::Parked && seen.record.local_claims != claims {
+        plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))).local_claims =
+            claims.to_vec();
+    }
+}
+
+/// Whether the healer must notice a changed claim within seconds.
+pub fn is_urgent(seen: &Observed) -> bool {
+    let is_ending = |departure: Option<Departure>| departure.is_some_and(|one| one != Departure::Requested);
+    let any_ends =
+        seen.heal.requests.notice.is_some() || seen.live_in_own().any(|one| is_ending(one.departure));
+
+    any_ends && seen.heal.is_mine(seen.now)
+}
+
+/// The healer's next step.
+pub(super) fn next_step(seen: &Observed, heals: bool) -> Option<Act> {
+    let list = seen.heal.volumes.list.as_ref().filter(|_| seen.heal.is_mine(seen.now))?;
+
+    let step = name_claims(seen, list).or_else(|| {
+        let claim = list_stranded(seen, list).find(|claim| claim.is_expendable)?;
+        let may_free = heals && admit_now(seen, Operation::Heal).is_ok();
+        may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone() })
+    });
+    step.map(|step| Act::LocalVolume { step })
+}
+
+/// Only a cloud asks a machine whether it may go.
+fn name_claims(seen: &Observed, list: &ClaimList) -> Option<VolumeStep> {
+    seen.heal.instances.own.as_ref()?;
+
+    let mut wanted: BTreeMap<&String, Vec<String>> =
+        list.named.keys().map(|node| (node, Vec::new())).collect();
+    for claim in list.claims.iter().filter(|claim| claim.has_node && !claim.is_expendable) {
+        wanted.entry(&claim.node).or_default().push(claim.name.clone());
+    }
+
+    let (node, claims) = wanted.into_iter().find(|(node, claims)| list.named.get(*node) != Some(claims))?;
+    Some(VolumeStep::Name { node: node.clone(), claims })
+}
+
+/// The claims whose machine is gone. A member whose Node was deleted by mistake registers it again.
+fn list_stranded<'a>(seen: &'a Observed, list: &'a ClaimList) -> impl Iterator<Item = &'a LocalClaim> {
+    let is_here = |name: &str| {
+        let is_member = |role| role != Role::Undecided;
+        name == seen.node.name
+            || seen.live().any(|one| one.name == name && (is_member(one.role) || !one.is_departing()))
+    };
+
+    list.claims.iter().filter(move |claim| !claim.has_node && !is_here(&claim.node))
+}
+
+fn name_first<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
+    let first = claims.next()?;
+
+    Some(match claims.count() {
+        0 => format!("the volume of the claim {first}"),
+        more => format!("the volume of the claim {first}, like {more} more,"),
+    })
+}
+
+/// The command that marks a claim as expendable.
+fn mark_command(claim: &str) -> String {
+    format!("kubectl annotate pvc -n {} {EXPENDABLE}=true", claim.replacen('/', " ", 1))
+}
+
+/// Why this machine does not agree to its end. `then` is what it does meanwhile.
+pub(super) fn object_to_end(seen: &Observed, then: &str) -> Option<Why> {
+    let claims = list_own_claims(seen);
+    let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
+
+    let next = if seen.record.is_member() {
+        let command = mark_command(claims.first()?);
+        format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
+    } else {
+        format!("{then}. Copy the data from this disk before the machine ends")
+    };
+    Some(Why::new(Rule::LeaveRefused, detail, next))
+}
+
+/// Explains why the group gets no answer from a machine that can no longer wait as a member.
+pub(super) fn explain_silence(seen: &Observed) -> Option<Why> {
+    let is_due = is_unattended(seen) && seen.heal.requests.notice.is_some() && !pods::can_wait(seen);
+
+    is_due.then(|| object_to_end(seen, "it leaves, but does not tell its group that it may go"))?
+}
+
+/// The claims that a group would destroy, and those that are lost.
+pub(super) fn list_warnings(seen: &Observed) -> Vec<Why> {
+    let Some(list) = &seen.heal.volumes.list else { return Vec::new() };
+
+    let is_in_group = seen.discovery.group.has_lifecycle || seen.discovery.group_max.is_some();
+    let at_risk: Vec<&LocalClaim> =
+        list.claims.iter().filter(|claim| is_in_group && claim.has_node && !claim.is_expendable).collect();
+    let lost: Vec<&LocalClaim> = list_stranded(seen, list).filter(|claim| !claim.is_expendable).collect();
+
+    warn_of_risk(&at_risk).into_iter().chain(report_loss(&lost)).collect()
+}
+
+fn warn_of_risk(claims: &[&LocalClaim]) -> Option<Why> {
+    let first = claims.first()?;
+    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
+
+    let detail = format!("{subject} is on a machine's own disk ({}), which its group may delete", first.node);
+    let next =
+        format!("use a cloud's storage driver. If the data may be lost: {}", mark_command(&first.name));
+    Some(Why::new(Rule::VolumeLocal, detail, next))
+}
+
+fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
+    let first = claims.first()?;
+    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
+
+    let detail = format!("{subject} is on a machine that is gone ({}), so its pod cannot start", first.node);
+    let next =
+        format!("bring {} back. Or start with an empty volume: {}", first.node, mark_command(&first.name));
+    Some(Why::new(Rule::VolumeStranded, detail, next))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,106 @@
+//! Node 1 is a server in a cloud's group that holds the Lease, next to the servers 2 and 3.
+
+use super::*;
+use crate::decide::group::may_go;
+use crate::decide::heal::LeaveRequest;
+use crate::decide::heal::tests::healer;
+use crate::decide::plan::discards;
+use crate::decide::tests::{decide, heal_of, pause, record, settings};
+use crate::ledger::Data;
+
+const CLAIM: &str = "shop/data";
+
+fn with_claim(node: &str, has_node: bool, is_expendable: bool) -> Observed {
+    let claim =
+        LocalClaim { name: CLAIM.into(), volume: "pv".into(), node: node.into(), has_node, is_expendable };
+
+    let (mut seen, _) = healer(&settings(&[]));
+    seen.discovery.group.has_lifecycle = true;
+    let heal = heal_of(&mut seen);
+    heal.instances.own = Some("aws i-1".into());
+    heal.volumes.list = Some(Arc::new(ClaimList { claims: vec![claim], ..ClaimList::default() }));
+    seen
+}
+
+fn name_on(seen: &mut Observed, node: &str) {
+    let list = Arc::make_mut(heal_of(seen).volumes.list.as_mut().unwrap());
+    list.named.insert(node.into(), vec![CLAIM.into()]);
+}
+
+fn plan_step(seen: &Observed) -> Option<VolumeStep> {
+    let step_of = |act| if let Act::LocalVolume { step } = act { Some(step) } else { None };
+    decide(seen, &settings(&[])).acts.into_iter().find_map(step_of)
+}
+
+fn list_rules(seen: &Observed) -> Vec<String> {
+    list_warnings(seen).into_iter().map(|why| why.rule.into_owned()).collect()
+}
+
+#[test]
+fn a_node_names_a_claim_until_that_is_expendable() {
+    let mut seen = with_claim("node2", true, false);
+    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: vec![CLAIM.into()] }));
+    assert_eq!(list_rules(&seen), ["volume-local"]);
+
+    name_on(&mut seen, "node2");
+    assert_eq!(plan_step(&seen), None);
+
+    let mut seen = with_claim("node2", true, true);
+    name_on(&mut seen, "node2");
+    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: Vec::new() }));
+    assert!(list_rules(&seen).is_empty());
+}
+
+#[test]
+fn only_an_expendable_claim_of_a_machine_that_is_gone_is_freed() {
+    let mut gone = with_claim("node9", false, true);
+    assert_eq!(plan_step(&gone), Some(VolumeStep::Free { claim: CLAIM.into(), volume: "pv".into() }));
+
+    heal_of(&mut gone).pause = pause();
+    assert_eq!(plan_step(&gone), None);
+    assert_eq!(plan_step(&with_claim("node9", true, true)), None, "it has its Node");
+    assert_eq!(plan_step(&with_claim("node2", false, true)), None, "it registers its Node again");
+
+    let precious = with_claim("node9", false, false);
+    assert_eq!(plan_step(&precious), None);
+    assert_eq!(list_rules(&precious), ["volume-stranded"]);
+}
+
+#[test]
+fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
+    let ours = settings(&[]);
+    let (mut seen, _) = healer(&ours);
+    let heal = heal_of(&mut seen);
+    heal.requests.notice = Some("it ends".into());
+    heal.requests.leave = Some(LeaveRequest::unattended("it ends"));
+    heal.volumes.own = Known::Yes(vec![CLAIM.into()]);
+    let objects =
+        |plan: &Plan| plan.why.iter().any(|why| why.rule == Rule::LeaveRefused && why.detail.contains(CLAIM));
+
+    let plan = decide(&seen, &ours);
+    assert!(objects(&plan) && plan.asks.is_none(), "{plan:?}");
+
+    // Its time was over, and it has left.
+    *record(&mut seen) = plan.commit.unwrap().with_data(Data::None);
+    heal_of(&mut seen).volumes.own = Known::unknown("its Node", "k3s is stopped");
+    assert!(!may_go(&seen));
+    assert!(objects(&decide(&seen, &ours)));
+
+    record(&mut seen).local_claims.clear();
+    assert!(may_go(&seen));
+}
+
+#[test]
+fn a_person_who_takes_a_machine_out_has_accepted_its_volumes() {
+    let (mut seen, _) = healer(&settings(&[]));
+    record(&mut seen).local_claims = vec![CLAIM.into()];
+    let keeps_claims = |seen: &mut Observed, request| {
+        heal_of(seen).requests.leave = Some(request);
+        let mut plan = discards(&seen.record, Rule::Leaving, String::new(), "");
+        save(seen, &mut plan);
+        !plan.commit.unwrap().local_claims.is_empty()
+    };
+
+    assert!(keeps_claims(&mut seen, LeaveRequest::unattended("it ends")));
+    assert!(!keeps_claims(&mut seen, LeaveRequest::new("workshop")));
+}

@@ -1,0 +1,242 @@
+//! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
+
+use serde_json::{Value, json};
+
+use super::{KubeApi, KubeError, NodeInfo};
+use crate::decide::local_volumes::{ClaimList, LocalClaim};
+use crate::edge::http::WriteMode;
+use crate::types::labels::{EXPENDABLE, LOCAL_CLAIMS};
+use crate::types::{Known, brief};
+
+const LIST_BYTES: usize = 16 * 1024 * 1024;
+const OBJECT_BYTES: usize = 1024 * 1024;
+const VOLUMES: &str = "/api/v1/persistentvolumes";
+const HOSTNAME: &str = "kubernetes.io/hostname";
+/// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
+/// deletion of the old claim and the creation of the new one.
+const REPLACEMENT: &str = "muster.internal/replacement";
+
+/// The claims that a Node names as those that would be lost with its machine.
+pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
+    node.annotations
+        .get(LOCAL_CLAIMS)
+        .into_iter()
+        .flat_map(|text| text.split_whitespace())
+        .map(brief)
+        .collect()
+}
+
+impl KubeApi<'_> {
+    /// The claims, as `namespace/name`, whose volumes only this machine can use.
+    pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
+        let is_here = |volume: &&Value| find_host(volume).is_some_and(|host| is_host(node, host));
+        let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
+
+        list.map(|list: Value| each(&list["items"]).filter(is_here).filter_map(name_claim).collect())
+    }
+
+    /// The local claims of the whole cluster. Without any, this takes two small requests.
+    pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
+        let volumes: Value = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
+        if !each(&volumes["items"]).any(|volume| find_host(volume).is_some()) {
+            return Ok(summarise(&volumes, &Value::Null, &Value::Null, &self.nodes(LOCAL_CLAIMS).await?));
+        }
+
+        let claims: Value = self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
+        let classes: Value =
+            self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
+        Ok(summarise(&volumes, &claims, &classes, &self.nodes("").await?))
+    }
+
+    pub async fn name_local_claims(&self, node: &str, claims: &[String]) -> Result<(), KubeError> {
+        let text = Some(claims.join(" ")).filter(|text| !text.is_empty());
+        let label = text.as_ref().map(|_| "true");
+
+        let metadata = json!({ "labels": { LOCAL_CLAIMS: label }, "annotations": { LOCAL_CLAIMS: text } });
+        self.merge_node(node, json!({ "metadata": metadata }), None).await
+    }
+
+    /// Takes the next step in replacing a volume's claim by an unbound one. Kubernetes cannot unbind a claim.
+    pub async fn free_claim(&self, volume_name: &str) -> anyhow::Result<()> {
+        let volume_path = format!("{VOLUMES}/{volume_name}");
+        let volume: Value = self.read(&volume_path, OBJECT_BYTES, "the volume").await?;
+        let bound = &volume["spec"]["claimRef"];
+        let claims_path = format!("/api/v1/namespaces/{}/persistentvolumeclaims", text(&bound["namespace"]));
+        let claim_path = format!("{claims_path}/{}", text(&bound["name"]));
+
+        let claim: Option<Value> =
+            self.find(&claim_path, OBJECT_BYTES, "the claim".into()).await.into_result()?;
+        match claim {
+            Some(claim) if claim["metadata"]["uid"] == bound["uid"] => {
+                // A provisioner would delete the released volume, and the annotation with it.
+                let patch = json!({
+                    "metadata": { "annotations": { REPLACEMENT: unbind(&claim).to_string() } },
+                    "spec": { "persistentVolumeReclaimPolicy": "Retain" },
+                });
+                self.put(WriteMode::Merge, &volume_path, &patch, "the change of the volume").await?;
+                self.delete(&claim_path, text(&bound["uid"]), "the deletion of the claim").await?;
+            }
+            None => {
+                let claim = serde_json::from_str(text(&volume["metadata"]["annotations"][REPLACEMENT]))?;
+                match self.put(WriteMode::Create, &claims_path, &claim, "the new claim").await {
+                    // Its namespace was deleted, or its StatefulSet was faster.
+                    Ok(()) | Err(KubeError::Status { status: 404 | 409, .. }) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
+                    .await?;
+            }
+            Some(_) => {
+                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn each(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The one machine that can use a volume. Drivers for local disks have keys of their own, such as
+/// `topology.topolvm.io/node`.
+fn find_host(volume: &Value) -> Option<&str> {
+    let names_machine = |key: &str| {
+        matches!(key.rsplit('/').next(), Some("hostname" | "node" | "nodename" | "metadata.name"))
+    };
+    let terms = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].as_array()?;
+    let [term] = &terms[..] else { return None };
+
+    let mut rules = each(&term["matchExpressions"]).chain(each(&term["matchFields"]));
+    let rule = rules.find(|rule| rule["operator"] == "In" && names_machine(text(&rule["key"])))?;
+    let [host] = &rule["values"].as_array()?[..] else { return None };
+    host.as_str()
+}
+
+fn is_host(node: &NodeInfo, host: &str) -> bool {
+    node.name == host || node.labels.get(HOSTNAME).is_some_and(|label| label == host)
+}
+
+fn name_claim(volume: &Value) -> Option<String> {
+    let claim = &volume["spec"]["claimRef"];
+    Some(brief(&format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?)))
+}
+
+fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo]) -> ClaimList {
+    let describe = |volume: &Value| {
+        let host = find_host(volume)?;
+        let node = nodes.iter().find(|node| is_host(node, host));
+        Some(LocalClaim {
+            name: name_claim(volume)?,
+            volume: text(&volume["metadata"]["name"]).to_owned(),
+            node: node.map_or_else(|| brief(host), |node| node.name.clone()),
+            has_node: node.is_some(),
+            is_expendable: is_expendable(volume, claims, classes)?,
+        })
+    };
+    let named = nodes.iter().map(|node| (node.name.clone(), read_named_claims(node)));
+
+    ClaimList {
+        claims: each(&volumes["items"]).filter_map(describe).collect(),
+        named: named.filter(|(_, claims)| !claims.is_empty()).collect(),
+    }
+}
+
+/// `None` if nobody needs the volume any more: its claim is deleted, or ends with its pod.
+fn is_expendable(volume: &Value, claims: &Value, classes: &Value) -> Option<bool> {
+    let is_deleted = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
+    let claim =
+        each(&claims["items"]).find(|one| one["metadata"]["uid"] == volume["spec"]["claimRef"]["uid"]);
+    if !volume["metadata"]["annotations"][REPLACEMENT].is_null() && claim.is_none() {
+        return (!is_deleted(volume)).then_some(true);
+    }
+
+    let claim = claim?;
+    if is_deleted(claim) || each(&claim["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod") {
+        return None;
+    }
+
+    let class =
+        each(&classes["items"]).find(|one| one["metadata"]["name"] == claim["spec"]["storageClassName"]);
+    let mark =
+        [claim].into_iter().chain(class).find_map(|one| one["metadata"]["annotations"][EXPENDABLE].as_str());
+    Some(mark == Some("true"))
+}
+
+/// A copy of a claim without everything that ties it to its volume and its machine.
+fn unbind(claim: &Value) -> Value {
+    const BINDING: [&str; 3] = ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/"];
+
+    let mut copy = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": claim["spec"] });
+    for field in ["name", "namespace", "labels", "annotations", "ownerReferences"] {
+        copy["metadata"][field] = claim["metadata"][field].clone();
+    }
+
+    if let Some(annotations) = copy["metadata"]["annotations"].as_object_mut() {
+        annotations.retain(|key, _| !BINDING.iter().any(|prefix| key.starts_with(prefix)));
+    }
+    if let Some(spec) = copy["spec"].as_object_mut() {
+        spec.remove("volumeName");
+    }
+    copy
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(key: &str, hosts: &[&str]) -> Value {
+        let term = json!({ "matchExpressions": [{ "key": key, "operator": "In", "values": hosts }] });
+        let claim = json!({ "namespace": "shop", "name": "data", "uid": "u1" });
+        json!({ "spec": { "claimRef": claim, "nodeAffinity": { "required": { "nodeSelectorTerms": [term] } } } })
+    }
+
+    #[test]
+    fn a_volume_is_local_if_only_one_machine_can_use_it() {
+        assert_eq!(find_host(&volume(HOSTNAME, &["node4"])), Some("node4"));
+        assert_eq!(find_host(&volume("topology.topolvm.io/node", &["node4"])), Some("node4"));
+
+        assert_eq!(find_host(&volume(HOSTNAME, &["node3", "node4"])), None);
+        assert_eq!(find_host(&volume("topology.kubernetes.io/zone", &["eu-west-1a"])), None);
+        assert_eq!(find_host(&json!({})), None);
+    }
+
+    #[test]
+    fn the_mark_on_a_claim_counts_before_that_on_its_class() {
+        let judge = |uid: &str, on_claim: Option<&str>, on_class: Option<&str>| {
+            let metadata = json!({ "uid": uid, "annotations": { EXPENDABLE: on_claim } });
+            let claim = json!({ "metadata": metadata, "spec": { "storageClassName": "local-path" } });
+            let class =
+                json!({ "metadata": { "name": "local-path", "annotations": { EXPENDABLE: on_class } } });
+            is_expendable(
+                &volume(HOSTNAME, &["node4"]),
+                &json!({ "items": [claim] }),
+                &json!({ "items": [class] }),
+            )
+        };
+
+        assert_eq!(judge("u1", None, None), Some(false));
+        assert_eq!(judge("u1", Some("true"), None), Some(true));
+        assert_eq!(judge("u1", None, Some("true")), Some(true));
+        assert_eq!(judge("u1", Some("false"), Some("true")), Some(false));
+        assert_eq!(judge("u2", Some("true"), None), None, "a later claim of the same name");
+    }
+
+    #[test]
+    fn the_copy_of_a_claim_is_tied_to_no_volume_and_no_machine() {
+        let annotations = json!({ "volume.kubernetes.io/selected-node": "node4", EXPENDABLE: "true" });
+        let metadata = json!({ "name": "data", "uid": "u1", "annotations": annotations });
+
+        let copy =
+            unbind(&json!({ "metadata": metadata, "spec": { "volumeName": "pv", "storageClassName": "a" } }));
+
+        assert_eq!(copy["spec"], json!({ "storageClassName": "a" }));
+        assert_eq!(copy["metadata"]["annotations"], json!({ EXPENDABLE: "true" }));
+        assert!(copy["metadata"]["uid"].is_null());
+    }
+}

@@ -1,0 +1,91 @@
+//! Lists the cluster's local claims in the background, and carries out the healer's steps on them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use super::survey::Surveyor;
+use crate::decide::local_volumes::{self, ClaimList, VolumeStep};
+use crate::decide::{Observed, tasks};
+use crate::engine::tasks::{Output, Probe, Sensor};
+use crate::engine::{Outcome, Real};
+use crate::types::{Known, chain};
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const URGENT_INTERVAL: Duration = Duration::from_secs(4);
+
+pub(crate) struct LocalVolumes {
+    probe: Probe<Lister>,
+    is_urgent: watch::Sender<bool>,
+}
+
+impl LocalVolumes {
+    pub(crate) fn new(wake: &Arc<Notify>) -> Self {
+        Self { probe: Probe::new(wake), is_urgent: watch::Sender::default() }
+    }
+
+    pub(crate) fn read(&self, now: Duration) -> Option<Arc<ClaimList>> {
+        self.probe.get(now)
+    }
+
+    pub(crate) fn steer(&mut self, seen: &Observed, surveyor: &Surveyor) {
+        let is_urgent = local_volumes::is_urgent(seen);
+        self.is_urgent.send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent);
+
+        let lister = || Lister { surveyor: surveyor.clone(), is_urgent: self.is_urgent.subscribe() };
+        self.probe.run_if(tasks::surveys(seen), lister);
+    }
+}
+
+struct Lister {
+    surveyor: Surveyor,
+    is_urgent: watch::Receiver<bool>,
+}
+
+impl Sensor for Lister {
+    type Reading = Option<Arc<ClaimList>>;
+    const MAX_AGE: Duration = Duration::from_secs(150);
+    /// Kubernetes needs a moment for the step after which this task begins again.
+    const DELAY: Duration = Duration::from_secs(1);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        if let Known::Yes(api) = self.surveyor.kube() {
+            match api.list_local_claims().await {
+                Ok(list) => output.publish(Some(Arc::new(list))),
+                Err(error) => tracing::debug!(error = %chain(&error), "the volumes were not listed"),
+            }
+        }
+
+        let interval = if *self.is_urgent.borrow_and_update() { URGENT_INTERVAL } else { INTERVAL };
+        match timeout(interval, self.is_urgent.changed()).await {
+            Ok(Err(_closed)) => INTERVAL,
+            Ok(Ok(())) | Err(_) => Duration::ZERO,
+        }
+    }
+}
+
+impl Real {
+    pub(crate) async fn carry_out_volume_step(&mut self, step: VolumeStep) -> anyhow::Result<Outcome> {
+        // The next step needs a new list.
+        self.local_volumes.probe.stop();
+        self.wake.notify_one();
+
+        let surveyor = self.surveyor();
+        let api = surveyor.kube().required("this server has no admin certificate yet")?;
+        match step {
+            VolumeStep::Name { node, claims } => api.name_local_claims(&node, &claims).await?,
+            VolumeStep::Free { claim, volume } => {
+                let claims = api.list_local_claims().await?.claims;
+                if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.has_node) {
+                    return Ok(Outcome::Refused(format!(
+                        "{claim} is not expendable any more, or its Node is back"
+                    )));
+                }
+                api.free_claim(&volume).await?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}
