@@ -136,6 +136,10 @@ impl World for Real {
         self.steer_tasks(seen);
     }
 
+    fn waits(&mut self) -> &mut crate::decide::Waits {
+        &mut self.memory.waits
+    }
+
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
         self.answers(questions, seen).await
     }

@@ -238,6 +238,10 @@ impl Door for One<'_> {
         self.keep_revisions(seen);
     }
 
+    fn waits(&mut self) -> &mut muster_core::decide::Waits {
+        &mut self.world.machine(self.number).memory.waits
+    }
+
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
         self.answers(questions, seen)
     }

@@ -156,13 +156,16 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-/// Leaves this server's place to a spare, when it has not served for the grace although others do.
+/// Leaves this server's place to a spare, when it has not served for the grace although others do. Without a
+/// spare, a server whose etcd runs and does not vote rejoins empty: its log may have entries that the cluster never
+/// had, as after a rollback of all disks.
 pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let useless = seen.age(seen.watch.useless_since);
     let limit = settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes);
     let is_due = useless >= limit && seen.datastore() == Datastore::Etcd;
-    if !is_due || !seen.live_in(certificate).any(|claim| claim.is_spare()) {
+    let has_spare = || seen.live_in(certificate).any(|claim| claim.is_spare());
+    if !is_due || !(has_spare() || seen.k3s.voter == Known::Yes(false)) {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
@@ -170,6 +173,15 @@ pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
     // A server without a vote asks for the members in any case. One with a vote has its own list.
     if let Err(next) = may_rejoin(case) {
         return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
+    }
+    if !has_spare() {
+        if let Some(next) = holds_back(seen) {
+            let next = format!("{next}. To rejoin empty: muster reset");
+            return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
+        }
+        let then = "its data is moved aside, not deleted, and it joins again under the same name";
+        let plan = discards(&seen.record, Rule::ServerUseless, detail, then);
+        return RuleResult::plan(repaired(case, RepairCause::NotWorking, plan));
     }
     let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
     let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";

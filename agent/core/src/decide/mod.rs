@@ -73,6 +73,7 @@ pub use observed::{
 };
 pub use obstacle::Obstacle;
 pub use plan::{Act, BackupStep, K3sWanted, Plan, RepairCause, TokenStep};
+pub use progress::Waits;
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
 pub(crate) use receipts::UPGRADE_FAILURES;
 pub use receipts::issue_receipts;

@@ -1,11 +1,13 @@
 //! Limits on work that makes no progress, whatever the cause. Nothing repeats endlessly, and no wait that
 //! should end "by itself" lasts forever.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, waits};
-use crate::types::{Phase, ResolvedBy, Rule, Why};
+use crate::config::Settings;
+use crate::types::{Limit, Phase, Rule, Why};
 
 /// The number of failed join attempts that may follow each other without a pause.
 const FREE_ATTEMPTS: u32 = 3;
@@ -14,6 +16,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// Twice the time after which etcd removes a learner that is stuck, which is the slowest remedy.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Pauses before the next attempt to join, if the last ones all ended with the data moved aside.
 pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
@@ -29,15 +32,125 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
-/// Calls for an operator when a wait that should end by itself has not. The plan's steps are unchanged.
+/// Calls for a person when a machine does not become Ready, however often its reason changes. The plan's steps are
+/// unchanged.
 pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
     let waited = seen.age(seen.watch.stalled_since);
     if waited < STALL_TIMEOUT || matches!(plan.phase, Phase::Serving | Phase::Parked) {
         return None;
     }
-    let first = plan.why.first().filter(|why| ResolvedBy::of(&why.rule) == ResolvedBy::Muster)?;
-    let detail = format!("nothing has changed for {} min: {}", waited.as_secs() / 60, first.detail);
+    let first = plan.why.first().filter(|why| find_limit(why).is_some())?;
+    Some(call_for_person(first, waited))
+}
+
+/// When each reason that has a limit was first given, by its rule and the machine that it is about.
+#[derive(Debug, Default)]
+pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Duration>);
+
+impl Waits {
+    /// Remembers the reasons of a tick. Much waits for a pause, so every limit begins again after one.
+    pub fn record(&mut self, seen: &Observed, plan: &Plan) {
+        let earlier = std::mem::take(&mut self.0);
+        if seen.is_paused() {
+            return;
+        }
+
+        for why in &plan.why {
+            if let Some((rule, _)) = find_limit(why) {
+                let key = (rule, why.machine.clone());
+                let since = earlier.get(&key).copied().unwrap_or(seen.now);
+                self.0.insert(key, since);
+            }
+        }
+    }
+
+    /// Calls for a person if a reason has outlasted the limit of its rule, in any phase.
+    pub fn enforce_limits(&self, seen: &Observed, settings: &Settings, plan: &mut Plan) {
+        if plan.phase == Phase::Parked || plan.why.iter().any(|why| why.rule == Rule::NoProgress) {
+            return;
+        }
+
+        let overdue = plan.why.iter().find_map(|why| {
+            let (rule, limit) = find_limit(why)?;
+            let waited = seen.age(*self.0.get(&(rule, why.machine.clone()))?);
+            (waited >= measure(limit, settings)).then(|| call_for_person(why, waited))
+        });
+
+        // The first reason of a machine that serves says so.
+        let place = if plan.phase == Phase::Serving { plan.why.len() } else { 0 };
+        plan.why.splice(place..place, overdue);
+    }
+}
+
+fn find_limit(why: &Why) -> Option<(Rule, Limit)> {
+    // The usual reason needs no search in the table.
+    let (rule, _) = (why.rule != Rule::Serving).then(|| Rule::named(&why.rule))??;
+    Some((rule, rule.limit()?))
+}
+
+fn measure(limit: Limit, settings: &Settings) -> Duration {
+    let healing = &settings.healing;
+    match limit {
+        Limit::Step => STALL_TIMEOUT,
+        Limit::Healing => STALL_TIMEOUT + healing.grace + healing.drain + healing.patience,
+        Limit::Rollout => ROLLOUT_TIMEOUT,
+        Limit::Steady => Duration::MAX,
+    }
+}
+
+fn call_for_person(why: &Why, waited: Duration) -> Why {
+    let detail = format!("nothing has changed for {} min: {}", waited.as_secs() / 60, why.detail);
     let next = "Muster keeps trying, but this is unlikely to pass by itself. For the cause: muster log -v, and \
                 journalctl -u k3s -u k3s-agent";
-    Some(Why::new(Rule::NoProgress, detail, next))
+    Why::new(Rule::NoProgress, detail, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::heal::tests::healer;
+    use crate::decide::tests::{heal_of, pause, settings};
+    use crate::types::{ResolvedBy, SECTIONS};
+
+    const DAY: u64 = 86_400;
+
+    /// Whether a serving machine calls for a person when it has given this reason for so long.
+    fn calls_after(rule: Rule, seconds: u64, is_paused: bool) -> bool {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        heal_of(&mut seen).pause = pause().filter(|_| is_paused);
+        let mut plan = waits(Phase::Serving, Why::new(rule, "", ""), STEADY_TICK);
+
+        let mut waits = Waits::default();
+        waits.record(&seen, &plan);
+        seen.now += Duration::from_secs(seconds);
+        waits.record(&seen, &plan);
+
+        waits.enforce_limits(&seen, &ours, &mut plan);
+        plan.why.iter().any(|why| why.rule == Rule::NoProgress)
+    }
+
+    #[test]
+    fn every_rule_that_passes_by_itself_ends_in_a_call_for_a_person_unless_it_is_a_state() {
+        let rules = SECTIONS.iter().flat_map(|section| section.rules);
+        let by_itself = rules.filter(|rule| rule.resolved_by() == ResolvedBy::Muster);
+
+        let mut endless: Vec<&str> =
+            by_itself.filter(|rule| !calls_after(**rule, DAY, false)).map(|rule| rule.name()).collect();
+        endless.sort_unstable();
+
+        let states = "final-backup-stored k3s-version-overruled left-cluster paused pods-by-other-interface \
+                      servers-full serving warm-pool";
+        assert_eq!(endless.join(" "), states);
+    }
+
+    #[test]
+    fn a_limit_follows_the_rule_and_the_settings_and_rests_in_a_pause() {
+        assert!(!calls_after(Rule::MembersDiffer, 599, false));
+        assert!(calls_after(Rule::MembersDiffer, 600, false));
+
+        assert!(!calls_after(Rule::ServerSilent, 1_199, false));
+        assert!(calls_after(Rule::ServerSilent, 1_200, false));
+        assert!(!calls_after(Rule::ServerSilent, DAY, true));
+    }
 }

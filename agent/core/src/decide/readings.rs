@@ -134,6 +134,7 @@ pub struct Memory {
     pod_test: PodTest,
     settings_trial: SettingsTrial,
     settings_version: u64,
+    pub waits: super::Waits,
     /// The verdict on k3s's settings, until it is saved.
     pub settings_verdict: Option<SettingsVerdict>,
     /// The workloads that run, while they differ from the saved list.
@@ -155,6 +156,7 @@ impl Memory {
             pod_test: PodTest::default(),
             settings_trial,
             settings_version: 0,
+            waits: super::Waits::default(),
             settings_verdict: None,
             unsaved_workloads: None,
         }

@@ -10,7 +10,7 @@ mod revisions;
 
 use std::time::Duration;
 
-pub use crate::decide::{Outcome, Report};
+pub use crate::decide::{Outcome, Report, Waits};
 pub use claim::{OwnFacts, build_claim};
 pub use remedy::{ClusterOps, DrainFor, EtcdMember, NodeChange, carry_out};
 pub use revisions::{Applied, RevisionKeeper, RevisionStore};
@@ -31,6 +31,8 @@ pub trait World {
     /// Saves the facts that the gate of k3s and the next start need, deletes expired requests, and steers the
     /// background tasks. The next tick retries any failure.
     fn keep_up(&mut self, _seen: &Observed) {}
+    /// The ages of this machine's reasons. They are only displayed.
+    fn waits(&mut self) -> &mut Waits;
 
     /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
@@ -61,6 +63,7 @@ pub trait World {
 pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let seen = world.observe().await;
     let mut plan = decide(&seen, settings);
+    world.waits().enforce_limits(&seen, settings, &mut plan);
     world.keep_up(&seen);
     let mut done = Vec::new();
     if plan.commit.is_none() && world.is_ledger_in_doubt() {
@@ -102,6 +105,10 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
         }
         done.push((act, outcome));
     }
+    // Again, because a failed step has added its reason.
+    world.waits().enforce_limits(&seen, settings, &mut plan);
+    world.waits().record(&seen, &plan);
+
     let report = Report { plan, done };
     world.report(&seen, &report).await;
     world.set_gossip(should_gossip(&seen, settings));

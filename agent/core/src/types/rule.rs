@@ -25,12 +25,26 @@ pub enum ResolvedBy {
     Person,
 }
 
+/// For how long a rule may report a wait before Muster calls for a person. Every rule that promises to pass by
+/// itself has one: [`Limit::Step`], unless the table names another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Limit {
+    /// Ten minutes.
+    Step,
+    /// Ten minutes beyond the times that the settings give to healing.
+    Healing,
+    /// Six hours, for work that takes turns or moves gigabytes.
+    Rollout,
+    /// The rule reports a state, and waits for nothing.
+    Steady,
+}
+
 const STEPS: &[&str] = &["what happened", "what Muster does", "what you do"];
 const REFUSAL: &[&str] = &["why k3s must not start"];
 const ERROR: &[&str] = &["what it means", "what to do"];
 
 macro_rules! rules {
-    ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident: $($text:literal)|+;)+ })+) => {
+    ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident $(($limit:ident))?: $($text:literal)|+;)+ })+) => {
         /// A rule. The rules of host checks, `host.<row>`, are built from the row's name; a few of them are
         /// also listed here.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,6 +60,11 @@ macro_rules! rules {
 
             pub const fn resolved_by(self) -> ResolvedBy {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
+            }
+
+            /// The limit that the table names.
+            pub(super) const fn named_limit(self) -> Option<Limit> {
+                match self { $($(Self::$rule => [$(Some(Limit::$limit),)? None][0],)+)+ }
             }
 
             /// Its description: one text for each column of its section.
@@ -72,6 +91,13 @@ impl Rule {
             let rule = section.rules.iter().find(|rule| rule.name() == name)?;
             Some((*rule, section))
         })
+    }
+
+    /// `None` if it waits for nothing, or if its advice already names a person's work.
+    pub fn limit(self) -> Option<Limit> {
+        let usual = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
+
+        self.named_limit().or(usual).filter(|limit| *limit != Limit::Steady)
     }
 
     /// The action that an operator must take; `None` if Muster, k3s or time resolves it.

@@ -191,6 +191,25 @@ fn a_useless_server_gives_way_after_the_grace_and_only_to_a_spare() {
 }
 
 #[test]
+fn a_server_whose_etcd_runs_without_a_vote_rejoins_if_the_others_have_a_quorum() {
+    let ours = settings(&[]);
+    let (mut seen, _) = unwell(3, &ours);
+    seen.k3s.voter = Known::Yes(false);
+    seen.watch.useless_since = Some(seen.now - ours.healing.grace.max(SHORTEST_GRACE));
+
+    let plan = decide(&seen, &ours);
+    assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_none());
+
+    let mut spent = seen.clone();
+    spent.k3s.damage.recent_repairs = MOST_REPAIRS;
+    let plan = decide(&spent, &ours);
+    assert!(!moves_data(&plan) && plan.why.iter().any(|why| why.next.contains("muster reset")));
+
+    view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
+    assert!(!moves_data(&decide(&seen, &ours)));
+}
+
+#[test]
 fn a_machine_that_is_damaged_again_or_read_only_is_no_candidate() {
     let ours = settings(&[]);
     for (times, is_read_only, is_fit) in [(1, false, true), (2, false, false), (0, true, false)] {

@@ -1,8 +1,8 @@
 //! The table of every rule: its name, and its texts for `muster why --explain`, muster-rules(7) and
 //! `docs/troubleshooting.md`. The texts are Markdown with links as from a page in docs. The word after the
-//! name is a [`ResolvedBy`].
+//! name is a [`ResolvedBy`], and may have a [`Limit`] in parentheses.
 
-use super::{ERROR, REFUSAL, ResolvedBy, STEPS, Section};
+use super::{ERROR, Limit, REFUSAL, ResolvedBy, STEPS, Section};
 
 rules! {
     "Before anything runs" STEPS {
@@ -146,7 +146,7 @@ rules! {
             "k3s is not installed yet"
             | "downloads it"
             | "";
-        FetchingK3s "fetching-k3s" Muster:
+        FetchingK3s "fetching-k3s" Muster(Rollout):
             "k3s is being downloaded"
             | "continues"
             | "";
@@ -190,7 +190,7 @@ rules! {
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
             | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
-        SettingsChanging "settings-changing" Muster:
+        SettingsChanging "settings-changing" Muster(Rollout):
             "a change of the cluster's settings is on its way"
             | "applies it one machine at a time, and takes it back if one is not well"
             | "nothing. To see how far it is: `muster config diff`";
@@ -214,7 +214,7 @@ rules! {
             "k3s reads a file on this server that another machine lacks, such as a static pod"
             | "nothing. The file is lost when the servers that have it are replaced"
             | "[give it to the cluster](configuration.md#files): `muster config put FILE`. If the difference is meant, nothing";
-        K3sVersionOverruled "k3s-version-overruled" Muster:
+        K3sVersionOverruled "k3s-version-overruled" Muster(Steady):
             "`k3s.version` on this machine is newer than the release of its cluster"
             | "uses the release of the cluster"
             | "nothing. To change the cluster: `muster upgrade k3s`";
@@ -268,11 +268,11 @@ rules! {
             "another live machine reports this machine's address. Virtual machines behind a NAT often have the same one"
             | "a machine without data waits; a member keeps running"
             | "set `interface` on every machine to the network card by which the machines reach each other";
-        TokenChanging "token-changing" Muster:
+        TokenChanging "token-changing" Muster(Rollout):
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
             | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
-        K3sPasswordsChanging "k3s-passwords-changing" Muster:
+        K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
             | "restarts k3s on one server at a time, while all others are up"
             | "if it lasts, look at the server that `muster why` names: start it, give it the new token, or upgrade its Muster";
@@ -412,7 +412,7 @@ rules! {
             "all servers of this agent's cluster are gone, and other machines restored it [from a backup](backups.md#after-the-loss-of-every-machine)"
             | "joins the restored cluster; its pods keep running"
             | "";
-        RestoringBackup "restoring-backup" Muster:
+        RestoringBackup "restoring-backup" Muster(Rollout):
             "this machine restores a lost cluster from a backup"
             | "continues"
             | "";
@@ -586,7 +586,7 @@ rules! {
             "the cluster has fewer servers than `servers`"
             | "the machine joins as a server"
             | "";
-        ServersFull "servers-full" Muster:
+        ServersFull "servers-full" Muster(Steady):
             "the cluster has as many servers as `servers`"
             | r#"the machine joins as an agent, even with `role = "server"`"#
             | "";
@@ -594,7 +594,7 @@ rules! {
             "a server is missing, and this machine may take its place"
             | "starts to [gossip](create.md#large-groups), and becomes a server if it is the best candidate"
             | "";
-        PlaceKept "place-kept" Muster:
+        PlaceKept "place-kept" Muster(Healing):
             "a server is silent and may come back, so its place is kept"
             | "waits. With an [external database](databases.md) it joins as an agent for now"
             | "";
@@ -626,13 +626,13 @@ rules! {
             "this machine has joined, and is healthy"
             | "serves"
             | "";
-        Serving "serving" Muster:
+        Serving "serving" Muster(Steady):
             "nothing is wrong"
             | ""
             | "";
     }
     "Healing" STEPS {
-        ServerSilent "server-silent" Muster:
+        ServerSilent "server-silent" Muster(Healing):
             "a server does not answer, or its cloud ended it seconds ago"
             | "waits for `healing.grace-s`, then replaces it"
             | "nothing; or start it";
@@ -660,7 +660,7 @@ rules! {
             "the Nodes use at least 80 % of the pod network's ranges. No pod starts on a Node without a range"
             | "deletes only the Nodes of machines that are [gone](recovery.md#machines-that-are-gone)"
             | "delete the Nodes that you no longer need, or set `healing.forget-agents-s`";
-        Removing "removing" Muster:
+        Removing "removing" Muster(Healing):
             "a server's Node is being deleted"
             | "waits for k3s; a minute after the grace period it removes the etcd member itself"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
@@ -684,15 +684,15 @@ rules! {
             "the cluster has fewer servers than `servers`, and no agent can become one"
             | "waits"
             | "[add a machine](create.md), for example with `muster invite`";
-        ServerJoining "server-joining" Muster:
+        ServerJoining "server-joining" Muster(Healing):
             "a new server is on its way"
             | "waits for it, at most `healing.patience-s`"
             | "";
-        SparePromoted "spare-promoted" Muster:
+        SparePromoted "spare-promoted" Muster(Healing):
             "the cluster has fewer servers than `servers`, and an agent can become one"
             | "moves the agent's pods away, and makes it a server"
             | "";
-        Promoting "promoting" Muster:
+        Promoting "promoting" Muster(Healing):
             "an agent is becoming a server"
             | "changes nothing else meanwhile"
             | "";
@@ -728,7 +728,7 @@ rules! {
             "a Node lacks a label from `labels.on-servers` or `labels.on-agents`"
             | "sets it"
             | "";
-        CertificateRenewal "certificate-renewal" Muster:
+        CertificateRenewal "certificate-renewal" Muster(Rollout):
             "k3s's certificates on this machine expire within 30 days"
             | "restarts k3s, which renews them; one server at a time"
             | "";
@@ -736,7 +736,7 @@ rules! {
             "a certificate of k3s has expired while k3s ran, and this machine is not Ready"
             | "restarts k3s, which renews it. An agent first waits for a server"
             | "if it lasts, check the clock, then `systemctl restart k3s`, on an agent `k3s-agent`";
-        EtcdDefragmentation "etcd-defragmentation" Muster:
+        EtcdDefragmentation "etcd-defragmentation" Muster(Rollout):
             "etcd's file has reached 80 % of its limit, and much of it is free"
             | "defragments one server at a time. With three or more servers it restarts k3s for that"
             | "";
@@ -744,7 +744,7 @@ rules! {
             "k3s runs with older values of some settings: yours in Muster's configuration, `registries.yaml`, or your own files for k3s"
             | "restarts k3s, which applies them: one server at a time, then the agents. With one or two servers it leaves that to you"
             | "with one or two servers: `systemctl restart k3s`. The API is down for a few seconds";
-        Paused "paused" Muster:
+        Paused "paused" Muster(Steady):
             "somebody ran `muster pause`"
             | "begins no replacement, planned restart or reboot until the time is over"
             | "nothing. To end the [pause](maintenance.md#pause-the-cluster) earlier: `muster resume`";
@@ -760,11 +760,11 @@ rules! {
             "a machine needs a reboot, and a pod cannot move: a disruption budget holds it, or it has no controller"
             | "lets pods run there again, and retries after 5 minutes, later once an hour"
             | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
-        Rebooting "rebooting" Muster:
+        Rebooting "rebooting" Muster(Healing):
             "a machine has its turn to reboot"
             | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"
             | "if it lasts, start that machine";
-        SecretsKeyChanging "secrets-key-changing" Muster:
+        SecretsKeyChanging "secrets-key-changing" Muster(Rollout):
             "somebody ran `muster secrets rotate`, or set `secrets-encryption` for a running cluster"
             | "takes k3s's three steps, and restarts one server after another after each step"
             | "if it lasts, look at the server that `muster why` names";
@@ -772,7 +772,7 @@ rules! {
             "servers have different keys for Secrets, so one cannot read what another writes"
             | "restarts and replaces no server"
             | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](secrets.md#servers-with-different-keys)";
-        MusterUpgrade "muster-upgrade" Muster:
+        MusterUpgrade "muster-upgrade" Muster(Rollout):
             "somebody ran `muster upgrade muster`"
             | "downloads and tests the new program: one server at a time, then the agents"
             | "if it lasts, look at the machine that `muster why` names";
@@ -784,19 +784,19 @@ rules! {
             "a package or a read-only image owns Muster here, or no file was named for this processor"
             | "leaves the program as it is"
             | "upgrade this machine as you installed it";
-        Draining "draining" Muster:
+        Draining "draining" Muster(Healing):
             "pods are moved away from a machine that changes its role"
             | "waits, at most `healing.drain-s`"
             | "";
-        HealWaitsForLearner "heal-waits-for-learner" Muster:
+        HealWaitsForLearner "heal-waits-for-learner" Muster(Healing):
             "a new server is copying the database"
             | "changes nothing else meanwhile"
             | "if it lasts for ten minutes, run `muster why` on that machine";
-        ServersSurplus "servers-surplus" Muster:
+        ServersSurplus "servers-surplus" Muster(Healing):
             "the cluster has more servers than `servers`"
             | "waits until all are healthy for 30 s"
             | "";
-        SurplusDemoted "surplus-demoted" Muster:
+        SurplusDemoted "surplus-demoted" Muster(Healing):
             "the cluster has had more servers than `servers` for 30 s"
             | "makes the least fit server an agent"
             | "";
@@ -817,7 +817,7 @@ rules! {
             | "after 60 s uses another server; pods keep running"
             | "nothing";
         NoProgress "no-progress" Person:
-            "a wait that should end by itself has lasted for 10 minutes, or the machine has moved its data aside three times without becoming Ready"
+            "a wait that should end by itself has outlasted its limit (10 minutes for most, 6 hours for downloads and changes that take turns), or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
             | "fix the cause that `muster why` quotes. `muster log -v` and `journalctl -u k3s` have more";
         K3sStopped "k3s-stopped" Person:
@@ -849,8 +849,8 @@ rules! {
             | "restarts it"
             | "if it lasts, read `journalctl -u k3s -u k3s-agent`";
         ServerUseless "server-useless" Muster:
-            "this server has not served for `healing.grace-s`, and a spare is ready"
-            | "moves its data aside, and joins as an agent"
+            "this server has not served for `healing.grace-s`, and a spare is ready or its etcd does not vote"
+            | "moves its data aside. It joins as an agent if there is a spare, and otherwise as a new server"
             | "";
         DiskFailing "disk-failing" Person:
             "this machine was damaged twice in a week, or its disk is read-only"
@@ -868,11 +868,11 @@ rules! {
             "too few servers are alive, so nothing can be changed in the cluster. The missing ones are named"
             | "changes nothing; running pods keep running"
             | "start the missing servers. Only if they are destroyed: `muster recover` on a remaining server";
-        Leaving "leaving" Muster:
+        Leaving "leaving" Muster(Healing):
             "this machine was told to leave the cluster"
             | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
-        LeavingWaits "leaving-waits" Muster:
+        LeavingWaits "leaving-waits" Muster(Rollout):
             "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its pods are still moving, its own k3s is starting, or a cloud's notice is less than 12 s old"
             | "waits"
             | "";
@@ -880,7 +880,7 @@ rules! {
             "this is the last server, and its machine ends"
             | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the store"
             | "";
-        FinalBackupStored "final-backup-stored" Muster:
+        FinalBackupStored "final-backup-stored" Muster(Steady):
             "the last server has put its final backup into the store"
             | "keeps k3s stopped until the machine boots again, or its notice is withdrawn"
             | "";
@@ -888,11 +888,11 @@ rules! {
             "the cloud says that more than half of the machines, rounded up, will end, which may be a false alarm"
             | "agents stay; servers leave only if a machine without a notice can keep the cluster"
             | "if it is true: `muster leave --yes` on the machines that will end";
-        WarmPool "warm-pool" Muster:
+        WarmPool "warm-pool" Muster(Steady):
             "this machine is in the warm pool of its autoscaling group"
             | "prepares the host and fetches k3s. It joins when the group puts it in service"
             | "";
-        GroupWaits "group-waits" Either:
+        GroupWaits "group-waits" Either(Healing):
             "this machine is Ready, but has not [arrived](clouds.md#arrived-and-may-go)"
             | "leaves its launch hook open, so a refresh does not continue"
             | "if it cannot be a server, fix the image or the machine type. For workers, set `role = \"agent\"`";
@@ -916,7 +916,7 @@ rules! {
             "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that ends stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` ends the pod; `muster leave --cancel` takes the request back";
-        LeftCluster "left-cluster" Muster:
+        LeftCluster "left-cluster" Muster(Steady):
             "this machine has left the cluster"
             | "stays out, also after a reboot"
             | "nothing. To join again: `muster leave --cancel`";
@@ -942,7 +942,7 @@ rules! {
             "another tool installed k3s here, or on the server that is named, and Muster has not taken it over"
             | "makes backups and reports. It heals nothing, and new machines wait"
             | "invite every machine, then run `muster adopt --take-over` on a server";
-        Adopting "adopting" Muster:
+        Adopting "adopting" Muster(Rollout):
             "k3s is being taken over, or is moving from sqlite to etcd"
             | "restarts k3s once, in this machine's turn. If k3s does not work then, the old files are put back"
             | "nothing";
@@ -1016,7 +1016,7 @@ rules! {
             "`k3s certificate rotate-ca` installed a CA that the cluster's old CA has not signed. k3s runs until its next start, and then fails"
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
-        PodsByOtherInterface "pods-by-other-interface" Muster:
+        PodsByOtherInterface "pods-by-other-interface" Muster(Steady):
             "pods reach each other over another network card than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](upgrades.md#upgrade-muster)";
@@ -1038,7 +1038,7 @@ rules! {
             "Muster has just started, and does not know yet who is silent"
             | "continues after 15 s"
             | "";
-        Recovering "recovering" Muster:
+        Recovering "recovering" Muster(Rollout):
             "this server recovers the cluster; `muster why` names the step"
             | "continues, also after a crash or a reboot"
             | "";
