@@ -135,6 +135,7 @@ impl Real {
                 self.floating.stop().await;
                 self.k3s.discard(number).await
             }
+            Act::Prune { data } => self.pruning.begin(&self.k3s.paths, data, &self.wake),
             Act::LocalVolume { step } => self.carry_out_volume_step(step).await?,
             Act::RemoveNode { name, by, seen_dead, is_agent, .. } => {
                 self.remove_node(&name, &by, seen_dead, is_agent).await?

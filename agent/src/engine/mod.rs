@@ -95,9 +95,7 @@ pub struct Real {
     vitals: tasks::Probe<report::vitals::Vitals>,
     etcd_space: etcd_space::EtcdSpace,
     local_volumes: heal::local_volumes::LocalVolumes,
-    pruner: tasks::Probe<prune::Pruner>,
-    /// The lineage for which the pruner runs.
-    prunes: Option<crate::ledger::Lineage>,
+    pruning: prune::Pruning,
     check: tasks::Job<crate::decide::change::Check>,
     pod_tests: pod_test::PodTests,
     decisions: report::decisions::Decisions,

@@ -3,13 +3,17 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
-use super::Real;
-use super::tasks::{Output, Sensor};
+use super::tasks::{Job, Output, Probe, Sensor};
+use super::{Outcome, Real};
+use crate::decide::redundant::Prunable;
 use crate::decide::{Act, Observed, redundant};
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::{clock, fs};
@@ -123,7 +127,7 @@ pub(super) struct Pruner {
 }
 
 impl Pruner {
-    fn prune_discarded(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<()> {
+    fn find_discarded(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<Vec<PathBuf>> {
         let mut redundant = Vec::new();
         for directory in list_discarded(&self.paths.data_dir)? {
             if let Known::Yes(mark) = fs::known_json::<Mark>(&directory.join(MARK))
@@ -134,55 +138,125 @@ impl Pruner {
         }
 
         let newest = redundant.iter().map(|(moved, _)| *moved).max();
+        let mut due = Vec::new();
         for (moved, directory) in redundant {
             let is_kept = Some(moved) == newest && now_unix - moved < KEEP_SECONDS;
             let has_mount = mounts.points().any(|point| point.starts_with(&directory));
-            if is_kept || has_mount || has_unique_files(&directory, &self.paths)? {
-                continue;
+            if !is_kept && !has_mount && !has_unique_files(&directory, &self.paths)? {
+                due.push(directory);
             }
-            delete_directory(&directory)?;
+        }
+        Ok(due)
+    }
+
+    /// The logs of all but the last recoveries, with their numbers.
+    fn find_recoveries(&self) -> anyhow::Result<Vec<(u64, PathBuf)>> {
+        let old = 1..=self.lineage.recovery.saturating_sub(KEPT_RECOVERIES);
+        let find = |name: String| {
+            let number = name.strip_prefix("recovery-")?.split_once('-')?.0.parse::<u64>().ok()?;
+            old.contains(&number).then(|| (number, self.paths.state_dir.join(name)))
+        };
+
+        Ok(names(&self.paths.state_dir)?.into_iter().filter_map(find).collect())
+    }
+
+    /// Deletes a recovery's log, and its copies of k3s's scheduled snapshots.
+    fn delete_recovery(&self, number: u64, log: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+        let Some(data) = resolved(&self.paths.data_dir)? else { return Ok(()) };
+
+        let copies = kept_snapshots(&data, number, mounts.begins(&data));
+        for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED)) {
+            fs::remove(&copies.join(snapshot))?;
+        }
+        // They stay if they are not empty.
+        let _ = copies.ancestors().take(2).try_for_each(fs::remove_directory);
+        Ok(fs::remove(log)?)
+    }
+
+    fn find_due(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<Vec<PathBuf>> {
+        let logs = self.find_recoveries()?.into_iter().map(|(_, log)| log);
+
+        Ok(self.find_discarded(mounts, now_unix)?.into_iter().chain(logs).collect())
+    }
+
+    /// Deletes those of the `admitted` paths that are still due.
+    fn delete(&self, admitted: &[PathBuf], mounts: &Mounts, now_unix: i64) -> anyhow::Result<()> {
+        for directory in self.find_discarded(mounts, now_unix)?.iter().filter(|path| admitted.contains(path))
+        {
+            delete_directory(directory)?;
             tracing::info!(path = %directory.display(), "deleted old data that the cluster also holds");
         }
-        Ok(())
-    }
 
-    /// Deletes the logs and the copies of k3s's scheduled snapshots of all but the last recoveries.
-    fn prune_recoveries(&self, mounts: &Mounts) -> anyhow::Result<()> {
-        let Some(data) = resolved(&self.paths.data_dir)? else { return Ok(()) };
-        let old = 1..=self.lineage.recovery.saturating_sub(KEPT_RECOVERIES);
-
-        for name in names(&self.paths.state_dir)? {
-            let number =
-                name.strip_prefix("recovery-").and_then(|rest| rest.split_once('-')?.0.parse::<u64>().ok());
-            let Some(number) = number.filter(|number| old.contains(number)) else { continue };
-
-            let copies = kept_snapshots(&data, number, mounts.begins(&data));
-            for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED)) {
-                fs::remove(&copies.join(snapshot))?;
-            }
-            // They stay if they are not empty.
-            let _ = copies.ancestors().take(2).try_for_each(fs::remove_directory);
-            fs::remove(&self.paths.state_dir.join(name))?;
+        for (number, log) in self.find_recoveries()?.iter().filter(|(_, log)| admitted.contains(log)) {
+            self.delete_recovery(*number, log, mounts)?;
         }
         Ok(())
-    }
-
-    fn prune_all(&self) -> anyhow::Result<()> {
-        let mounts = Mounts::now().into_result()?.context("the kernel lists no file systems")?;
-        self.prune_discarded(&mounts, clock::wall_seconds()).and(self.prune_recoveries(&mounts))
     }
 }
 
+fn read_mounts() -> anyhow::Result<Mounts> {
+    Mounts::now().into_result()?.context("the kernel lists no file systems")
+}
+
 impl Sensor for Pruner {
-    type Reading = ();
+    type Reading = Option<Prunable>;
     const DELAY: Duration = Duration::from_secs(60);
 
-    async fn read(&mut self, _: &Output<()>) -> Duration {
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let pruner = self.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || pruner.prune_all()).await {
-            tracing::warn!("old data could not be deleted: {error:#}");
+        match spawn_blocking(move || pruner.find_due(&read_mounts()?, clock::wall_seconds())).await {
+            Ok(Ok(paths)) => {
+                output
+                    .publish((!paths.is_empty()).then(|| Prunable { lineage: self.lineage.clone(), paths }));
+            }
+            Ok(Err(error)) => tracing::warn!("old data could not be listed: {error:#}"),
+            Err(_panic) => {}
         }
         INTERVAL
+    }
+}
+
+/// Finds redundant data in the background, and deletes it when a plan says so.
+pub(super) struct Pruning {
+    probe: Probe<Pruner>,
+    /// The lineage for which the probe runs.
+    lineage: Option<Lineage>,
+    deletion: Job<()>,
+}
+
+impl Pruning {
+    pub(super) fn new(wake: &Arc<Notify>) -> Self {
+        Self { probe: Probe::new(wake), lineage: None, deletion: Job::default() }
+    }
+
+    pub(super) fn read(&mut self, now: Duration) -> Option<Prunable> {
+        self.deletion.poll();
+        self.probe.get(now).filter(|_| !self.deletion.runs())
+    }
+
+    pub(super) fn steer(&mut self, seen: &Observed, paths: &Paths) {
+        let lineage = redundant::find_deletable(seen);
+        if lineage != self.lineage {
+            self.probe.stop();
+            self.lineage.clone_from(&lineage);
+        }
+        if let Some(lineage) = lineage {
+            self.probe.run_if(true, || Pruner { paths: paths.clone(), lineage });
+        }
+    }
+
+    /// After a failure, the probe's next round finds the data again.
+    pub(super) fn begin(&mut self, paths: &Paths, data: Prunable, wake: &Arc<Notify>) -> Outcome {
+        self.probe.output.amend(|reading| *reading = None);
+
+        let pruner = Pruner { paths: paths.clone(), lineage: data.lineage };
+        let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
+        self.deletion.begin(wake, async {
+            if let Ok(Err(error)) = spawn_blocking(delete).await {
+                tracing::warn!("old data could not be deleted: {error:#}");
+            }
+        });
+        Outcome::Begun
     }
 }
 
@@ -190,17 +264,6 @@ impl Real {
     pub(super) fn prepare_marker(&self, act: &Act) -> Option<Marker> {
         let lineage = redundant::find_holder(act, lock(&self.ledger).record())?;
         Marker::before_step(&self.k3s.paths.data_dir, lineage, clock::wall_seconds())
-    }
-
-    pub(super) fn steer_pruner(&mut self, seen: &Observed) {
-        let lineage = redundant::find_deletable(seen);
-        if lineage != self.prunes {
-            self.pruner.stop();
-            self.prunes.clone_from(&lineage);
-        }
-        if let Some(lineage) = lineage {
-            self.pruner.run_if(true, || Pruner { paths: self.k3s.paths.clone(), lineage });
-        }
     }
 }
 

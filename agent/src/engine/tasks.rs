@@ -12,7 +12,7 @@
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
-//! | deleting redundant data | `prune.rs` | on a Ready member | 1 h | |
+//! | redundant data | `prune.rs` | on a Ready member | 1 h | |
 //! | k3s's repeated error | `pod_test/mod.rs` | while the pod test fails | 30 s | |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
@@ -23,7 +23,8 @@
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
-//! Event (`report/events.rs`), a backup step (`backup/worker.rs`), and the three downloads in `upgrade/`.
+//! Event (`report/events.rs`), a backup step (`backup/worker.rs`), pruning (`prune.rs`), and the three
+//! downloads in `upgrade/`.
 //!
 //! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).

@@ -76,7 +76,7 @@ impl Real {
         self.steer_revisions(seen);
         self.k3s.follow_suppliers(seen, &self.settings);
         self.k3s.stage_images(seen.now);
-        self.steer_pruner(seen);
+        self.pruning.steer(seen, &self.k3s.paths);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
         // Gossip must use a token before the claim says so.
         if let Some((token, other)) = seen.heal.token.as_ref().and_then(|_| self.rotation.offer()) {

@@ -55,6 +55,7 @@ impl Whole {
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
                 | Act::LocalVolume { .. }
+                | Act::Prune { .. }
                 | Act::Mark
                 | Act::RecordInstance { .. }
                 | Act::Adopt { .. }

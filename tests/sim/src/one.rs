@@ -372,7 +372,9 @@ impl Door for One<'_> {
         self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
-            Act::Backup { .. } | Act::FinalBackup { .. } | Act::FreeSpace { .. } => Outcome::Begun,
+            Act::Backup { .. } | Act::FinalBackup { .. } | Act::FreeSpace { .. } | Act::Prune { .. } => {
+                Outcome::Begun
+            }
             Act::HoldAddress { may } => {
                 self.world.hold_address(number, may);
                 Outcome::Done

@@ -110,6 +110,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Adopt { .. }
         | Act::StopForDrill { costs_quorum: true }
         | Act::LocalVolume { .. }
+        | Act::Prune { .. }
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::PromoteLearner { .. }
@@ -211,6 +212,9 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::StopForDrill { costs_quorum } => {
             ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
+        }
+        Act::Prune { data: old } => {
+            ledger(matches!(data, Data::Member { .. }) && record.lineage().as_ref() == Some(&old.lineage))
         }
         // The step reads the claim and the Nodes again itself.
         Act::LocalVolume { .. } if facts.heals => Ok(()),

@@ -149,6 +149,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     change::fetches_muster(seen, role, &mut plan);
     change::passwords::change(seen, certificate, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
+    plan.acts.extend(super::redundant::next_step(seen));
     plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
     plan.why.extend(notes);
     plan.why.extend(super::pod_test::report_tests(seen));

@@ -191,6 +191,8 @@ pub enum Act {
     PromoteLearner { member: u64 },
     /// A step of the last server's final backup.
     FinalBackup { step: FinalStep },
+    /// Delete old data that the cluster also holds.
+    Prune { data: super::redundant::Prunable },
     /// As the healer, look after a volume on a machine's own disk.
     LocalVolume { step: super::local_volumes::VolumeStep },
     /// Write this machine's identity on its Node.

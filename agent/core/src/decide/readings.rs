@@ -74,6 +74,7 @@ pub struct HealReadings {
     pub now_unix: i64,
     pub restore: RestoreSeen,
     pub volumes: super::local_volumes::VolumesSeen,
+    pub prunable: Option<super::redundant::Prunable>,
     /// Without `since`.
     pub adoption: AdoptionSeen,
 }
@@ -290,6 +291,7 @@ impl HealReadings {
             restore: self.restore,
             adoption: self.adoption,
             volumes: self.volumes,
+            prunable: self.prunable,
             since: Since::default(),
             judged: None,
             pause: None,

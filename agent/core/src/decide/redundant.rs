@@ -3,6 +3,8 @@
 //! **Only data that other servers held when it was moved, and only while the same cluster serves without a
 //! recovery in between.** Everything else may be the only copy.
 
+use std::path::PathBuf;
+
 use super::admission::{Operation, admit_now};
 use super::observed::Observed;
 use super::plan::{Act, Plan, RepairCause};
@@ -43,6 +45,20 @@ pub fn find_holder(act: &Act, record: &Record) -> Option<Lineage> {
         Act::Repair { cause: RepairCause::DamagedFiles, .. } => record.lineage(),
         _ => None,
     }
+}
+
+/// The redundant data on this disk that is due for deletion.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct Prunable {
+    /// The lineage that also holds it.
+    pub lineage: Lineage,
+    pub paths: Vec<PathBuf>,
+}
+
+pub(super) fn next_step(seen: &Observed) -> Option<Act> {
+    let data = seen.heal.prunable.as_ref()?;
+
+    (find_deletable(seen).as_ref() == Some(&data.lineage)).then(|| Act::Prune { data: data.clone() })
 }
 
 /// The lineage whose redundant data may be deleted now.
@@ -90,6 +106,25 @@ mod tests {
         }
         assert!(!is_redundant(Rule::Leaving, |seen| view(seen).peers.clear()));
         assert!(!is_redundant(Rule::Leaving, |seen| record(seen).kept_against = Some(1)));
+    }
+
+    #[test]
+    fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
+        use crate::decide::admission::admit_act;
+        use crate::decide::guard::{GuardFacts, holds};
+
+        let mut seen = serving();
+        let data = Prunable { lineage: seen.record.lineage().unwrap(), paths: vec!["/old".into()] };
+        heal_of(&mut seen).prunable = Some(data.clone());
+        let act = Act::Prune { data };
+        assert!(crate::decide::decide(&seen, &settings(&[])).acts.contains(&act));
+
+        let facts = GuardFacts::new(&seen);
+        assert!(holds(&act, &seen.record, &facts).is_ok());
+        assert!(holds(&act, &seen.record.with_data(Data::None), &facts).is_err());
+
+        heal_of(&mut seen).pause = pause();
+        assert!(next_step(&seen).is_none() && admit_act(&seen, &act).is_err());
     }
 
     #[test]

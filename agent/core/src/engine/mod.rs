@@ -142,7 +142,7 @@ fn rule_of(act: &Act) -> Rule {
         Act::ResetEtcd { .. } => Rule::RecoveryResetFailed,
         Act::Restore { .. } | Act::Seal { .. } => Rule::RestoreFailed,
         Act::Backup { .. } | Act::FinalBackup { .. } => Rule::BackupFailed,
-        Act::Discard { .. } => Rule::DiscardFailed,
+        Act::Discard { .. } | Act::Prune { .. } => Rule::DiscardFailed,
         Act::RemoveNode { .. } => Rule::NodeRemovalRefused,
         Act::Retire { .. } => Rule::ChangingRole,
         Act::Restart { .. } => Rule::K3sRestartWaits,

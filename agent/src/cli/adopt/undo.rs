@@ -15,8 +15,8 @@ use crate::adopt::service;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};
-use crate::decide::admission::Admitted;
 use crate::decide::admission::adoption::{OldFiles, admit_undo};
+use crate::decide::admission::{Admitted, to};
 use crate::edge::http::Http;
 use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};
@@ -110,7 +110,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 struct CheckedUndo<'a> {
-    admitted: Admitted,
+    admitted: Admitted<to::UndoAdoption>,
     handover: Option<Handover<'a>>,
 }
 
@@ -228,7 +228,7 @@ async fn remove(
     init: &dyn Init,
     paths: &Paths,
     existing: &BTreeSet<PathBuf>,
-    _: Admitted,
+    _: Admitted<to::UndoAdoption>,
 ) -> anyhow::Result<()> {
     Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;

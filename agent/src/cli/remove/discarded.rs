@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
-use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::admit_deletion;
+use crate::decide::admission::{Admitted, to};
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::report::Status;
@@ -70,7 +70,7 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
     Ok(DONE)
 }
 
-fn delete_directories(goes: &[&DiscardedDir], _: Admitted) -> anyhow::Result<()> {
+fn delete_directories(goes: &[&DiscardedDir], _: Admitted<to::DeleteDiscarded>) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     for aside in goes {
         if let Some(mount) = mounted(&mounts, &aside.path) {

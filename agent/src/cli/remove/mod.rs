@@ -18,8 +18,8 @@ use super::recover::destroyed::ready_api;
 use super::rollout::ServingServer;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, required, runtime};
-use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::admit_removal;
+use crate::decide::admission::{Admitted, to};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
@@ -147,7 +147,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
 }
 
 /// The uid protects a new machine of the same name.
-async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted) -> anyhow::Result<()> {
+async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteNode>) -> anyhow::Result<()> {
     api.delete_node(&node.name, &node.uid).await?;
     Ok(())
 }

@@ -17,8 +17,8 @@ use super::wipe_check::WipeCheck;
 use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
 use crate::config::sources::revision;
 use crate::config::{FoundingMode, Settings};
-use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::Wipe;
+use crate::decide::admission::{Admitted, to};
 use crate::edge::fs;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::net::netif;
@@ -123,7 +123,7 @@ async fn gives_up(
     init: &dyn Init,
     paths: &Paths,
     mounts: &Mounts,
-    allowed: impl AsyncFn() -> anyhow::Result<Admitted>,
+    allowed: impl AsyncFn() -> anyhow::Result<Admitted<to::WipeMachine>>,
 ) -> anyhow::Result<anyhow::Result<Vec<Rename>>> {
     let ran = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
     // The other servers must be able to do without this machine now, not only a moment ago.
@@ -142,7 +142,7 @@ async fn gives_up(
     move_aside(paths, mounts, admitted).map(Ok)
 }
 
-fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted) -> anyhow::Result<Vec<Rename>> {
+fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted<to::WipeMachine>) -> anyhow::Result<Vec<Rename>> {
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
     // A copy of a machine must not be able to take the original's Node.

@@ -10,7 +10,7 @@ use anyhow::bail;
 
 use crate::cli::{Invocation, watched};
 use crate::decide::admission::wipe::{Wipe, WipeFacts};
-use crate::decide::admission::{Admitted, Operation, Verdict};
+use crate::decide::admission::{Admitted, Operation, Verdict, to};
 use crate::edge::fs;
 use crate::edge::http::Http;
 use crate::edge::net::netif;
@@ -64,7 +64,7 @@ impl WipeCheck {
         }
     }
 
-    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted> {
+    pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted<to::WipeMachine>> {
         let paths = &self.paths;
         let (disk, config) = (probe::disk(paths), probe::config(paths));
         // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.

@@ -21,8 +21,8 @@ use super::remove::{leave, reset};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
 use crate::config::{Env, explicit_settings};
-use crate::decide::admission::Admitted;
 use crate::decide::admission::wipe::Wipe;
+use crate::decide::admission::{Admitted, to};
 use crate::decide::heal::LeaveRequest;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::systemd::{self, Init};
@@ -149,7 +149,7 @@ fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::R
 
 impl Uninstall {
     /// `None` if k3s is not Muster's, and stays.
-    async fn guard(&self, wipe: Wipe) -> anyhow::Result<Option<Admitted>> {
+    async fn guard(&self, wipe: Wipe) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
         if self.owns_k3s { self.check.run(wipe).await.map(Some) } else { Ok(None) }
     }
 
@@ -198,7 +198,7 @@ impl Uninstall {
     }
 
     /// Stops the services. They run again if the cluster cannot do without this machine now.
-    async fn stop(&self, init: &dyn Init) -> anyhow::Result<Option<Admitted>> {
+    async fn stop(&self, init: &dyn Init) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
         let mut services = reset::stop_installed(init, &["muster"]).await?;
         if self.owns_k3s {
             services.extend(reset::stop_installed(init, &K3S_SERVICES).await?);
@@ -218,7 +218,11 @@ impl Uninstall {
         admitted
     }
 
-    async fn remove(&self, init: &dyn Init, wipes_k3s: Option<Admitted>) -> anyhow::Result<()> {
+    async fn remove(
+        &self,
+        init: &dyn Init,
+        wipes_k3s: Option<Admitted<to::WipeMachine>>,
+    ) -> anyhow::Result<()> {
         let paths = &self.paths;
         if wipes_k3s.is_some() {
             for left in leftovers::end(&paths.data_dir).await {

@@ -57,6 +57,7 @@ impl Real {
         let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
         let own_claims = node.clone().unwrap_or_default().map(read_named_claims);
         HealReadings {
+            prunable: self.pruning.read(now),
             volumes: VolumesSeen { list: self.local_volumes.read(now), own: own_claims },
             node: node.unwrap_or_default().map(|node| OwnNode {
                 // An older version has written only the identity, so that Node is marked again.

@@ -45,9 +45,14 @@ impl Machine {
         self.pruner.paths.data_dir.with_file_name(format!("k3s-discarded-{number}"))
     }
 
+    fn delete_due(&self, mounts: &Mounts, now_unix: i64) {
+        let due = self.pruner.find_due(mounts, now_unix).unwrap();
+        self.pruner.delete(&due, mounts, now_unix).unwrap();
+    }
+
     /// Returns the numbers of the directories that are left.
     fn prune(&self, now_unix: i64) -> Vec<u64> {
-        self.pruner.prune_discarded(&no_mounts(), now_unix).unwrap();
+        self.delete_due(&no_mounts(), now_unix);
         discarded::find(&self.pruner.paths.data_dir).unwrap().iter().map(|aside| aside.number).collect()
     }
 }
@@ -86,7 +91,7 @@ fn keys_for_secrets_and_mounted_disks_stay() {
     let aside = machine.aside(1);
 
     let mounts = Mounts::parse(format!("2 1 0:2 / {}/server/db rw\n", aside.display()).as_bytes());
-    machine.pruner.prune_discarded(&mounts, i64::MAX).unwrap();
+    machine.delete_due(&mounts, i64::MAX);
     assert!(aside.join(DATABASE).exists());
 
     machine.prune(i64::MAX);
@@ -105,8 +110,20 @@ fn the_last_two_recoveries_keep_their_copies_and_a_persons_snapshot_stays() {
     }
 
     machine.pruner.lineage.recovery = 4;
-    machine.pruner.prune_recoveries(&no_mounts()).unwrap();
+    machine.delete_due(&no_mounts(), 0);
     let count = |number| names(&kept_snapshots(&paths.data_dir, number, false)).unwrap().len();
     assert_eq!([1, 2, 3, 4].map(count), [0, 1, 2, 2]);
     assert_eq!(names(&paths.state_dir).unwrap().len(), 2);
+}
+
+#[test]
+fn looking_deletes_nothing_and_only_admitted_data_goes() {
+    let machine = Machine::new();
+    (1..=2).for_each(|number| machine.discard("server/token", Some(number)));
+
+    let due = machine.pruner.find_due(&no_mounts(), i64::MAX).unwrap();
+    assert_eq!(due, [machine.aside(1), machine.aside(2)]);
+
+    machine.pruner.delete(&due[..1], &no_mounts(), i64::MAX).unwrap();
+    assert_eq!(machine.pruner.find_due(&no_mounts(), i64::MAX).unwrap(), [machine.aside(2)]);
 }

@@ -377,6 +377,10 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::FinalBackup { step: crate::decide::final_backup::FinalStep::StopK3s } => {
             step("k3s server", "stop-last-server", "stop k3s, so that the final backup has every write")
         }
+        Act::Prune { data } => {
+            let paths = Vec::from_iter(data.paths.iter().map(|path| path.display().to_string()));
+            step("old data", "prune", &format!("delete what the cluster also holds: {}", paths.join(", ")))
+        }
         Act::LocalVolume { step: VolumeStep::Free { claim, volume } } => step(
             claim,
             "free-claim",

@@ -26,7 +26,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         Act::ChangeKeys { .. } => vec![Operation::RotateKey],
         Act::ChangeToken { step: TokenStep::AddPassword } => vec![Operation::AddPasswords],
         Act::StopForDrill { .. } => vec![Operation::Drill],
-        Act::LocalVolume { step: VolumeStep::Free { .. } } => vec![Operation::Heal],
+        Act::LocalVolume { step: VolumeStep::Free { .. } } | Act::Prune { .. } => vec![Operation::Heal],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
         Act::RemoveNode { name, by, is_agent: true, .. } if was_its_node(seen, name, by) => {
             vec![Operation::Repair]

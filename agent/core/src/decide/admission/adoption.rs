@@ -1,6 +1,6 @@
 //! The hazards of `muster adopt --take-over` and `muster adopt --undo`.
 
-use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery};
+use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to};
 use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::types::{AdoptionStep, Known, Rule, Why, brief};
@@ -54,7 +54,7 @@ pub enum OldFiles {
     OfThisRole(Vec<String>),
 }
 
-pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted, Refusal> {
+pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted<to::UndoAdoption>, Refusal> {
     use Hazard::*;
     let step = record.adoption.as_ref().map(|adoption| adoption.step);
     let is_switching = step.is_some_and(|step| !matches!(step, AdoptionStep::Watching | AdoptionStep::Done));
@@ -68,7 +68,7 @@ pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted, Re
     // Adopted again, it would take its data for that from before the recovery, and give it up.
     let was_recovered =
         step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server) && record.recovery.is_some();
-    admit_change(Operation::Undo, |hazard| match hazard {
+    admit_change(to::UndoAdoption, Operation::Undo, |hazard| match hazard {
         Recovery if was_recovered => Known::Yes(refused(
             "the cluster was recovered or restored since this server's adoption".to_owned(),
         )),

@@ -157,9 +157,32 @@ impl From<Refusal> for Blocker {
 }
 
 /// The proof that the table has allowed a change at [`Moment::Act`]. The functions that make a change take one,
-/// and only this module can create it.
+/// and only this module can create it. `T` is the change, so that the proof for one is none for another.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Admitted<T = ()>(T);
+pub struct Admitted<T>(T);
+
+/// The changes that commands make themselves.
+pub mod to {
+    /// Give up this machine's data: `muster reset` and `muster uninstall`.
+    #[derive(Debug, PartialEq, Eq)]
+    pub struct WipeMachine;
+
+    /// Delete data that was moved aside.
+    #[derive(Debug, PartialEq, Eq)]
+    pub struct DeleteDiscarded;
+
+    /// Delete the Node of another machine.
+    #[derive(Debug, PartialEq, Eq)]
+    pub struct DeleteNode;
+
+    /// Give an adopted k3s its old files back.
+    #[derive(Debug, PartialEq, Eq)]
+    pub struct UndoAdoption;
+
+    /// Begin a revision of the cluster's settings.
+    #[derive(Debug, PartialEq, Eq)]
+    pub struct ChangeSettings;
+}
 
 impl<T> Admitted<T> {
     pub fn into_inner(self) -> T {
@@ -193,8 +216,12 @@ pub fn admit(
 }
 
 /// Admits a change that is about to be made.
-fn admit_change(operation: Operation, find: impl Fn(Hazard) -> Known<Why>) -> Result<Admitted, Refusal> {
-    admit(operation, Moment::Act, find).map(Admitted)
+fn admit_change<T>(
+    change: T,
+    operation: Operation,
+    find: impl Fn(Hazard) -> Known<Why>,
+) -> Result<Admitted<T>, Refusal> {
+    admit(operation, Moment::Act, find).map(|()| Admitted(change))
 }
 
 /// A hazard whose facts are known.

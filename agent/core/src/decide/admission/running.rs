@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, watched};
+use super::{
+    Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to, watched,
+};
 use crate::decide::change::due::{is_barred, just_restarted};
 use crate::decide::change::secrets::{has_own_key, is_driven};
 use crate::decide::change::settings::may_have_changed;
@@ -56,14 +58,17 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     }
 }
 
-pub fn admit_now(seen: &Observed, operation: Operation) -> Result<Admitted, Refusal> {
-    admit_change(operation, |one| hazard(seen, one))
+pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
+    admit(operation, Moment::Act, |one| hazard(seen, one))
 }
 
 /// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
 /// `overrides_pause` is whether the operator has ordered the revision in spite of the pause.
-pub fn admit_revision(seen: &Observed, overrides_pause: bool) -> Result<Admitted, Refusal> {
-    admit_change(Operation::ChangeSettings, |one| match hazard(seen, one) {
+pub fn admit_revision(
+    seen: &Observed,
+    overrides_pause: bool,
+) -> Result<Admitted<to::ChangeSettings>, Refusal> {
+    admit_change(to::ChangeSettings, Operation::ChangeSettings, |one| match hazard(seen, one) {
         _ if one == Hazard::Paused && overrides_pause => Known::Absent,
         Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
         found => found,

@@ -248,7 +248,7 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
     let new = WipeFacts { knows_cluster: false, has_data: false, ..alone() };
     let agent = WipeFacts { has_data: false, voters: Default::default(), ..server_to_wipe() };
     for facts in [server_to_wipe(), new, agent] {
-        assert_eq!(facts.admit(Wipe::Reset, false), Ok(Admitted(())), "{facts:?}");
+        assert_eq!(facts.admit(Wipe::Reset, false), Ok(Admitted(to::WipeMachine)), "{facts:?}");
     }
     for (facts, cause) in [
         (alone(), "only copy"),
@@ -262,7 +262,11 @@ fn a_machine_that_may_have_the_only_data_keeps_it() {
         ),
     ] {
         assert!(refusal(&facts, Wipe::Reset).contains(cause), "{cause}: {facts:?}");
-        assert_eq!(facts.admit(Wipe::Reset, true), Ok(Admitted(())), "a person knows that nobody needs it");
+        assert_eq!(
+            facts.admit(Wipe::Reset, true),
+            Ok(Admitted(to::WipeMachine)),
+            "a person knows that nobody needs it"
+        );
     }
 }
 

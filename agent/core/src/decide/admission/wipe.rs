@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Admitted, Hazard, Operation, Refusal, admit_change, found, recovery, watched};
+use super::{Admitted, Hazard, Operation, Refusal, admit_change, found, recovery, to, watched};
 use crate::decide::heal::quorum::majority;
 use crate::ledger::{Data, Record};
 use crate::types::{KeyState, Known, Rule, Why};
@@ -50,10 +50,10 @@ pub struct WipeFacts {
 }
 
 impl WipeFacts {
-    pub fn admit(&self, wipe: Wipe, gives_up_cluster: bool) -> Result<Admitted, Refusal> {
+    pub fn admit(&self, wipe: Wipe, gives_up_cluster: bool) -> Result<Admitted<to::WipeMachine>, Refusal> {
         use Hazard::*;
         let operation = if gives_up_cluster { Operation::GiveUp } else { Operation::Wipe };
-        admit_change(operation, |hazard| match hazard {
+        admit_change(to::WipeMachine, operation, |hazard| match hazard {
             Watched => watched(self.is_watched.clone()),
             Recovery => self.ledger.as_ref().map_or(Known::Absent, recovery),
             // There is nobody to differ from. The next hazard protects a last server's data.
@@ -134,7 +134,7 @@ impl WipeFacts {
 
 /// The check of `muster discarded --remove`: moved data may be the last copy of a cluster that does not serve.
 /// `serves` is whether the agent reports this machine as Ready, and a server as a voter.
-pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted, Refusal> {
+pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::DeleteDiscarded>, Refusal> {
     use Hazard::*;
     let not_serving = |serves: bool| {
         let why = || {
@@ -146,7 +146,7 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted, Ref
         };
         found((!serves || !matches!(data, Data::Member { .. })).then(why))
     };
-    admit_change(Operation::DeleteDiscarded, |hazard| match hazard {
+    admit_change(to::DeleteDiscarded, Operation::DeleteDiscarded, |hazard| match hazard {
         Recovery => recovery(data),
         NotServing => serves.clone().and_then(not_serving),
         Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
@@ -157,9 +157,9 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted, Ref
 
 /// The check of `muster remove` on the server with this ledger, before it deletes a Node. `may_run` is the reason to
 /// think that the Node is still in use.
-pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted, Refusal> {
+pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted<to::DeleteNode>, Refusal> {
     use Hazard::*;
-    admit_change(Operation::Remove, |hazard| match hazard {
+    admit_change(to::DeleteNode, Operation::Remove, |hazard| match hazard {
         Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&record.data),
         MayRun => found(may_run.cloned()),

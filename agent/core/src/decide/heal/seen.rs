@@ -223,6 +223,7 @@ pub struct HealSeen {
     pub restore: RestoreSeen,
     pub adoption: AdoptionSeen,
     pub volumes: crate::decide::local_volumes::VolumesSeen,
+    pub prunable: Option<crate::decide::redundant::Prunable>,
 }
 
 /// This machine's Node and its etcd data.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::decide::admission::wipe::admit_removal;
-use crate::decide::admission::{Admitted, Refusal};
+use crate::decide::admission::{Admitted, Refusal, to};
 use crate::ledger::Record;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Known, NodeReady, Phase, Rule, Why, counted};
@@ -93,7 +93,7 @@ pub fn sign_of_life(ready: &Known<NodeReady>, muster_answers: bool) -> Option<&'
 
 impl SilentNode<'_> {
     /// Whether the server with this ledger may delete the Node.
-    pub fn admit_deletion(&self, record: &Record) -> Result<Admitted, Refusal> {
+    pub fn admit_deletion(&self, record: &Record) -> Result<Admitted<to::DeleteNode>, Refusal> {
         admit_removal(record, self.may_run().as_ref())
     }
 

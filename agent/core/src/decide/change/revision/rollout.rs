@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{can_pass, members, of, stamp};
 use crate::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
-use crate::decide::admission::{Admitted, admit_revision};
+use crate::decide::admission::{Admitted, admit_revision, to};
 use crate::decide::observed::Observed;
 use crate::gossip::{Ask, Claim, Role};
 use crate::types::brief;
@@ -50,7 +50,7 @@ fn list_claims<'a>(
     others.chain([(&*seen.node.name, own)])
 }
 
-pub fn admit_change(seen: &Observed, overrides_pause: bool) -> Result<Admitted, Blocker> {
+pub fn admit_change(seen: &Observed, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Blocker> {
     let admitted = admit_revision(seen, overrides_pause)?;
 
     if !can_pass(seen, Role::Server) {
@@ -61,7 +61,7 @@ pub fn admit_change(seen: &Observed, overrides_pause: bool) -> Result<Admitted, 
 
 /// The machines that have accepted the proposal of a change, unless one objects.
 pub fn collect_votes(
-    _: Admitted,
+    _: Admitted<to::ChangeSettings>,
     seen: &Observed,
     own: &RevisionClaim,
     change: &Stamp,
