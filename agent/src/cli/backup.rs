@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
+use muster_core::backup::StoreContents;
 use serde::Serialize;
 
 use super::{DONE, FAILED, Invocation, print_json, record, runtime};
@@ -475,12 +476,14 @@ fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(Str
         Err(unread) if id == "latest" => bail!("the latest backup is unknown: {unread}. Name one instead"),
         here => here.ok().flatten().unwrap_or_default(),
     };
-    let known = later(newest.map(|newest| &*newest.id), here.last().map(|(about, _)| &*about.id));
+    let elsewhere =
+        newest.map(|newest| &*newest.id).filter(|id| here.iter().all(|(about, _)| about.id != *id));
+    let known = later(elsewhere, here.last().map(|(about, _)| &*about.id));
     let id = match (id, known, store(settings)?) {
         ("latest", Some(known), _) => known.to_owned(),
         ("latest", None, Some(store)) => {
-            let last = runtime()?.block_on(store.list())?.pop();
-            last.context("there is no backup yet, and none in the store")?.id
+            let newest = read_contents(&store, settings, None)?.line.into_iter().next();
+            newest.context("there is no backup yet, and none in the store")?.id
         }
         ("latest", None, None) => {
             bail!("there is no backup yet; to take one on a server: muster backup now")
@@ -505,6 +508,15 @@ fn finder(settings: &Settings) -> anyhow::Result<Finder> {
 
 pub(super) fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
     Ok(Store::new(settings)?.map(Arc::new))
+}
+
+pub(super) fn read_contents(
+    store: &Store,
+    settings: &Settings,
+    named: Option<&str>,
+) -> anyhow::Result<StoreContents> {
+    let has_heartbeat = settings.backups.restores_automatically();
+    Ok(runtime()?.block_on(store.read_contents(has_heartbeat, named, &mut Default::default()))?)
 }
 
 #[cfg(test)]

@@ -128,8 +128,8 @@ impl Real {
                 Outcome::Begun
             }
             Act::FinalBackup { step } => self.continue_final_backup(step).await?,
-            Act::Restore { backup, ballot } => self.restore(backup, ballot)?,
-            Act::Seal { backup } => self.seal(&backup).await,
+            Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
+            Act::Seal { backup, folder } => self.seal(&backup, &folder).await,
             Act::Discard { number } => {
                 self.k3s.disarm()?;
                 self.floating.stop().await;

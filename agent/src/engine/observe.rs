@@ -139,15 +139,7 @@ impl Real {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
         let store = self.backups.read_store();
-        (
-            annul,
-            PermissionSeen {
-                today: super::permission::today(),
-                opened,
-                backups: store.newest,
-                heartbeat: store.heartbeat,
-            },
-        )
+        (annul, PermissionSeen { today: super::permission::today(), opened, store })
     }
 
     /// Reads the other requests of operators. `notice` is the cloud's termination notice.

@@ -4,6 +4,7 @@
 //! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
 //! code.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use super::Real;
 use super::k3s::K3s;
 use super::state_files::RESTORED_RELEASE;
 use super::tasks::Job;
+use crate::backup::snapshot;
 use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
 use crate::decide::{Binary, K3sSeen, K3sWanted, tasks};
@@ -55,6 +57,22 @@ impl Taken {
 #[error("it was made with k3s {0}, which is installed first")]
 pub(super) struct NeedsRelease(pub(super) String);
 
+/// No copy of a backup is intact.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub(super) struct DamagedBackup {
+    pub(super) id: String,
+    pub(super) cause: String,
+}
+
+/// What etcd's files show while its member does not vote.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct EtcdFiles {
+    pub(super) log_end: Option<LogEnd>,
+    pub(super) votes: bool,
+    pub(super) revision: Option<u64>,
+}
+
 /// A reset in progress. Its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
@@ -70,8 +88,11 @@ pub(super) struct Reset {
     pub(super) accepts_older_patch: bool,
     /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
-    /// When etcd's log was last read, its end, and whether its member votes.
-    log: Option<(Duration, Option<LogEnd>, bool)>,
+    damaged: BTreeSet<String>,
+    /// The backup that `failure` is about.
+    backup: String,
+    /// When etcd's files were last read.
+    log: Option<(Duration, EtcdFiles)>,
 }
 
 impl Reset {
@@ -83,6 +104,12 @@ impl Reset {
             {
                 self.release = Some(release.clone());
                 self.awaits_release = true;
+            }
+            if let Some(DamagedBackup { id, cause }) =
+                result.as_ref().err().and_then(|error| error.downcast_ref())
+            {
+                tracing::warn!(id, cause, "a backup cannot be restored");
+                self.damaged.insert(id.clone());
             }
             self.failure = result.err().map(|cause| format!("{cause:#}"));
         }
@@ -145,29 +172,28 @@ impl Reset {
 }
 
 impl Real {
-    /// The end of etcd's log, and whether its member votes. The result is cached, because each file has 64
-    /// MB.
+    /// The result is cached, because each file of the log has 64 MB.
     pub(super) async fn read_etcd_log(
         &mut self,
         now: Duration,
         record: &Record,
         k3s: &K3sSeen,
         peers: &PeerView,
-    ) -> (Option<LogEnd>, bool) {
+    ) -> EtcdFiles {
         match self.reset.log {
-            _ if !tasks::reads_etcd_log(record, k3s, peers) => (None, false),
-            Some((at, end, votes)) if now.saturating_sub(at) < LOG_INTERVAL => (end, votes),
+            _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
+            Some((at, files)) if now.saturating_sub(at) < LOG_INTERVAL => files,
             _ => {
-                let logs = self.k3s.paths.data_dir.join("server/db/etcd/member/wal");
-                let read = move || {
-                    (
-                        wal::end(&logs).assume_absent("a log without an end counts as unknown"),
-                        wal::votes(&logs) == Known::Yes(true),
-                    )
+                let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
+                let logs = member.join("wal");
+                let read = move || EtcdFiles {
+                    log_end: wal::end(&logs).assume_absent("a log without an end counts as unknown"),
+                    votes: wal::votes(&logs) == Known::Yes(true),
+                    revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
-                let (end, votes) = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.reset.log = Some((clock::since_boot(), end, votes));
-                (end, votes)
+                let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+                self.reset.log = Some((clock::since_boot(), files));
+                files
             }
         }
     }
@@ -180,12 +206,18 @@ impl Real {
                 reset: reset.seen(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
                 ..RestoreSeen::default()
             },
-            Data::Provisional { ballot, restores: Some(backup) } => RestoreSeen {
-                reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
-                sealed: reset.sealed.as_ref() == Some(backup),
-                restorer: reset.restorer.clone(),
-                release: None,
-            },
+            Data::Provisional { ballot, restores: Some(backup) } => {
+                if std::mem::replace(&mut reset.backup, backup.clone()) != *backup {
+                    reset.failure = None;
+                }
+                RestoreSeen {
+                    reset: reset.seen(&restore_files(&k3s.paths, ballot.counter), k3s).await,
+                    sealed: reset.sealed.as_ref() == Some(backup),
+                    restorer: reset.restorer.clone(),
+                    damaged: reset.damaged.clone(),
+                    release: None,
+                }
+            }
             _ if record.is_member_server() && record.wanted().is_none() => RestoreSeen {
                 release: RESTORED_RELEASE.read(&k3s.paths.state_dir).assume_absent("it is read again"),
                 ..RestoreSeen::default()

@@ -452,7 +452,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use muster::backup::rule::name;
-    use muster::backup::store::{ClaimResult, Restorer, Store, StoreError, StoredBackup, folder};
+    use muster::backup::store::{
+        ClaimResult, HeartbeatOf, Restorer, Roster, Store, StoreError, StoredBackup, folder,
+    };
     use muster::backup::{About, Reason};
     use muster::config::{StoreService, StoreSettings};
     use muster::edge::http::web::Web;
@@ -527,11 +529,60 @@ mod tests {
             by: "node1".to_owned(),
             why,
             revision: 8,
+            recovery: None,
             k3s: "v1.36.3+k3s1".to_owned(),
             salt: String::new(),
             token: None,
             settings: None,
         }
+    }
+
+    fn restorer(node: &str, ballot: u64) -> Restorer {
+        Restorer { node: node.to_owned(), name: node.to_owned(), ballot, ..Restorer::default() }
+    }
+
+    /// Returns the age with which it is read again.
+    async fn write_heartbeat(store: &Store) -> Duration {
+        let About { cluster_id, ca, era, .. } = about(0, Reason::Schedule);
+        let roster = Roster {
+            cluster: cluster_id,
+            ca: Some(ca),
+            era,
+            recovery: 0,
+            servers: [].into(),
+            behind: [].into(),
+        };
+        store.write_heartbeat(HeartbeatOf::FirstCluster, &roster).await.unwrap();
+
+        let read = store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap().unwrap();
+        assert_eq!(read.roster, Some(roster));
+        read.age
+    }
+
+    #[tokio::test]
+    async fn a_line_is_read_and_pruned_across_restores() {
+        let place = Place::new();
+        let store = place.store("correct-horse-battery-staple");
+        let expired = about(60 * DAY, Reason::Schedule);
+        let yesterday = about(DAY, Reason::Schedule);
+        let restored = About {
+            era: 2,
+            cluster_id: ClusterId::from_digest(&[2; 32]),
+            ..about(2 * DAY, Reason::Schedule)
+        };
+        let foreign = About { ca: CaHash::from_digest(&[3; 32]), ..about(70 * DAY, Reason::Schedule) };
+        for one in [&expired, &yesterday, &restored, &foreign] {
+            place.keep(&store, one, 10).await.unwrap();
+        }
+        let torn = about(0, Reason::Schedule);
+        place.write("torn", "muster-backup 1\n{");
+        store.keep(&torn, &place.room.path().join("torn")).await.unwrap();
+
+        store.prune(&restored.ca, NOW, None).await.unwrap();
+        let contents = store.read_contents(true, None, &mut Default::default()).await.unwrap();
+        assert_eq!(contents.line, [restored.info(), yesterday.info()]);
+        assert_eq!(contents.foreign, [foreign.info()]);
+        assert_eq!(contents.unreadable, [torn.id].into());
     }
 
     async fn ids(store: &Store) -> Vec<String> {
@@ -563,7 +614,7 @@ mod tests {
             bytes: bytes.len() as u64,
         };
         assert_eq!(found, expected);
-        assert_eq!(store.about(&found).await.unwrap(), large);
+        assert_eq!(store.about(&found).await.unwrap().unwrap(), large);
         let path = place.room.path().join("again");
         store.fetch(&found, &mut std::fs::File::create(&path).unwrap()).await.unwrap();
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
@@ -578,12 +629,12 @@ mod tests {
 
         // Another token sees none of them, and another cluster's are left alone.
         assert!(place.store("another-token-of-this-size").list().await.unwrap().is_empty());
-        store.prune(&ClusterId::from_digest(&[2; 32]), NOW, None).await.unwrap();
+        store.prune(&CaHash::from_digest(&[2; 32]), NOW, None).await.unwrap();
         assert_eq!(ids(&store).await.len(), 5);
-        store.prune(&large.cluster_id, NOW, Some(&kept[0])).await.unwrap();
+        store.prune(&large.ca, NOW, Some(&kept[0])).await.unwrap();
         let rest = ids(&store).await;
         assert!(rest.contains(&kept[0]) && rest.contains(&kept[1]) && rest.contains(&large.id), "{rest:?}");
-        store.prune(&large.cluster_id, NOW, None).await.unwrap();
+        store.prune(&large.ca, NOW, None).await.unwrap();
         assert!(!ids(&store).await.contains(&kept[0]));
         assert!(place.bucket.refused().is_empty());
     }
@@ -597,7 +648,7 @@ mod tests {
             place.keep(&store, &about, 10).await.unwrap();
 
             assert!(place.bucket.keys()[0].starts_with(&format!("{odd}/lab-")));
-            assert_eq!(store.about(&store.list().await.unwrap()[0]).await.unwrap(), about);
+            assert_eq!(store.about(&store.list().await.unwrap()[0]).await.unwrap().unwrap(), about);
         }
     }
 
@@ -650,16 +701,14 @@ mod tests {
         let bytes = place.keep(&store, &new, 33 << 20).await.unwrap();
         assert_eq!(ids(&store).await, [old.id.clone(), new.id.clone()]);
         let found = store.list().await.unwrap().pop().unwrap();
-        assert_eq!(store.about(&found).await.unwrap(), new);
+        assert_eq!(store.about(&found).await.unwrap().unwrap(), new);
         let path = place.room.path().join("again");
         store.fetch(&found, &mut std::fs::File::create(&path).unwrap()).await.unwrap();
         assert!(std::fs::read(&path).unwrap() == bytes, "it came back changed");
-        store.prune(&new.cluster_id, NOW, None).await.unwrap();
+        store.prune(&new.ca, NOW, None).await.unwrap();
         assert_eq!(ids(&store).await, [new.id]);
-        store.write_heartbeat(None).await.unwrap();
-        assert!(store.read_heartbeat().await.unwrap().unwrap().silence(NOW).yes().is_some());
-        let one =
-            |node: &str| Restorer { node: node.to_owned(), name: node.to_owned(), ballot: 1, sealed: false };
+        assert!(write_heartbeat(&store).await < Duration::from_secs(60));
+        let one = |node: &str| restorer(node, 1);
         let claim = async |node: &str, heard: &[&str]| {
             let heard = heard.iter().map(|node| (*node).to_owned()).collect();
             store.claim("0011", &one(node), &heard, None).await.unwrap()
@@ -667,7 +716,7 @@ mod tests {
         assert_eq!(claim("a", &[]).await, ClaimResult::Ours);
         assert_eq!(claim("x", &[]).await, ClaimResult::By(one("a")));
         assert_eq!(claim("b", &["a"]).await, ClaimResult::Ours);
-        assert_eq!(store.seal("0011", &one("b")).await.unwrap(), ClaimResult::Ours);
+        assert_eq!(store.seal("0011", "b").await.unwrap(), ClaimResult::Ours);
         let strange = StoreSettings { credentials: Some(place.room.path().join("keys")), ..wanted };
         let strange = Store::of(strange, Web::new().unwrap(), "lab", &key);
         assert!(strange.list().await.is_err(), "a key that nobody knows is taken");
@@ -677,12 +726,7 @@ mod tests {
     async fn one_nominee_brings_a_cluster_back_and_another_only_where_it_was_heard() {
         let place = Place::new();
         let store = place.store("correct-horse-battery-staple");
-        let one = |node: &str, ballot| Restorer {
-            node: node.to_owned(),
-            name: node.to_owned(),
-            ballot,
-            sealed: false,
-        };
+        let one = restorer;
         let claim = async |who: Restorer, heard: &[&str], replaces: Option<&str>| {
             let heard: BTreeSet<String> = heard.iter().map(|node| (*node).to_owned()).collect();
             store.claim("0011", &who, &heard, replaces).await.unwrap()
@@ -709,8 +753,8 @@ mod tests {
         assert_eq!(claim(one("x", 9), &[], Some("b")).await, ClaimResult::Ours);
         assert_eq!(store.restorer("0011").await.unwrap(), Some(one("x", 9)));
         // Once others may vote for its cluster, it remains the only restorer.
-        assert_eq!(store.seal("0011", &one("b", 2)).await.unwrap(), ClaimResult::By(one("x", 9)));
-        assert_eq!(store.seal("0011", &one("x", 9)).await.unwrap(), ClaimResult::Ours);
+        assert_eq!(store.seal("0011", "b").await.unwrap(), ClaimResult::By(one("x", 9)));
+        assert_eq!(store.seal("0011", "x").await.unwrap(), ClaimResult::Ours);
         let sealed = Restorer { sealed: true, ..one("x", 9) };
         assert_eq!(claim(one("y", 10), &["x"], None).await, ClaimResult::By(sealed));
         assert_eq!(claim(one("x", 9), &["y"], None).await, ClaimResult::Ours);
@@ -722,12 +766,7 @@ mod tests {
             let place = Place::new();
             place.bucket.feels(mood);
             let store = place.store("correct-horse-battery-staple");
-            let one = |node: &str| Restorer {
-                node: node.to_owned(),
-                name: node.to_owned(),
-                ballot: 1,
-                sealed: false,
-            };
+            let one = |node: &str| restorer(node, 1);
             let claim =
                 async |node: &str| store.claim("0011", &one(node), &BTreeSet::new(), None).await.unwrap();
             for _ in 0..2 {
@@ -736,7 +775,7 @@ mod tests {
             store.claim_for_operator("0011", &one("a")).await.unwrap();
             assert_eq!(claim("b").await, ClaimResult::By(one("a")), "{mood:?}: its mark is left alone");
             assert!(matches!(
-                store.seal("0011", &one("a")).await.unwrap(),
+                store.seal("0011", "a").await.unwrap(),
                 ClaimResult::Ours | ClaimResult::Untold
             ));
             assert!(store.restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
@@ -747,20 +786,14 @@ mod tests {
     async fn what_is_in_the_way_is_said_in_words() {
         let place = Place::new();
         let store = place.store("correct-horse-battery-staple");
-        let now = muster::edge::clock::wall_seconds();
-        assert!(store.read_heartbeat().await.unwrap().is_none());
-        store.write_heartbeat(None).await.unwrap();
-        assert!(
-            *store.read_heartbeat().await.unwrap().unwrap().silence(now).yes().unwrap()
-                < Duration::from_secs(60)
-        );
-        let later = store.read_heartbeat().await.unwrap().unwrap().silence(now + 3_600);
-        assert!(later.is_unknown(), "a mark that nobody keeps says nothing");
+        assert!(store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap().is_none());
+        assert!(write_heartbeat(&store).await < Duration::from_secs(60));
+        assert!(store.read_heartbeat(HeartbeatOf::SecondCluster).await.unwrap().is_none());
         place.bucket.feels(Mood::WriteOnly);
         assert!(matches!(store.list().await, Err(StoreError::Denied(_))));
         let about = about(0, Reason::Schedule);
         place.keep(&store, &about, 10).await.unwrap();
-        store.prune(&about.cluster_id, NOW, None).await.unwrap();
+        store.prune(&about.ca, NOW, None).await.unwrap();
         place.bucket.feels(Mood::Well);
         place.write("keys", "aws_access_key_id = AKIDLAB\naws_secret_access_key = wrong\n");
         let error = store.list().await.unwrap_err();

@@ -11,11 +11,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use ahash::{AHashMap, RandomState};
-use muster_core::backup::{Heartbeat, Roster};
+use muster_core::backup::{BackupInfo, DataVersion, Heartbeat, Roster, StoreContents};
 use muster_core::config::{Settings, testing};
 use muster_core::decide::{Observed, decide};
 use muster_core::engine::{OwnFacts, build_claim};
-use muster_core::founding::NewestBackup;
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::{Peer, Role};
 use muster_core::ledger::{Data, Record, RecoveryStep, Remembered};
@@ -221,11 +220,19 @@ impl Loss {
             cluster: certificate(9).cluster_id.clone(),
             recovery: 0,
             servers: state.roster.iter().map(|n| (instance(*n), name(*n))).collect(),
+            ca: Some(certificate(9).ca_hash.clone()),
+            era: 1,
             behind: BTreeSet::new(),
         };
-        seen.permission.heartbeat = Some(Heartbeat { age, written_unix: 0, roster: Some(roster) });
-        seen.permission.backups =
-            Known::Yes(NewestBackup { id: "backup".into(), era: 1, silent_for: Known::Yes(age) });
+        let backup = BackupInfo {
+            id: "backup".into(),
+            cluster: roster.cluster.clone(),
+            ca: certificate(9).ca_hash.clone(),
+            version: DataVersion { era: 1, ..DataVersion::default() },
+            taken_unix: 0,
+        };
+        let heartbeat = Heartbeat { age, written_unix: 0, roster: Some(roster) };
+        seen.permission.store = Known::Yes(StoreContents::new(vec![backup], Some(heartbeat), None).into());
         Some(seen)
     }
 

@@ -1,67 +1,57 @@
-//! A cloud that reports instances as terminated, and the heartbeat in the store.
+//! A cloud that answers questions about instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_core::backup::{Heartbeat, Roster};
 use muster_core::decide::heal::{Census, instances_to_look_up};
-use muster_core::decide::{Observed, Readings, loss, tasks};
-use muster_core::founding::NewestBackup;
-use muster_core::types::{Fate, Instance, Known};
+use muster_core::decide::{Observed, Readings};
+use muster_core::types::{Fate, Instance, InstancesSeen};
 
+use crate::bucket::Bucket;
 use crate::control::Control;
+use crate::outage::{Outage, Outages};
 use crate::world::World;
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// For how long after its launch an inconsistent API may not know an instance.
+const YOUTH: Duration = Duration::from_secs(240);
 
 #[derive(Default)]
 pub struct Cloud {
-    heartbeat: Option<Written>,
-    /// Until when the servers cannot write to the store.
-    pub unwritable_until: Duration,
-    tasks: BTreeMap<u8, Tasks>,
+    pub bucket: Bucket,
+    pub outages: Outages,
+    /// The machines in another region.
+    pub abroad: BTreeSet<u8>,
+    /// The machines that were terminated so long ago that the API has forgotten them.
+    pub unlisted: BTreeSet<u8>,
+    pub launched: BTreeMap<u8, Duration>,
+    /// Who has once been told that an old instance does not exist, and which one.
+    misled: BTreeSet<(u8, u8)>,
+    lookups: BTreeMap<u8, Lookups>,
 }
 
-#[derive(Clone)]
-struct Written {
-    at: Duration,
-    roster: Option<Roster>,
-}
-
-/// The background tasks of one machine.
+/// The background task of one agent.
 #[derive(Default)]
-struct Tasks {
-    wanted: BTreeSet<Instance>,
-    written: Option<Written>,
-    read: Option<Heartbeat>,
-    next_search: Duration,
-}
-
-fn instance(number: u8) -> Instance {
-    Instance::new("sim", &format!("i-{number}"))
+struct Lookups {
+    generation: u64,
+    seen: InstancesSeen,
+    next: Duration,
 }
 
 impl World {
+    pub fn instance(&self, number: u8) -> Instance {
+        let is_abroad = self.cloud.as_ref().is_some_and(|cloud| cloud.abroad.contains(&number));
+        Instance::new(if is_abroad { "sim/abroad" } else { "sim/home" }, &format!("i-{number}"))
+    }
+
     pub fn read_cloud(&self, number: u8, readings: &mut Readings) {
         let Some(cloud) = &self.cloud else { return };
-        readings.heal.instances.own = Some(instance(number));
-        readings.permission.backups = Known::unknown("the store", "it is being asked");
-        let Some(tasks) = cloud.tasks.get(&number) else { return };
-
-        for machine in self.machines.iter().filter(|machine| tasks.wanted.contains(&instance(machine.number)))
-        {
-            let has_ended = machine.gone || self.control == Control::SilenceIsProof;
-            let fate = if has_ended { Fate::Terminated } else { Fate::Exists };
-            readings.heal.instances.fates.insert(instance(machine.number), fate);
+        let lookups = cloud.lookups.get(&number).filter(|own| own.generation == readings.record.generation);
+        readings.heal.instances = lookups.map(|own| own.seen.clone()).unwrap_or_default();
+        if !self.suffers(number, Outage::MetadataFails) {
+            readings.heal.instances.own = Some(self.instance(number));
         }
-
-        if let Some(heartbeat) = &tasks.read {
-            let silent_for = Known::Yes(heartbeat.age);
-            readings.permission.backups =
-                Known::Yes(NewestBackup { id: "backup".to_owned(), era: 1, silent_for });
-            readings.permission.heartbeat = Some(heartbeat.clone());
-        }
+        self.read_bucket(number, readings);
 
         if readings.heal.survey.lease.yes().is_some_and(|holder| holder.until.is_some()) {
             readings.heal.survey.census = self.take_census(number).map(Into::into);
@@ -70,48 +60,67 @@ impl World {
 
     fn take_census(&self, number: u8) -> Option<Census> {
         let nodes = &self.etcds[self.api(number)?].kube.nodes;
+        let silent: Vec<_> =
+            nodes.iter().map(|(name, node)| node.seen(name)).filter(|node| node.is_left_behind()).collect();
+        let without_volumes = silent.iter().filter(|node| !node.held.volumes).map(|node| node.uid.clone());
+
         Some(Census {
             taken: self.clock(number),
             names: nodes.keys().cloned().collect(),
-            silent: nodes
-                .iter()
-                .map(|(name, node)| node.seen(name))
-                .filter(|node| node.is_left_behind())
-                .collect(),
+            without_volumes: without_volumes.collect(),
+            silent,
             ..Census::default()
         })
     }
 
     pub fn run_cloud_tasks(&mut self, number: u8, seen: &Observed) {
         let Some(cloud) = &mut self.cloud else { return };
-        let now = self.now;
-        let own = cloud.tasks.entry(number).or_default();
-        own.wanted = instances_to_look_up(seen);
+        let generation = seen.record.generation;
+        let running = cloud.lookups.remove(&number).filter(|own| own.generation == generation);
+        let mut own = running.unwrap_or_else(|| Lookups { generation, ..Lookups::default() });
 
-        if tasks::writes_heartbeat(seen) && now >= cloud.unwritable_until {
-            let roster = loss::build_roster(seen);
-            if own
-                .written
-                .as_ref()
-                .is_none_or(|last| last.roster != roster || now >= last.at + HEARTBEAT_INTERVAL)
+        if self.now >= own.next {
+            own.next = self.now + LOOKUP_INTERVAL;
+            self.look_up(number, &instances_to_look_up(seen), &mut own.seen);
+        }
+        self.cloud.get_or_insert_default().lookups.insert(number, own);
+
+        self.run_bucket_tasks(number, seen);
+        self.check_one_cluster_serves();
+    }
+
+    fn look_up(&mut self, number: u8, wanted: &BTreeSet<Instance>, seen: &mut InstancesSeen) {
+        if seen.own.is_none() && !self.suffers(number, Outage::MetadataFails) {
+            seen.own = Some(self.instance(number));
+        }
+        let own = seen.own.clone().filter(|_| !self.suffers(number, Outage::CloudFails));
+        seen.failure = own.is_none().then(|| "no answer".to_owned());
+        let Some(own) = own else { return };
+
+        seen.retain(|instance| wanted.contains(instance));
+        for other in 1..=self.machines.len() as u8 {
+            let instance = self.instance(other);
+            if wanted.contains(&instance) && instance.scope() == own.scope() && !seen.is_terminated(&instance)
             {
-                own.written = Some(Written { at: now, roster });
-                cloud.heartbeat.clone_from(&own.written);
+                seen.record(instance, self.find_fate(number, other), self.now);
             }
         }
+    }
 
-        if !tasks::searches_store(seen, &self.settings[usize::from(number) - 1]) {
-            own.read = None;
-        } else if now >= own.next_search {
-            own.next_search = now + SEARCH_INTERVAL;
-            own.read = cloud.heartbeat.clone().map(|last| Heartbeat {
-                age: now - last.at,
-                written_unix: 0,
-                roster: last.roster,
-            });
+    fn find_fate(&mut self, asker: u8, number: u8) -> Fate {
+        let has_ended = self.machine(number).gone || self.control == Control::SilenceIsProof;
+        let is_inconsistent = self.suffers(asker, Outage::CloudInconsistent);
+        let cloud = self.cloud.get_or_insert_default();
+        let is_young = cloud.launched.get(&number).is_some_and(|at| self.now < *at + YOUTH);
+
+        let is_missed = is_inconsistent && (is_young || cloud.misled.insert((asker, number)));
+        if is_missed || cloud.unlisted.contains(&number) {
+            Fate::Unlisted
+        } else if has_ended {
+            Fate::Terminated
+        } else {
+            Fate::Exists
         }
-
-        self.check_one_cluster_serves();
     }
 
     /// Without a person, there are no two clusters even for a moment.

@@ -109,6 +109,11 @@ impl Recovers {
             .any(|(number, survivor)| (*number, survivor) == (recovery.number, &recovery.survivor))
     }
 
+    /// Gives the only member of a restored cluster the writes of its backup.
+    pub fn begin_log(&mut self, member: u64, writes: u64) {
+        self.logs.insert(member, writes);
+    }
+
     /// Clusters that have a quorum.
     pub fn serving(&self) -> impl Iterator<Item = usize> {
         self.serves.keys().copied()

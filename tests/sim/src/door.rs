@@ -27,6 +27,8 @@ impl World {
         let machine = &self.machines[usize::from(number) - 1];
         let heals = self.heals.as_ref();
         let late = heals.is_some_and(|heals| heals.begun) && self.control != Control::NoDoor;
+        // In a cloud, the store alone must keep a second cluster away.
+        let late = late && self.cloud.is_none();
         let today = match birth::parse_day(if late { LATER } else { BORN }) {
             Some(today) if !machine.wrong_date => Known::Yes(today),
             _ => Known::unknown("the date", "this machine's clock is years off"),

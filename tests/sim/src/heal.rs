@@ -85,6 +85,7 @@ impl One<'_> {
         });
         if tasks::reads_etcd_log(&seen.record, &seen.k3s, &seen.peers) {
             heal.log = (self.world.log_end(number), self.world.votes_by_log(number));
+            heal.revision = heal.log.0.map(|end| end.index);
         }
         let machine = self.world.machine(number);
         machine.healer.keep(serves, (ask, names), now);

@@ -228,7 +228,7 @@ fn play(script: Script, group: Group, mut dice: Dice) -> History {
     let away = (script.calm.is_none() && dice.chance(60)).then(|| 1 + dice.below(machines as u64) as u8);
     let formed_at = peace(&mut world, &starts, away, &mut budget, script);
     let lost_quorum = formed_at.is_none() && world.lost_quorum();
-    let too_few = formed_at.is_none() && (world.too_few(founders) || world.is_restorer_parked());
+    let too_few = formed_at.is_none() && world.too_few(founders);
     if formed_at.is_some() {
         world.check_rest();
         for machine in world.machines.iter().filter(|machine| machine.up) {

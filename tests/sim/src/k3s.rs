@@ -285,6 +285,9 @@ impl World {
                 self.decision.founding(&fresh, ready - self.now);
                 let restored = self.store.as_ref().map(|store| store.ca.clone());
                 self.make_cluster(number, restored.unwrap_or(fresh));
+                if self.cloud.is_some() {
+                    self.load_backup(number);
+                }
                 true
             }
             (Data::Empty, Some(K3sWanted::InCluster { role: Role::Server, server: None, .. })) => {

@@ -4,15 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::config::{FoundingMode, Settings};
-use muster_core::gossip::WantedRole;
-use muster_core::types::Phase;
+use muster_core::config::{FoundingMode, Settings, testing};
+use muster_core::gossip::{Role, WantedRole};
+use muster_core::ledger::Data;
+use muster_core::types::{CaHash, ClusterId, Phase};
 
 use crate::cloud::Cloud;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
 use crate::machine::Crash;
+use crate::outage::Outage;
 use crate::scene::Heals;
 use crate::world::World;
 
@@ -35,6 +37,22 @@ enum Loss {
     Outdated,
     /// All servers but one are terminated, and new machines cannot reach that one.
     SurvivorCutOff,
+    /// All servers are stopped for a while, and one of them did not know its own instance.
+    Stopped,
+    /// The quorum is away for a while, and a standby in another region has the same store.
+    Standby,
+    /// A second stack with the same token and store starts out of sight, before the first backup.
+    SecondStack,
+    /// A young agent is cut off, and the cloud's API does not know it yet.
+    YoungAgentCutOff,
+    /// An agent is switched off for longer than `healing.forget-agents-s`.
+    AgentStopped,
+    /// The only remaining server has missed a backup.
+    StaleSurvivor,
+    /// The group returns with more machines than `founders` is safe for.
+    Grown,
+    /// The machines of a restore are terminated before they have made a backup.
+    RestorersEnd,
 }
 
 const LOSSES: &[Loss] = &[
@@ -45,7 +63,24 @@ const LOSSES: &[Loss] = &[
     Loss::Hidden,
     Loss::Outdated,
     Loss::SurvivorCutOff,
+    Loss::Stopped,
+    Loss::Standby,
+    Loss::SecondStack,
+    Loss::YoungAgentCutOff,
+    Loss::AgentStopped,
+    Loss::StaleSurvivor,
+    Loss::Grown,
+    Loss::RestorersEnd,
 ];
+
+impl Loss {
+    fn ends_all_servers(self) -> bool {
+        matches!(
+            self,
+            Loss::Servers | Loss::ServersUnreplaced | Loss::Everything | Loss::Grown | Loss::RestorersEnd
+        )
+    }
+}
 
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0xd6e8_feb8_6659_fd93));
@@ -57,7 +92,8 @@ pub fn run(script: Script) -> History {
     let settings = Settings { role: WantedRole::Auto, ..one(0, servers, script, &mut dice) };
     let mut world = World::new(script.seed, vec![settings; servers], script.control, script.tell);
     let mut rested = None;
-    if world.form_in_cloud(agents) {
+    if world.form_in_cloud(agents, loss, &mut dice) {
+        world.fill_bucket(loss, &mut dice);
         let crash = if dice.chance(500) { Crash::Power } else { Crash::Agent };
         let heals = world.heals.get_or_insert_default();
         heals.begun = true;
@@ -66,11 +102,11 @@ pub fn run(script: Script) -> History {
 
         world.say(0, || format!("loss: {loss:?}"));
         world.play_loss(loss, &mut dice);
-        rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), World::has_healed);
+        let ends_well = if loss == Loss::StaleSurvivor { World::names_a_backup } else { World::has_healed };
+        rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
-        let has_survivor =
-            matches!(loss, Loss::Quorum | Loss::Hidden | Loss::Outdated | Loss::SurvivorCutOff);
-        if has_survivor && world.machines.iter().any(|machine| machine.record.era > 1) {
+        let has_restored = world.machines.iter().any(|machine| machine.record.era > 1);
+        if has_restored && !loss.ends_all_servers() {
             world.broken(|| "a backup is restored although a server has the data".to_owned());
         }
     }
@@ -93,8 +129,8 @@ pub fn run(script: Script) -> History {
 }
 
 impl World {
-    /// Forms the cluster, then gives it a store, `founding = "never"` and its agents.
-    fn form_in_cloud(&mut self, agents: usize) -> bool {
+    /// Forms the cluster, then gives it a cloud, a store and its agents.
+    fn form_in_cloud(&mut self, agents: usize, loss: Loss, dice: &mut Dice) -> bool {
         self.prompt = None;
         self.hand_out_keys();
         self.heals = Some(Heals::default());
@@ -104,18 +140,66 @@ impl World {
         self.open_store();
         self.store.iter_mut().for_each(|store| store.ca = certificate.ca_hash.clone());
         self.cloud = Some(Cloud::default());
-        for settings in &mut self.settings {
-            Arc::make_mut(settings).founding = FoundingMode::Never;
+        let may_found = dice.chance(500) || loss == Loss::SecondStack;
+        for settings in self.settings.iter_mut().map(Arc::make_mut) {
+            settings.founding = if may_found { FoundingMode::Auto } else { FoundingMode::Never };
+            settings.discovery.clouds = vec![testing::cloud()];
+            settings.healing.forget_agents = (loss == Loss::AgentStopped).then_some(LONG / 4);
         }
 
         self.launch(agents);
         until(self, FORMATION_TIMEOUT, World::come_back, World::is_whole).is_some()
     }
 
-    fn launch(&mut self, machines: usize) {
+    /// Makes the backups that exist at the loss. The newest data is not always in the last one of the store.
+    fn fill_bucket(&mut self, loss: Loss, dice: &mut Dice) {
+        if loss == Loss::SecondStack {
+            return;
+        }
+        let twist = dice.below(8);
+        self.back_up(Duration::from_secs(if twist == 0 { 600 } else { 0 }));
+        self.pass(Duration::from_secs(3));
+
+        let agent = self.machines.iter().find(|machine| machine.record.role() == Some(Role::Agent));
+        let agent = agent.map(|machine| machine.number);
+        let Some(last) = self.back_up(Duration::ZERO) else { return };
+        match twist {
+            1 => last.is_damaged = true,
+            2 if loss != Loss::RestorersEnd => (last.is_stored, last.copy_on) = (false, agent),
+            3 => {
+                let other = dice.bytes();
+                (last.info.ca, last.info.cluster) =
+                    (CaHash::from_digest(&other), ClusterId::from_digest(&other));
+            }
+            _ => {}
+        }
+        self.pass(Duration::from_secs(3));
+    }
+
+    fn launch(&mut self, machines: usize) -> Vec<u8> {
+        let first = self.machines.len() + 1;
         for _ in 0..machines {
             self.come(Settings::clone(&self.settings[0]), None);
         }
+
+        let numbers: Vec<u8> = (first as u8..=self.machines.len() as u8).collect();
+        let launched = numbers.iter().map(|number| (*number, self.now));
+        self.cloud.get_or_insert_default().launched.extend(launched);
+        numbers
+    }
+
+    fn switch_off(&mut self, numbers: &[u8]) {
+        for number in numbers {
+            self.stop(*number, Crash::Power);
+            self.machine(*number).back = self.now + LONG;
+        }
+    }
+
+    /// Lets a night pass, after which the cloud no longer lists the terminated machines.
+    fn pass_night(&mut self) {
+        self.bucket().ahead += Duration::from_secs(36_000);
+        let gone = self.machines.iter().filter(|machine| machine.gone).map(|machine| machine.number);
+        self.cloud.get_or_insert_default().unlisted.extend(gone);
     }
 
     fn terminate(&mut self, numbers: &[u8]) {
@@ -125,7 +209,11 @@ impl World {
     /// Cuts these machines off for a long time, while the store takes no heartbeat.
     fn isolate(&mut self, side: &[u8]) {
         self.cut_off(side);
-        self.cloud.get_or_insert_default().unwritable_until = self.now + LONG;
+        let is_server = |number: &u8| self.api(*number).is_some();
+        let servers: Vec<u8> = (1..=self.machines.len() as u8).filter(is_server).collect();
+        if !servers.is_empty() {
+            self.begin_outage(Outage::StoreFails, &servers, LONG);
+        }
         self.pass(LONG);
     }
 
@@ -133,7 +221,12 @@ impl World {
         let voters = self.shuffled_voters(dice);
         let (minority, majority) = voters.split_at(voters.len() / 2);
         let all: Vec<u8> = self.machines.iter().map(|machine| machine.number).collect();
+        let agent = all.iter().copied().find(|number| !voters.contains(number));
 
+        // A roster that misses a change of the servers is a known limit.
+        if loss != Loss::Outdated {
+            self.scatter_outages(dice);
+        }
         match loss {
             Loss::Quorum => {
                 self.terminate(majority);
@@ -143,9 +236,28 @@ impl World {
                     self.isolate(&minority[..1]);
                 }
             }
-            Loss::Servers | Loss::Everything => {
-                self.terminate(if loss == Loss::Servers { &voters } else { &all });
+            Loss::Servers => {
+                self.terminate(&voters);
                 self.launch(voters.len());
+                if dice.chance(500) {
+                    self.cut_off(agent.as_slice());
+                    self.pass(LONG);
+                }
+            }
+            Loss::Everything | Loss::Grown => {
+                self.terminate(&all);
+                if dice.chance(500) {
+                    self.pass_night();
+                }
+                if dice.chance(300) {
+                    self.begin_outage(Outage::StoreDenied, &[], LONG / 3);
+                }
+
+                let new = self.launch(if loss == Loss::Grown { 6 + dice.below(2) as usize } else { 3 });
+                if loss == Loss::Grown && dice.chance(500) {
+                    self.cut_off(&new[..3]);
+                    self.pass(LONG);
+                }
             }
             Loss::ServersUnreplaced => self.terminate(&voters),
             Loss::Hidden => {
@@ -166,7 +278,75 @@ impl World {
                 self.launch(voters.len());
                 self.isolate(minority);
             }
+            Loss::Stopped => {
+                let outage = if dice.chance(500) { Outage::CloudFails } else { Outage::MetadataFails };
+                self.begin_outage(outage, minority, LONG / 4);
+                self.stop(minority[0], Crash::Agent);
+                self.pass(LONG / 5);
+
+                self.switch_off(&all);
+                self.launch(voters.len());
+                self.pass(LONG);
+            }
+            Loss::Standby | Loss::SecondStack => {
+                let stack = self.launch(voters.len());
+                self.cut_off(&stack);
+                if loss == Loss::Standby {
+                    self.cloud.get_or_insert_default().abroad.extend(stack);
+                    self.switch_off(majority);
+                }
+                self.pass(LONG);
+            }
+            Loss::YoungAgentCutOff => {
+                let young = self.launch(1);
+                self.pass(LONG / 5);
+                self.begin_outage(Outage::CloudInconsistent, &[], LONG);
+                self.cut_off(&young);
+                self.pass(LONG / 2);
+            }
+            Loss::AgentStopped => {
+                self.switch_off(agent.as_slice());
+                self.pass(LONG / 2);
+            }
+            Loss::StaleSurvivor => {
+                self.stop_by_hand(minority[0]);
+                self.pass(Duration::from_secs(10));
+                self.back_up(Duration::ZERO);
+                self.terminate(majority);
+                self.launch(majority.len());
+            }
+            Loss::RestorersEnd => self.end_restorers(&all, dice),
         }
+    }
+
+    /// Terminates the restorer, or all machines of the restore, at some point after it has begun.
+    fn end_restorers(&mut self, old: &[u8], dice: &mut Dice) {
+        self.terminate(old);
+        let mut restorers = self.launch(3);
+
+        let (sealed, end) = (dice.chance(700), self.now + PEACE_TIMEOUT);
+        while !self.has_restorer(sealed) && self.now < end && self.violation.is_none() {
+            self.pass(Duration::from_millis(200));
+        }
+        let most_ms = [1, 3_000, 60_000][dice.below(3) as usize];
+        self.pass(Duration::from_millis(dice.below(most_ms)));
+
+        let is_provisional = |number: &u8| {
+            matches!(self.machines[usize::from(*number) - 1].record.data, Data::Provisional { .. })
+        };
+        if dice.chance(500) && restorers.iter().any(is_provisional) {
+            restorers.retain(is_provisional);
+        }
+        self.terminate(&restorers);
+        self.launch(restorers.len());
+    }
+
+    fn names_a_backup(&self) -> bool {
+        let survivors =
+            self.machines.iter().filter(|machine| !machine.gone && machine.record.is_member_server());
+        survivors
+            .flat_map(|machine| &machine.why)
+            .any(|why| why.next.contains("newer than this server's data"))
     }
 
     fn has_healed(&self) -> bool {

@@ -7,6 +7,7 @@
 mod address;
 mod adoption;
 mod advice;
+mod bucket;
 mod checks;
 mod checksum;
 mod cloud;
@@ -34,6 +35,7 @@ mod machine;
 mod maintenance;
 mod one;
 mod operator;
+mod outage;
 mod overlap;
 mod passwords;
 mod person;

@@ -261,6 +261,9 @@ impl Door for One<'_> {
             recovers.sign(self.world.machines[usize::from(number) - 1].disk.identity, &mut record);
         }
         self.world.check_decision(number, &record);
+        if self.world.cloud.is_some() && recovers {
+            self.world.check_survivor(number, &record);
+        }
         self.world.check_last_copy(number, &record);
         self.world.check_routine_commit(number, &record);
         if record.halted > self.world.machine(number).record.halted {
@@ -471,8 +474,8 @@ impl Door for One<'_> {
                     false => Outcome::Failed("there is no data of a server".to_owned()),
                 }
             }
-            Act::Restore { ballot, .. } => self.world.restore(number, ballot),
-            Act::Seal { .. } => self.world.seal(number),
+            Act::Restore { backup, ballot, terms } => self.world.restore(number, &backup, ballot, *terms),
+            Act::Seal { folder, .. } => self.world.seal(number, &folder),
             Act::PromoteLearner { member } => self.world.promote_learner(number, member),
             Act::Mark => self.mark(),
             Act::RecordInstance { instance } => self.record_instance(instance),

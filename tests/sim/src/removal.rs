@@ -135,6 +135,11 @@ impl World {
         if kind == Removal::Gone && node.has_volumes() {
             self.broken(|| format!("the Node {name} is deleted before its volumes are free"));
         }
+        if kind == Removal::Gone && self.cloud.is_some() && !self.machine(node.number).gone {
+            self.broken(|| {
+                format!("the Node {name} is deleted, and its cloud knows that the machine exists")
+            });
+        }
         let members = &self.etcds[cluster].members;
         let Some(member) = node.member.and_then(|id| members.iter().find(|member| member.id == id)).cloned()
         else {

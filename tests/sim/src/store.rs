@@ -1,34 +1,37 @@
 //! A store that every machine reaches despite any partition, with a backup of a lost cluster. The cluster
 //! must be restored exactly once, for any group size and any number of partitions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::backup::Restorer;
+use muster_core::backup::{BackupInfo, DataVersion, Heartbeat, RestoreTerms, Restorer, StoreContents};
 use muster_core::config::{Settings, testing};
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
 use muster_core::engine::Outcome;
-use muster_core::founding::{NewestBackup, OpenRequest, PermissionSeen};
+use muster_core::founding::{OpenRequest, PermissionSeen};
 use muster_core::ledger::Data as Kept;
-use muster_core::types::{CaHash, Known};
+use muster_core::types::{CaHash, ClusterId, Known};
 
 use crate::control::Control;
 use crate::machine::Data;
+use crate::outage::Outage;
 use crate::world::World;
 
 pub struct Store {
     /// The CA of the lost cluster. Every restore has the same CA.
     pub ca: CaHash,
-    /// The machine that has the right to restore.
-    mark: Option<Restorer>,
-    /// The machine on which an operator requested the restore, and the restorer that it replaces.
-    word: Option<(u8, String)>,
+    /// The machine that has the right to restore each cluster, by its folder.
+    pub marks: BTreeMap<String, Restorer>,
+    /// The content outside a cloud, where only the marker changes.
+    fixed: StoreContents,
+    /// The machine on which an operator requested the restore, the restorer that it replaces, and the era.
+    word: Option<(u8, String, u64)>,
 }
 
 /// A machine's progress with the restore. It is lost with the machine's memory or disk.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone)]
 pub struct Restoring {
     /// The ballot under which the backup was restored.
     pub ballot: Option<u64>,
@@ -36,6 +39,7 @@ pub struct Restoring {
     pub sealed: bool,
     /// Whether another machine has the right to restore.
     pub elsewhere: bool,
+    pub damaged: BTreeSet<String>,
 }
 
 /// Has the effect of `backup.restore = "latest"`.
@@ -47,7 +51,16 @@ impl World {
     /// Puts the backup in the store, and lets every machine restore it automatically.
     pub fn open_store(&mut self) {
         let ca = CaHash::from_digest(&self.dice.bytes());
-        self.store = Some(Store { ca, mark: None, word: None });
+        let backup = BackupInfo {
+            id: "backup".to_owned(),
+            cluster: ClusterId::from_digest(&[0; 32]),
+            ca: ca.clone(),
+            version: DataVersion::default(),
+            taken_unix: 0,
+        };
+        let heartbeat = Heartbeat { age: Duration::from_secs(3_600), written_unix: 0, roster: None };
+        let fixed = StoreContents::new(vec![backup], Some(heartbeat), None);
+        self.store = Some(Store { ca, marks: BTreeMap::new(), fixed, word: None });
         for settings in &mut self.settings {
             allow(Arc::make_mut(settings));
         }
@@ -56,14 +69,11 @@ impl World {
     /// Adds the state of the store to a machine's permission to create a cluster.
     pub fn store_seen(&self, number: u8, mut seen: PermissionSeen) -> PermissionSeen {
         let Some(store) = &self.store else { return seen };
-        seen.backups = Known::Yes(NewestBackup {
-            id: "backup".to_owned(),
-            era: 0,
-            silent_for: Known::Yes(Duration::from_secs(3_600)),
-        });
-        if let Some((_, replaces)) = store.word.as_ref().filter(|(on, _)| *on == number) {
+        let restorer = store.marks.values().next().cloned();
+        seen.store = Known::Yes(StoreContents { restorer, ..store.fixed.clone() }.into());
+        if let Some((_, replaces, era)) = store.word.as_ref().filter(|(on, ..)| *on == number) {
             seen.opened = Some(OpenRequest {
-                era: self.machines[usize::from(number) - 1].record.era,
+                era: self.machines[usize::from(number) - 1].record.era.max(*era),
                 until_ms: u64::MAX,
                 reason: "its restorer is gone".to_owned(),
                 restores: Some("backup".to_owned()),
@@ -82,6 +92,7 @@ impl World {
                 reset: reset(machine.restoring.ballot == Some(ballot.counter)),
                 sealed: machine.restoring.sealed,
                 restorer: machine.restoring.elsewhere.then(|| "another machine".to_owned()),
+                damaged: machine.restoring.damaged.clone(),
                 release: None,
             },
             Kept::Recovering { number, attempt, .. } => RestoreSeen {
@@ -92,35 +103,28 @@ impl World {
         }
     }
 
-    fn nominee(&self, number: u8) -> Restorer {
-        let machine = &self.machines[usize::from(number) - 1];
-        let node = self.identities[usize::from(machine.disk.identity)].as_str().to_owned();
-        Restorer { node, name: machine.name.clone(), ballot: machine.record.ballot_counter, sealed: false }
-    }
-
     /// Acquires the right to restore, and creates a cluster from the backup.
-    pub fn restore(&mut self, number: u8, ballot: u64) -> Outcome {
-        let me = self.nominee(number);
-        let record = &self.machines[usize::from(number) - 1].record;
-        let heard: BTreeSet<String> = record.heard.iter().map(|id| id.as_str().to_owned()).collect();
+    pub fn restore(&mut self, number: u8, backup: &str, ballot: u64, terms: RestoreTerms) -> Outcome {
         let careless = self.control == Control::CarelessStore;
-        let Some(store) = &mut self.store else { return Outcome::Refused("there is no store".to_owned()) };
-        let replaces =
-            store.word.as_ref().filter(|(on, _)| *on == number).map(|(_, replaces)| replaces.as_str());
-        let ours = match &store.mark {
-            None => true,
-            Some(other) if other.node == me.node => true,
-            Some(other) => careless || other.yields_to(&me, &heard, replaces),
-        };
-        self.machine(number).restoring.elsewhere = !ours;
+        // As in the agent, a background task detects every failure.
+        let reaches_store = self.reaches_store(number);
+        let Some(store) = self.store.as_mut().filter(|_| reaches_store) else { return Outcome::Begun };
+
+        let me = &terms.restorer;
+        let mark = store.marks.entry(terms.folder.clone()).or_insert_with(|| me.clone());
+        let ours =
+            mark.node == me.node || careless || mark.yields_to(me, &terms.heard, terms.replaces.as_deref());
+        if ours && !mark.covers(me) {
+            *mark = me.clone();
+        }
+        let restoring = &mut self.machine(number).restoring;
+        (restoring.elsewhere, restoring.sealed) = (!ours, false);
         if !ours {
-            // As in the agent, where a background task detects this.
             return Outcome::Begun;
         }
-        if let Some(store) = &mut self.store
-            && store.mark.as_ref().is_none_or(|mark| mark.node != me.node)
-        {
-            store.mark = Some(me);
+
+        if self.cloud.is_some() && !self.lay_out(number, backup, &terms) {
+            return Outcome::Begun;
         }
         let machine = self.machine(number);
         machine.restoring.ballot = Some(ballot);
@@ -130,17 +134,24 @@ impl World {
     }
 
     /// Makes the right to restore permanent.
-    pub fn seal(&mut self, number: u8) -> Outcome {
-        let me = self.nominee(number);
+    pub fn seal(&mut self, number: u8, folder: &str) -> Outcome {
+        let is_reply_lost = self.suffers(number, Outage::StoreLate);
+        let me = self.identities[usize::from(self.machines[usize::from(number) - 1].disk.identity)].clone();
         let careless = self.control == Control::CarelessStore;
-        let Some(store) = &mut self.store else { return Outcome::Refused("there is no store".to_owned()) };
-        let ours = match &mut store.mark {
-            Some(mark) if mark.node == me.node => {
+        let reaches_store = self.reaches_store(number);
+        let Some(store) = self.store.as_mut().filter(|_| reaches_store) else {
+            return Outcome::Failed("the store does not answer".to_owned());
+        };
+        let ours = match store.marks.get_mut(folder) {
+            Some(mark) if mark.node == me.as_str() => {
                 mark.sealed = true;
                 true
             }
             _ => careless,
         };
+        if is_reply_lost {
+            return Outcome::Failed("the store does not answer".to_owned());
+        }
         let restoring = &mut self.machine(number).restoring;
         (restoring.sealed, restoring.elsewhere) = (ours, !ours);
         if ours {
@@ -150,34 +161,31 @@ impl World {
         }
     }
 
-    /// Whether the restorer counts more voters than is safe. An operator must then give it the real number.
-    pub fn is_restorer_parked(&self) -> bool {
-        let mark = self.store.as_ref().and_then(|store| store.mark.as_ref());
-        let has = |machine: &crate::machine::Machine| {
-            mark.is_some_and(|mark| self.identities[usize::from(machine.disk.identity)].as_str() == mark.node)
-        };
-        self.machines.iter().any(|machine| machine.rule() == "too-many-founders" && has(machine))
+    /// Whether a machine has the right to restore; `sealed` asks for a permanent one.
+    pub fn has_restorer(&self, sealed: bool) -> bool {
+        self.store.iter().flat_map(|store| store.marks.values()).any(|mark| mark.sealed || !sealed)
     }
 
     /// If the restorer's disk is gone, an operator declares that on one of the waiting machines.
     pub fn say_restorer_is_gone(&mut self) {
-        let Some(mark) = self.store.as_ref().and_then(|store| store.mark.as_ref()) else { return };
+        let Some(mark) = self.store.as_ref().and_then(|store| store.marks.values().next()) else { return };
         let has = |machine: &&crate::machine::Machine| {
             !machine.gone && self.identities[usize::from(machine.disk.identity)].as_str() == mark.node
         };
         if self.machines.iter().any(|machine| has(&machine)) {
             return;
         }
-        let gone = mark.node.clone();
+        let (gone, era) = (mark.node.clone(), mark.era + u64::from(mark.sealed));
         let waits = self.machines.iter().find(|machine| machine.up && machine.rule() == "restored-elsewhere");
         let Some(number) = waits.map(|machine| machine.number) else { return };
-        if self.store.as_ref().is_some_and(|store| store.word.as_ref() == Some(&(number, gone.clone()))) {
+        if self.store.as_ref().is_some_and(|store| store.word.as_ref() == Some(&(number, gone.clone(), era)))
+        {
             return;
         }
         self.coverage.fault("obeyed: recover --from");
         self.say(number, || "a person obeys: muster recover --from latest".to_owned());
         if let Some(store) = &mut self.store {
-            store.word = Some((number, gone));
+            store.word = Some((number, gone, era));
         }
     }
 }

@@ -22,7 +22,9 @@ impl Suite {
             Kind::Restoring => Self { name: "restores", command: "cargo sim --restoring", ..FOUNDING },
             Kind::Healing => HEALING,
             Kind::Recovery => RECOVERY,
-            Kind::Losses => Self { name: "losses", command: "cargo sim --losses", ..UPGRADING },
+            Kind::Losses => {
+                Self { name: "losses", command: "cargo sim --losses", failed_once: &[28], ..UPGRADING }
+            }
             Kind::Upgrading => UPGRADING,
             Kind::Overlapping => Self { name: "pairs", command: "cargo sim --overlapping", ..UPGRADING },
             Kind::Adopting => {

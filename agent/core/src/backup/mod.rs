@@ -1,13 +1,17 @@
 //! Backup types that the rules use.
 
+mod contents;
 mod heartbeat;
 mod name;
 mod restorer;
 mod seen;
 mod store_check;
+mod version;
 
-pub use heartbeat::{Heartbeat, Roster};
-pub use name::{DAY, HOUR, made_at};
-pub use restorer::Restorer;
+pub use contents::{StoreContents, folder};
+pub use heartbeat::{HEARTBEAT_SILENCE, Heartbeat, Roster, Standing};
+pub use name::{DAY, HOUR, describe_time, made_at};
+pub use restorer::{RestoreTerms, Restorer};
 pub use seen::{BackupCauses, BackupsSeen, FailedAttempt, FinalBackupSeen};
 pub use store_check::{Ability, Lack, Outcome, StoreCheck};
+pub use version::{BackupInfo, DataVersion};

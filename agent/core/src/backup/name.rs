@@ -26,3 +26,9 @@ pub fn made_at(id: &str) -> Option<i64> {
     let time = time::Time::from_hms(hour.try_into().ok()?, minute.try_into().ok()?, second.try_into().ok()?);
     Some(date.ok()?.with_time(time.ok()?).assume_utc().unix_timestamp())
 }
+
+/// The time in the name of a backup, such as `2026-12-19 21:00:00 UTC`.
+pub fn describe_time(id: &str) -> Option<String> {
+    let made = time::OffsetDateTime::from_unix_timestamp(made_at(id)?).ok()?;
+    Some(format!("{} {:02}:{:02}:{:02} UTC", made.date(), made.hour(), made.minute(), made.second()))
+}

@@ -121,3 +121,16 @@ pub fn restoring_store() -> super::StoreSettings {
         restores: true,
     }
 }
+
+/// A cloud that answers questions about instances.
+pub fn cloud() -> super::discovery::CloudSettings {
+    super::discovery::CloudSettings {
+        kind: super::discovery::CloudKind::Aws,
+        find: super::discovery::Find::Group,
+        endpoint: None,
+        metadata: None,
+        region: None,
+        token_file: None,
+        credential: None,
+    }
+}

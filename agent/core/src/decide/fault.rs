@@ -41,6 +41,7 @@ pub enum Fault {
     SourcesStale { release: String, cause: String },
     StoreUnusable(String),
     HeartbeatFailed(String),
+    StoreShared { other: crate::types::ClusterId, is_first: bool },
     BackupsNotShared { cause: String, is_port_of_k3s: bool },
     BalancerPortTaken(String),
     ProgramFailed { name: &'static str, cause: String },
@@ -210,6 +211,17 @@ impl Fault {
                 "fix the cause soon: new machines that reach no server restore the cluster next to this one \
                  after 5 minutes without such a mark; tried again every 5 seconds",
             ),
+            Self::StoreShared { other, is_first } => {
+                let detail =
+                    format!("cluster {} has the same name, token and folder in the store", other.short());
+                let next = if *is_first {
+                    "this cluster was there first. Shut the other one down, or give it another folder in backup.bucket"
+                } else {
+                    "this cluster is not restored without a person. Give it another folder in backup.bucket. Only if \
+                     the other one is destroyed: delete the file alive in the store"
+                };
+                Why::new(Rule::StoreShared, detail, next)
+            }
             Self::BackupsNotShared { cause, is_port_of_k3s } => {
                 // Nobody may stop k3s for this.
                 let next = if *is_port_of_k3s {

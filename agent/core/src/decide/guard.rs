@@ -241,7 +241,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             is_down(facts)
         }
         // This deletes the remains of an earlier attempt, so that cluster must have no votes.
-        Act::Restore { backup, ballot } => {
+        Act::Restore { backup, ballot, .. } => {
             ledger(
                 record.certificate.is_none()
                     && matches!(

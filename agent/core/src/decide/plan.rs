@@ -221,9 +221,10 @@ pub enum Act {
         backup: String,
         /// Counter of the ballot under which it is done.
         ballot: u64,
+        terms: Box<crate::backup::RestoreTerms>,
     },
     /// Make sure that no other machine restores the same cluster, before others vote for this one.
-    Seal { backup: String },
+    Seal { backup: String, folder: String },
     /// Stop k3s and move its data aside.
     Discard {
         /// Number of the target directory.
@@ -357,6 +358,7 @@ pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     next.ever_certified = true;
     next.proposal = None;
     next.restores = None;
+    next.restored = None;
     let why = Why::new(Rule::CertificateStored, detail, "this machine will never create another one");
     commits(Phase::Joining, why, next)
 }

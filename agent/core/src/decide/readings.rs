@@ -64,6 +64,7 @@ pub struct HealReadings {
     /// The end of etcd's log, and whether the log lists this member as a voter. Read only while
     /// [`super::tasks::reads_etcd_log`] holds.
     pub log: (Option<LogEnd>, bool),
+    pub revision: Option<u64>,
     pub token: Option<TokenSeen>,
     pub passwords: Option<PasswordsSeen>,
     pub restart: RestartSeen,
@@ -280,6 +281,7 @@ impl HealReadings {
                 node: self.node.map(|_| ()),
                 marked,
                 log: self.log.0.filter(|_| is_member),
+                revision: self.revision,
                 votes_by_log: self.log.1 && !is_member,
                 wal: self.wal,
                 tombstone: self.tombstone,

@@ -256,8 +256,12 @@ mod tests {
         let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into(), stuck: false };
         let stuck = || Remedy::Demote { name: name(), uid: String::new(), stuck: true };
         let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
-        let free =
-            |uid: &str| Remedy::Free { name: name(), uid: uid.into(), address: None, by: "aws".into() };
+        let free = |uid: &str| Remedy::Free {
+            name: name(),
+            uid: uid.into(),
+            address: None,
+            by: crate::decide::heal::GoneProof::for_test(),
+        };
         let forget = |uid: &str| Remedy::Forget { name: name(), uid: uid.into() };
         let mark =
             |uid: &str| Remedy::MarkSilent { name: name(), uid: uid.into(), instance: "aws i-1".into() };

@@ -12,4 +12,4 @@ pub mod testing;
 pub use ballot::{
     Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register,
 };
-pub use permission::{FoundingDays, NewestBackup, OpenRequest, Permission, PermissionClaim, PermissionSeen};
+pub use permission::{FoundingDays, OpenRequest, Permission, PermissionClaim, PermissionSeen};

@@ -5,10 +5,11 @@
 //! token therefore needs an operator's request. Machines that took part in time may finish: that adds no
 //! voter, and the bound on voters is what prevents a second certificate.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use time::Date;
 
+use crate::backup::StoreContents;
 use crate::identity::Birth;
 use crate::types::{Known, Rule, Why};
 
@@ -50,17 +51,6 @@ pub struct OpenRequest {
     pub replaces: Option<String>,
 }
 
-/// The newest backup in the store of a cluster with this group's name and token.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewestBackup {
-    pub id: String,
-    /// The era of its cluster.
-    pub era: u64,
-    /// The age of the cluster's heartbeat in the store. Absent without automatic restore. Unknown if no
-    /// server writes one, in which case the cluster may still run.
-    pub silent_for: Known<Duration>,
-}
-
 /// The part of a claim about the permission to create a cluster.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
@@ -87,16 +77,14 @@ pub struct PermissionSeen {
     pub today: Known<Date>,
     /// An operator's local request, if it has not expired.
     pub opened: Option<OpenRequest>,
-    /// The newest backup in the store; absent if there is no store, or it is empty.
-    pub backups: Known<NewestBackup>,
-    /// Read only for an automatic restore or recovery.
-    pub heartbeat: Option<crate::backup::Heartbeat>,
+    /// Absent if there is no store.
+    pub store: Known<Arc<StoreContents>>,
 }
 
 impl Default for PermissionSeen {
     fn default() -> Self {
         let today = Known::unknown("the date", "it was not looked at");
-        Self { today, opened: None, backups: Known::Absent, heartbeat: None }
+        Self { today, opened: None, store: Known::Absent }
     }
 }
 
@@ -108,12 +96,9 @@ pub enum Permission {
     /// The token's last day has passed.
     Closed { until: Date, today: Date },
     /// The store has backups: there was a cluster, and an empty one must not take its place.
-    Backups {
-        /// The newest backup.
-        id: String,
-        /// As in [`NewestBackup`].
-        silent_for: Known<Duration>,
-    },
+    Backups { id: String },
+    /// The store has the heartbeat of a cluster that has no backup yet, and that may still run.
+    ClusterInStore { cause: String },
     /// It is unknown whether the store has backups.
     BackupsUnknown { cause: String },
     /// The date is unknown, which never gives permission.
@@ -126,15 +111,16 @@ impl Permission {
         window: Option<FoundingDays>,
         today: &Known<Date>,
         opened: bool,
-        backups: &Known<NewestBackup>,
+        store: &Known<Arc<StoreContents>>,
     ) -> Self {
-        match backups {
-            _ if opened => return Self::Open,
-            Known::Yes(NewestBackup { id, silent_for, .. }) => {
-                return Self::Backups { id: id.clone(), silent_for: silent_for.clone() };
-            }
-            Known::Unknown(unread) => return Self::BackupsUnknown { cause: unread.cause.to_string() },
-            Known::Absent => {}
+        if opened {
+            return Self::Open;
+        }
+        if let Known::Unknown(unread) = store {
+            return Self::BackupsUnknown { cause: unread.cause.to_string() };
+        }
+        if let Some(id) = store.yes().and_then(|contents| contents.name_any_backup()) {
+            return Self::Backups { id: id.to_owned() };
         }
         let Some(FoundingDays { from, until }) = window else { return Self::Open };
         match today {
@@ -150,6 +136,11 @@ impl Permission {
             Known::Absent => Self::Unknown { cause: "this machine has no clock".to_owned() },
             Known::Unknown(unread) => Self::Unknown { cause: unread.cause.to_string() },
         }
+    }
+
+    /// Whether an empty cluster might take the place of one that the store knows.
+    pub fn is_refused_by_store(&self) -> bool {
+        matches!(self, Self::Backups { .. } | Self::ClusterInStore { .. } | Self::BackupsUnknown { .. })
     }
 
     /// Why this node may not start a founding; `None` if it may.
@@ -170,29 +161,20 @@ impl Permission {
                 "switch on a machine of the old cluster: this one then joins it. Only if that cluster is \
                  destroyed, allow a new one: muster founding open",
             )),
-            Self::Backups { id, silent_for } => {
-                let mut detail = format!(
+            Self::Backups { id } => Some(Why::new(
+                Rule::BackupsFound,
+                format!(
                     "the store has backups of this cluster, the newest is {id}, and no machine that answers knows it"
-                );
-                let mut next = "switch on a machine of that cluster: this one then joins it. Only if they \
-                                are all destroyed, restore it: muster recover --from latest";
-                match silent_for {
-                    Known::Absent => {}
-                    Known::Yes(_) => {
-                        detail.push_str(
-                            "; one of its servers wrote to the store in the last 5 minutes, so it still runs",
-                        );
-                        next = "fix the network between this machine and its servers: it then joins. Once \
-                                they have all been silent for 5 minutes, the cluster is restored \
-                                automatically";
-                    }
-                    Known::Unknown(unread) => detail.push_str(&format!(
-                        "; backup.restore = \"latest\" does not restore it, because it may still run: {}",
-                        unread.cause
-                    )),
-                }
-                Some(Why::new(Rule::BackupsFound, detail, next))
-            }
+                ),
+                "switch on a machine of that cluster: this one then joins it. Only if they are all destroyed, \
+                 restore it: muster recover --from latest",
+            )),
+            Self::ClusterInStore { cause } => Some(Why::new(
+                Rule::ClusterInStore,
+                format!("the store has the heartbeat of a cluster with this name and token, and {cause}"),
+                "fix the network: this machine then joins it. A separate cluster needs its own name or token. \
+                 Only if that cluster is destroyed: muster founding open",
+            )),
             Self::BackupsUnknown { cause } => Some(Why::new(
                 Rule::BackupsUnknown,
                 format!("Muster cannot tell whether the store has backups of an older cluster: {cause}"),
@@ -250,7 +232,8 @@ mod tests {
         assert_eq!(of("2027-06-30", false, Known::Absent), Permission::Open);
         assert!(of("2026-12-16", false, Known::Absent).why().is_some());
         // If backups exist, or might, no empty cluster is created without an operator's request.
-        let found = Known::Yes(NewestBackup { id: "one".to_owned(), era: 1, silent_for: Known::Absent });
+        let found =
+            Known::Yes(Arc::new(StoreContents { unreadable: ["one".into()].into(), ..Default::default() }));
         for (backups, rule) in
             [(found, "backups-found"), (Known::unknown("the store", "503"), "backups-unknown")]
         {

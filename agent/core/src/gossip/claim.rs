@@ -124,6 +124,9 @@ pub struct BackupClaim {
     /// The newest complete backup on its disk; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub newest: String,
+    /// What that backup holds. Muster 0.4.0 does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data: Option<Box<BackupData>>,
     /// Whether it uploaded that backup to the store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stored: bool,
@@ -136,6 +139,12 @@ pub struct BackupClaim {
     /// The highest revision of the cluster's settings that a backup on its disk has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BackupData {
+    pub cluster: ClusterId,
+    pub version: crate::backup::DataVersion,
 }
 
 /// A machine's planned restarts and its next k3s release.

@@ -11,8 +11,8 @@ pub mod testing;
 mod view;
 
 pub use claim::{
-    AgentsWait, Ask, BackupClaim, Claim, Defragmentation, Fitness, KeysClaim, NoVote, PodTestClaim,
-    RefusalClaim, RestartClaim, Role, TokenClaim, Unwell, WantedRole, role_or_unknown,
+    AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Fitness, KeysClaim, NoVote,
+    PodTestClaim, RefusalClaim, RestartClaim, Role, TokenClaim, Unwell, WantedRole, role_or_unknown,
 };
 pub use departure::Departure;
 pub use service::Service;

@@ -144,6 +144,9 @@ pub struct Record {
     pub register: Register,
     /// The proposal of this era.
     pub proposal: Option<Proposal>,
+    /// The certificate that this node has proposed for the cluster that it has restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Arc<Certificate>>,
     /// All server-eligible identities seen in this era before a certificate.
     pub heard: BTreeSet<NodeId>,
     /// The parameters under which they were seen, if those list the founders. Another list starts another
@@ -300,6 +303,7 @@ impl Record {
         self.era = annulment.era.saturating_add(1);
         self.register = Register::default();
         self.proposal = None;
+        self.restored = None;
         self.heard.clear();
         self.heard_under = None;
         self.certificate = None;

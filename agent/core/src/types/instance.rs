@@ -1,8 +1,15 @@
 //! A machine as its cloud knows it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+/// For how long AWS may not find a new instance that exists.
+const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
+/// The scope of no cloud.
+const UNIDENTIFIED: &str = "unidentified";
 
 /// A cloud's ID of a machine, written as `SCOPE ID`. Unlike a name or an address, it is never used again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -12,6 +19,15 @@ pub struct Instance(Box<str>);
 impl Instance {
     pub fn new(scope: &str, id: &str) -> Self {
         Self(format!("{scope} {id}").into())
+    }
+
+    /// Stands for a machine whose instance is unknown.
+    pub fn unidentified(name: &str) -> Self {
+        Self::new(UNIDENTIFIED, name)
+    }
+
+    pub fn is_unidentified(&self) -> bool {
+        self.scope() == UNIDENTIFIED
     }
 
     /// The cloud, with the account and region in which the ID is valid. An API reports the machines of every
@@ -37,29 +53,64 @@ pub enum Fate {
     /// It runs, or may be started again.
     Exists,
     Terminated,
-    /// The answer is empty, as on AWS for an instance that was terminated some time ago.
+    /// The API does not find it. AWS answers so for an instance that was terminated some time ago, and for a new one.
     Unlisted,
 }
 
 /// The results of looking instances up by their IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InstancesSeen {
-    /// This machine's instance, once the cloud's API has confirmed that it exists.
+    /// This machine's instance, by the cloud's metadata service.
     pub own: Option<Instance>,
     /// An instance without an entry is unknown.
     pub fates: BTreeMap<Instance, Fate>,
     /// Why the last lookup failed.
     pub failure: Option<String>,
+    /// The times of the first and the last answer, for instances that have been unlisted in all answers since.
+    unlisted: BTreeMap<Instance, Range<Duration>>,
 }
 
 impl InstancesSeen {
-    pub fn is_terminated(&self, instance: &Instance) -> bool {
-        self.fates.get(instance) == Some(&Fate::Terminated)
+    pub fn record(&mut self, instance: Instance, fate: Fate, now: Duration) {
+        if fate == Fate::Unlisted {
+            self.unlisted.entry(instance.clone()).or_insert(now..now).end = now;
+        } else {
+            self.unlisted.remove(&instance);
+        }
+        self.fates.insert(instance, fate);
     }
 
-    /// The cloud's confirmation that an instance is terminated, for display.
-    pub fn confirm_end(&self, instance: Option<&Instance>) -> Option<String> {
-        let ended = instance.filter(|instance| self.is_terminated(instance))?;
-        Some(format!("its cloud reports {} as terminated", super::brief(ended.id())))
+    pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool) {
+        self.fates.retain(|instance, _| is_wanted(instance));
+        self.unlisted.retain(|instance, _| is_wanted(instance));
+    }
+
+    pub fn unlisted_for(&self, instance: &Instance) -> Duration {
+        self.unlisted.get(instance).map_or(Duration::ZERO, |times| times.end.saturating_sub(times.start))
+    }
+
+    pub fn is_terminated(&self, instance: &Instance) -> bool {
+        self.fates.get(instance) == Some(&Fate::Terminated) || self.unlisted_for(instance) >= UNLISTED_PERIOD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_that_is_not_found_is_terminated_only_once_that_has_lasted() {
+        let instance = Instance::new("aws", "i-1");
+        let mut seen = InstancesSeen::default();
+        let mut ends = |fate, seconds| {
+            seen.record(instance.clone(), fate, Duration::from_secs(seconds));
+            seen.is_terminated(&instance)
+        };
+
+        assert!(!ends(Fate::Unlisted, 1_000));
+        assert!(!ends(Fate::Exists, 1_100));
+        assert!(!ends(Fate::Unlisted, 1_300));
+        assert!(!ends(Fate::Unlisted, 1_599));
+        assert!(ends(Fate::Unlisted, 1_600));
     }
 }

@@ -233,6 +233,19 @@ impl Bolt {
         self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
     }
 
+    /// The greatest key of a bucket. This reads only one page of each level.
+    pub fn last_key(&self, bucket: &BoltBucket) -> Result<Option<Vec<u8>>, BoltError> {
+        let mut page = self.root_page(&bucket.root)?;
+        for _ in 0..MAX_DEPTH {
+            let Some(last) = page.count().checked_sub(1) else { return Ok(None) };
+            page = match page.element(last)? {
+                Element::Leaf { key, .. } => return Ok(Some(key.to_vec())),
+                Element::Branch(id) => self.page(id)?,
+            };
+        }
+        Err(BoltError::Damaged("its pages lead in a circle"))
+    }
+
     fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
         let mut path = vec![(root, 0)];
         let mut pages = 0;

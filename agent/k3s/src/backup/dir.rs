@@ -1,5 +1,6 @@
 //! The directory with a machine's complete backups.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tempfile::TempDir;
 use super::pack::{self, About, PackError};
 use super::rule;
 use crate::edge::fs::{self, FsError};
-use crate::types::{ClusterId, Known, try_known};
+use crate::types::{CaHash, ClusterId, Known, try_known};
 
 /// File extension of a backup.
 const END: &str = ".muster-backup";
@@ -89,7 +90,7 @@ impl BackupDir {
         names
     }
 
-    /// All backups, the oldest first, with the sizes of their files. Files that cannot be read are left out.
+    /// All backups, the oldest data first, with the sizes of their files. Files that cannot be read are left out.
     pub fn list(&self) -> Known<Vec<(About, u64)>> {
         let Some(names) = try_known!(fs::known_names(&self.0)) else { return Known::Yes(Vec::new()) };
         let mut found: Vec<(About, u64)> = names
@@ -101,18 +102,23 @@ impl BackupDir {
                 Some((pack::about(&path).ok()?, size)).filter(|(about, _)| name.starts_with(&about.id))
             })
             .collect();
-        found.sort_by(|(one, _), (other, _)| (one.taken_unix, &one.id).cmp(&(other.taken_unix, &other.id)));
+
+        // The data of unrelated clusters has no order, so their last backups decide.
+        found.sort_by_key(|(about, _)| about.taken_unix);
+        rule::inherit_recoveries(found.iter_mut().map(|(about, _)| about));
+        let ends: BTreeMap<CaHash, i64> =
+            found.iter().map(|(about, _)| (about.ca.clone(), about.taken_unix)).collect();
+        found.sort_by_cached_key(|(about, _)| (ends.get(&about.ca), about.version(), about.id.clone()));
         Known::Yes(found)
     }
 
-    /// Deletes the expired backups of a cluster, except the one in `never`. Backups of other clusters stay,
-    /// whatever their age.
-    pub fn prune(&self, cluster: &ClusterId, now_unix: i64, never: Option<&str>) -> Vec<String> {
+    /// Deletes the expired backups of the line with this CA, except the one in `never`. Backups of other clusters
+    /// stay, whatever their age.
+    pub fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };
         let of_it: Vec<About> =
-            found.into_iter().map(|(about, _)| about).filter(|about| about.cluster_id == *cluster).collect();
-        let made = of_it.iter().map(|about| (about.id.as_str(), about.taken_unix, about.why));
-        let kept = rule::kept(made, now_unix);
+            found.into_iter().map(|(about, _)| about).filter(|about| about.ca == *ca).collect();
+        let kept = rule::kept(&of_it, now_unix);
         let gone = of_it.iter().filter(|about| !kept.contains(about.id.as_str()) && never != Some(&about.id));
         gone.filter(|about| self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()))
             .inspect(|about| drop(fs::remove(&self.mark(&about.id))))
@@ -189,10 +195,10 @@ mod tests {
             backup_dir.list().yes().unwrap().iter().map(|(about, _)| about.id.clone()).collect()
         };
         assert_eq!(listed(&backup_dir), names);
-        let cluster = about("", 0).cluster_id;
-        assert!(backup_dir.prune(&ClusterId::from_digest(&[7; 32]), now, None).is_empty());
-        assert_eq!(backup_dir.prune(&cluster, now, Some(&names[0])), names[1..2]);
-        assert_eq!(backup_dir.prune(&cluster, now, None), names[..1]);
+        let ca = about("", 0).ca;
+        assert!(backup_dir.prune(&CaHash::from_digest(&[7; 32]), now, None).is_empty());
+        assert_eq!(backup_dir.prune(&ca, now, Some(&names[0])), names[1..2]);
+        assert_eq!(backup_dir.prune(&ca, now, None), names[..1]);
         assert_eq!(listed(&backup_dir), names[2..]);
         assert!(path.with_file_name("notes.txt").exists());
         assert!(backup_dir.has_room(1).is_ok());

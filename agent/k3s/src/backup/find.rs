@@ -49,7 +49,8 @@ impl Finder {
             .then_some(path))
     }
 
-    async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
+    /// Fetches a copy from the first of these peers that delivers it, or else from the store.
+    pub async fn fetched(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
         let file = scratch.join("backup");
         let mut failed = anyhow!("no machine that answers has it");
         for at in peers {

@@ -93,6 +93,8 @@ impl BackupMaker {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
         let taken_unix = clock::wall_seconds();
+        let recovery = crate::ledger::peek(&self.paths.state_dir)?
+            .map(|record| record.recovery.map_or(0, |last| last.number));
         let file = match self.datastore {
             Some(_) => None,
             None if self.is_etcd_stopped => {
@@ -114,6 +116,7 @@ impl BackupMaker {
             by: self.name.clone(),
             why,
             revision: 0,
+            recovery,
             k3s: k3s.to_owned(),
             salt: hex::encode(&chance[3..]),
             token: self.key.age(),

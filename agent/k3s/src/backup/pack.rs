@@ -18,6 +18,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
+use muster_core::backup::{BackupInfo, DataVersion};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,9 @@ pub struct About {
     pub why: Reason,
     /// The last revision in it.
     pub revision: u64,
+    /// The number of the cluster's latest recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<u64>,
     /// The release of k3s.
     pub k3s: String,
     /// Random, so that no two backups have the same key.
@@ -81,6 +85,22 @@ pub struct About {
     /// The revision of the cluster's settings that it has. `None` without one, and before Muster 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
+}
+
+impl About {
+    pub fn version(&self) -> DataVersion {
+        DataVersion { era: self.era, recovery: self.recovery.unwrap_or_default(), revision: self.revision }
+    }
+
+    pub fn info(&self) -> BackupInfo {
+        BackupInfo {
+            id: self.id.clone(),
+            cluster: self.cluster_id.clone(),
+            ca: self.ca.clone(),
+            version: self.version(),
+            taken_unix: self.taken_unix,
+        }
+    }
 }
 
 /// The list of an archive's contents.
@@ -455,6 +475,7 @@ pub mod testing {
             by: "node1".to_owned(),
             why: Reason::Schedule,
             revision: 8,
+            recovery: None,
             k3s: "v1.36.3+k3s1".to_owned(),
             salt: "00".repeat(16),
             token: None,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use muster_core::backup::DAY;
 pub use muster_core::backup::made_at;
 
-use super::pack::Reason;
+use super::pack::{About, Reason};
 use crate::edge::clock;
 
 /// The name of a backup that is made now.
@@ -14,21 +14,23 @@ pub fn name(unix: i64, chance: [u8; 3]) -> String {
 }
 
 /// Whether a backup is kept because a person made it less than two weeks ago.
-pub fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
+fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// Selects the backups of one cluster to keep, given their names, times and reasons: all of the last day, the
-/// last of each day of a week and of each week of a month, manual ones for two weeks, and always the newest.
-pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix: i64) -> BTreeSet<&'a str> {
-    let mut kept = BTreeSet::new();
+/// Selects the backups of one line to keep: all of the last day, the last of each day of a week and of each week of
+/// a month, manual ones for two weeks, and always the one with the newest data.
+pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
+    let newest = all.clone().into_iter().map(|about| (about.version(), about.id.as_str())).max();
+    let mut kept: BTreeSet<&str> = newest.map(|(_, id)| id).into_iter().collect();
     let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
-    for (id, taken_unix, why) in all {
+    for about in all {
+        let (id, taken_unix, why) = (about.id.as_str(), about.taken_unix, about.why);
         let age = now_unix.saturating_sub(taken_unix);
         if age < DAY || is_kept_by_hand(why, taken_unix, now_unix) {
             kept.insert(id);
         }
-        for (kind, length, most) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY), (2, i64::MAX, i64::MAX)] {
+        for (kind, length, most) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY)] {
             if age < most {
                 let place = last.entry((kind, taken_unix.div_euclid(length))).or_insert((taken_unix, id));
                 *place = (*place).max((taken_unix, id));
@@ -39,11 +41,22 @@ pub fn kept<'a>(all: impl IntoIterator<Item = (&'a str, i64, Reason)>, now_unix:
     kept
 }
 
+/// Muster 0.4.0 does not record the recovery. Such a backup gets that of the one before it in its cluster, so `all`
+/// must be in the order of time.
+pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut About>) {
+    let mut last = BTreeMap::new();
+    for about in all {
+        let known = last.entry(about.cluster_id.clone()).or_insert(None);
+        about.recovery = about.recovery.or(*known);
+        *known = about.recovery;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use muster_core::backup::HOUR;
 
-    use super::super::pack::{About, testing::about};
+    use super::super::pack::testing::about;
     use super::*;
 
     const NOW: i64 = 1_797_714_000;
@@ -69,11 +82,17 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_of_an_older_muster_is_not_older_for_lack_of_a_recovery() {
+        let mut all = [About { recovery: Some(1), ..about("a", 0) }, About { revision: 9, ..about("b", 1) }];
+        inherit_recoveries(&mut all);
+        assert!(all[1].version() > all[0].version());
+    }
+
+    #[test]
     fn a_day_a_week_and_a_month_are_kept_and_the_newest_always() {
         let made = |ago: i64| about(&named(ago), NOW - ago);
         let hourly: Vec<About> = (0..24 * 60).map(|hours| made(hours * HOUR)).collect();
         let kept = |all: &[About]| -> BTreeSet<String> {
-            let all = all.iter().map(|one| (one.id.as_str(), one.taken_unix, one.why));
             super::kept(all, NOW).into_iter().map(str::to_owned).collect()
         };
         let kept_now = kept(&hourly);
@@ -81,6 +100,8 @@ mod tests {
         assert!((0..24).all(|hours| kept_now.contains(&named(hours * HOUR))));
         let old = [made(90 * DAY), made(91 * DAY)];
         assert_eq!(kept(&old), [old[0].id.clone()].into());
+        let slow_clock = [made(90 * DAY), About { revision: 9, ..made(91 * DAY) }];
+        assert_eq!(kept(&slow_clock), [slow_clock[1].id.clone()].into());
         let by_hand = [made(0), About { why: Reason::Hand, ..made(13 * DAY) }, made(29 * DAY)];
         assert!(kept(&by_hand).contains(&by_hand[1].id));
     }

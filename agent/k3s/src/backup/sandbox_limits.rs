@@ -13,7 +13,7 @@ const ROOM_BYTES: u64 = 2 << 30;
 /// Whether a key is left out of the sandbox's copy. No webhook is reachable there, and one that fails closed
 /// would refuse the objects that a new release writes at its start.
 pub(super) fn is_left_out(key: &[u8]) -> bool {
-    snapshot::is_of_a_machine(key)
+    snapshot::is_of_a_machine(key, |_| true)
         || key.starts_with(b"/registry/validatingwebhookconfigurations/")
         || key.starts_with(b"/registry/mutatingwebhookconfigurations/")
 }

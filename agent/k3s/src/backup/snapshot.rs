@@ -207,17 +207,44 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     Ok(summary)
 }
 
-/// Whether a key belongs to a machine, such as its Node. After the loss of all machines these keys are wrong,
-/// and would keep out a new machine with an old name.
-pub fn is_of_a_machine(key: &[u8]) -> bool {
-    const PLACES: [&[u8]; 4] = [
-        b"/registry/minions/",
-        b"/registry/csinodes/",
-        b"/registry/leases/kube-node-lease/",
-        b"/registry/masterleases/",
-    ];
-    PLACES.iter().any(|place| key.starts_with(place))
-        || key.starts_with(b"/registry/secrets/kube-system/") && key.ends_with(b".node-password.k3s")
+fn open_bucket(path: &Path, name: &[u8]) -> Result<(Bolt, BoltBucket), SnapshotError> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let bolt = Bolt::open(file, length)?;
+    let bucket = bolt.buckets()?.into_iter().find(|bucket| bucket.name == name);
+    Ok((bolt, bucket.ok_or(SnapshotError::Foreign("a bucket is missing"))?))
+}
+
+/// The last revision in a snapshot, or in the database of an etcd that takes no writes.
+pub fn read_revision(path: &Path) -> Result<u64, SnapshotError> {
+    let (bolt, changes) = open_bucket(path, b"key")?;
+    bolt.last_key(&changes)?.as_deref().and_then(number_of).ok_or(SnapshotError::Foreign("it has no keys"))
+}
+
+/// The names of the Nodes whose servers were members of etcd in a snapshot.
+pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
+    let (bolt, members) = open_bucket(path, b"members")?;
+    let mut names = BTreeSet::new();
+    bolt.each(&members, &mut |_, value| {
+        let member: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
+        // k3s appends random digits to the name of the Node.
+        names.extend(member["name"].as_str().and_then(|name| Some(name.rsplit_once('-')?.0.to_owned())));
+        Ok(())
+    })?;
+    Ok(names)
+}
+
+/// The Node that a key belongs to. These keys would keep out a new machine with the same name.
+fn find_node(key: &[u8]) -> Option<&str> {
+    let key = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
+    let object =
+        ["minions/", "csinodes/", "leases/kube-node-lease/"].iter().find_map(|place| key.strip_prefix(place));
+    object.or_else(|| key.strip_prefix("secrets/kube-system/")?.strip_suffix(".node-password.k3s"))
+}
+
+/// Whether a key belongs to one of the Nodes that are gone, or is the address of an API server.
+pub fn is_of_a_machine(key: &[u8], is_gone: impl Fn(&str) -> bool) -> bool {
+    find_node(key).is_some_and(is_gone) || key.starts_with(b"/registry/masterleases/")
 }
 
 /// Prepares the snapshot of an opened backup for k3s: checks it, raises the revision, and removes the keys
@@ -435,7 +462,9 @@ mod tests {
         };
         assert_eq!(again(&|_| false), Summary { revision: 11 + RAISE, ..seen.clone() });
         // The keys of lost machines are removed with them.
-        let rest = again(&is_of_a_machine);
+        assert_eq!(read_revision(&one).unwrap(), 11);
+        assert_eq!(again(&|key| is_of_a_machine(key, |name| name == "node")).objects, seen.objects);
+        let rest = again(&|key| is_of_a_machine(key, |name| name == "node1"));
         let objects: Vec<_> = rest.objects.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
         assert_eq!(objects, [("configmaps", 1), ("example.com/things", 1), ("pods", 1), ("secrets", 1)]);
         let mut bytes = std::fs::read(&one).unwrap();

@@ -3,15 +3,16 @@
 //! ```text
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
 //!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
-//!     0123456789abcdef/restored             the machine that restored that cluster; written once
+//!     0123456789abcdef/restored             the machine that restores that cluster, or has done so
 //!     alive                                 written while a cluster serves, with its servers' instance IDs
+//!     alive-second                          the same, by a cluster that has found another one there
 //!     checks/ID                             written and deleted by a check of the store
 //! ```
 
 mod check;
 mod credentials;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +20,10 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use credentials::CredentialSource;
-pub use muster_core::backup::{Heartbeat, Restorer, Roster};
+use muster_core::backup::{BackupInfo, StoreContents};
+pub use muster_core::backup::{Heartbeat, Restorer, Roster, folder};
 
-use super::pack::{self, About, Reason};
+use super::pack::{self, About, PackError};
 use super::rule;
 use crate::config::{CloudSettings, Settings, StoreSettings};
 use crate::edge::fs;
@@ -29,10 +31,9 @@ use crate::edge::http::web::Web;
 pub use crate::edge::store::StoreError;
 use crate::edge::store::{Bucket, PutResult, Version, WriteIf, failed};
 use crate::identity::BackupKey;
-use crate::types::ClusterId;
+use crate::types::CaHash;
 
 const END: &str = ".muster-backup";
-const ALIVE: &str = "alive";
 const RESTORED: &str = "restored";
 
 /// A backup in the store.
@@ -55,6 +56,24 @@ pub enum ClaimResult {
     By(Restorer),
     /// The store ignores conditional writes, so the result is unknown.
     Untold,
+}
+
+/// The two heartbeats of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeartbeatOf {
+    FirstCluster,
+    SecondCluster,
+}
+
+/// The descriptions that were read before, by key and size; `None` for a damaged one. A backup never changes.
+#[derive(Default)]
+pub struct DescriptionCache(BTreeMap<(String, u64), Option<About>>);
+
+/// A listed backup. Without a description it is damaged, unless reading it has failed.
+struct Described {
+    stored: StoredBackup,
+    about: Option<About>,
+    failure: Option<String>,
 }
 
 /// The store of one cluster.
@@ -115,7 +134,7 @@ impl Store {
         self.bucket.upload(&key, File::open(file).map_err(failed)?).await
     }
 
-    /// The backups of all clusters that had this name and token, the oldest first.
+    /// The backups of all clusters that had this name and token, in the order of their names.
     pub async fn list(&self) -> Result<Vec<StoredBackup>, StoreError> {
         let prefix = format!("{}/", self.root);
         let objects = self.bucket.list(&prefix).await?;
@@ -131,11 +150,80 @@ impl Store {
         Ok(found)
     }
 
-    /// Reads the description of a backup.
-    pub async fn about(&self, stored: &StoredBackup) -> Result<About, StoreError> {
+    /// Reads the description of a backup; `None` if it is damaged.
+    pub async fn about(&self, stored: &StoredBackup) -> Result<Option<About>, StoreError> {
+        if stored.bytes == 0 {
+            return Ok(None);
+        }
         let start = self.bucket.get(&self.place(stored), 0, pack::START).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
-        pack::about_in(&start).map_err(failed)
+        match pack::about_in(&start) {
+            Ok(about) => Ok(Some(about).filter(|about| about.id == stored.id)),
+            Err(PackError::Foreign | PackError::Damaged(_)) => Ok(None),
+            Err(error) => Err(failed(format!("{}: {error}", stored.id))),
+        }
+    }
+
+    /// One object may fail on its own, as after a rule of the bucket has archived it.
+    async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<Described>, StoreError> {
+        let mut all = Vec::new();
+        for stored in self.list().await? {
+            let key = (self.place(&stored), stored.bytes);
+            let result = match cache.0.get(&key) {
+                Some(known) => Ok(known.clone()),
+                None => self.about(&stored).await,
+            };
+            if let Ok(about) = &result {
+                cache.0.insert(key, about.clone());
+            }
+            let failure = result.as_ref().err().map(ToString::to_string);
+            all.push(Described { stored, about: result.ok().flatten(), failure });
+        }
+        rule::inherit_recoveries(all.iter_mut().filter_map(|one| one.about.as_mut()));
+        Ok(all)
+    }
+
+    /// Reads everything that a restore rests on. See [`StoreContents::new`] for `named`. Once the list is read, no
+    /// failure counts as a denial: there may be backups.
+    pub async fn read_contents(
+        &self,
+        has_heartbeat: bool,
+        named: Option<&str>,
+        cache: &mut DescriptionCache,
+    ) -> Result<StoreContents, StoreError> {
+        // The heartbeat comes first: once it is old, the list has the last server's final backup.
+        let (mut first, mut second) = (None, None);
+        if has_heartbeat {
+            first = self.read_heartbeat(HeartbeatOf::FirstCluster).await?;
+            second = self.read_heartbeat(HeartbeatOf::SecondCluster).await?;
+        }
+        let mut all = self.describe_all(cache).await?;
+
+        // The last backup of a cluster that 0.4.0 has backed up is taken to be from after its last recovery.
+        if let Some(roster) = first.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
+            let mut described = all.iter_mut().rev().filter_map(|one| one.about.as_mut());
+            if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
+                last.recovery = last.recovery.or(Some(roster.recovery));
+            }
+        }
+
+        let backups: Vec<BackupInfo> =
+            all.iter().filter_map(|one| one.about.as_ref()).map(About::info).collect();
+        let mut contents = StoreContents::new(backups, first, named);
+        contents.second_heartbeat = second;
+
+        for one in all.into_iter().filter(|one| one.about.is_none()) {
+            let may_be_newest =
+                named.is_none() && contents.line.iter().all(|backup| backup.id < one.stored.id);
+            if may_be_newest && let Some(cause) = one.failure {
+                return Err(failed(format!("backup {} cannot be read: {cause}", one.stored.id)));
+            }
+            contents.unreadable.insert(one.stored.id);
+        }
+        if let Some(folder) = contents.find_marker_folder(u64::MAX, None) {
+            contents.restorer = self.restorer(&folder).await.map_err(failed)?;
+        }
+        Ok(contents)
     }
 
     /// Fetches a backup into a file. The caller checks whether it is complete.
@@ -144,31 +232,23 @@ impl Store {
         fetched.map_err(|error| failed(format!("{}: {error}", stored.id)))
     }
 
-    /// Deletes the expired backups of a cluster, except the one in `never`. If that is not permitted, a rule
-    /// of the bucket must do it.
-    pub async fn prune(
-        &self,
-        cluster: &ClusterId,
-        now_unix: i64,
-        never: Option<&str>,
-    ) -> Result<(), StoreError> {
-        let own = folder(cluster);
-        let all: Vec<StoredBackup> = match self.list().await {
-            Ok(all) => all.into_iter().filter(|one| one.cluster == own).collect(),
+    /// Deletes the expired backups of the line with this CA, except the one in `never`. If that is not permitted, a
+    /// rule of the bucket must do it.
+    pub async fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Result<(), StoreError> {
+        let all = match self.describe_all(&mut DescriptionCache::default()).await {
             Err(StoreError::Denied(_)) => return Ok(()),
-            Err(error) => return Err(error),
+            all => all?,
         };
-        let made =
-            all.iter().filter_map(|one| Some((one.id.as_str(), rule::made_at(&one.id)?, Reason::Schedule)));
-        let kept: BTreeSet<&str> = rule::kept(made, now_unix);
-        for one in all.iter().filter(|one| !kept.contains(one.id.as_str()) && never != Some(&one.id)) {
-            let gone = match self.about(one).await {
-                // Backups that a person made stay longer, but their names do not show that.
-                Ok(about) if rule::is_kept_by_hand(about.why, about.taken_unix, now_unix) => continue,
-                Ok(_) => self.bucket.delete(&self.place(one)).await,
-                Err(error) => Err(error),
-            };
-            match gone {
+        let line: Vec<(&StoredBackup, &About)> = all
+            .iter()
+            .filter_map(|one| Some((&one.stored, one.about.as_ref().filter(|about| about.ca == *ca)?)))
+            .collect();
+        let kept = rule::kept(line.iter().map(|(_, about)| *about), now_unix);
+
+        for (one, _) in
+            line.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
+        {
+            match self.bucket.delete(&self.place(one)).await {
                 Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the store"),
                 Err(StoreError::Denied(_)) => return Ok(()),
                 Err(error) => return Err(error),
@@ -177,23 +257,30 @@ impl Store {
         Ok(())
     }
 
+    fn heartbeat_key(&self, of: HeartbeatOf) -> String {
+        match of {
+            HeartbeatOf::FirstCluster => format!("{}/alive", self.root),
+            HeartbeatOf::SecondCluster => format!("{}/alive-second", self.root),
+        }
+    }
+
     /// Records that a cluster with this name serves.
-    pub async fn write_heartbeat(&self, roster: Option<&Roster>) -> Result<(), StoreError> {
-        let body = roster.map(serde_json::to_vec).transpose().map_err(failed)?.unwrap_or_default();
-        self.bucket.put(&format!("{}/{ALIVE}", self.root), &body, WriteIf::Always).await.map(drop)
+    pub async fn write_heartbeat(&self, of: HeartbeatOf, roster: &Roster) -> Result<(), StoreError> {
+        let body = serde_json::to_vec(roster).map_err(failed)?;
+        self.bucket.put(&self.heartbeat_key(of), &body, WriteIf::Always).await.map(drop)
     }
 
     /// The last heartbeat; `None` if no server ever wrote one.
-    pub async fn read_heartbeat(&self) -> Result<Option<Heartbeat>, StoreError> {
-        let Some(reply) = self.bucket.get_whole(&format!("{}/{ALIVE}", self.root)).await? else {
+    pub async fn read_heartbeat(&self, of: HeartbeatOf) -> Result<Option<Heartbeat>, StoreError> {
+        let Some(reply) = self.bucket.get_whole(&self.heartbeat_key(of)).await? else {
             return Ok(None);
         };
         let (Some(now), Some(modified)) = (reply.read, reply.written) else {
             return Err(failed("the store does not say what time it is"));
         };
 
-        let roster =
-            if reply.body.is_empty() { None } else { serde_json::from_slice(&reply.body).map_err(failed)? };
+        // A heartbeat without a readable roster proves nothing, and the next one replaces it.
+        let roster = serde_json::from_slice(&reply.body).ok();
         let written = modified.duration_since(UNIX_EPOCH).map_err(failed)?;
         Ok(Some(Heartbeat {
             age: now.duration_since(modified).unwrap_or_default(),
@@ -235,7 +322,7 @@ impl Store {
         let Some((other, tag)) = found else {
             return Err(failed("another machine wrote its mark at the same moment"));
         };
-        if other.node == me.node && other.ballot >= me.ballot {
+        if other.covers(me) {
             return Ok(ClaimResult::Ours);
         }
         Ok(match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
@@ -252,10 +339,10 @@ impl Store {
     }
 
     /// Makes the right permanent, before the vote for the restored cluster begins.
-    pub async fn seal(&self, cluster: &str, me: &Restorer) -> Result<ClaimResult, StoreError> {
+    pub async fn seal(&self, cluster: &str, node: &str) -> Result<ClaimResult, StoreError> {
         let key = self.mark(cluster);
         let (now, tag) = self.read(&key).await?.ok_or_else(|| failed("its mark is gone"))?;
-        if now.node != me.node {
+        if now.node != node {
             return Ok(ClaimResult::By(now));
         }
         if now.sealed {
@@ -288,8 +375,4 @@ impl Store {
         let restorer = serde_json::from_slice(&found.body).map_err(failed)?;
         Ok(Some((restorer, found.version)))
     }
-}
-
-pub fn folder(cluster: &ClusterId) -> String {
-    cluster.as_str().chars().take(16).collect()
 }

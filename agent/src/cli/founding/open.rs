@@ -1,8 +1,10 @@
 //! `muster founding open`: allows this group to create a cluster although its token has expired.
 
+use std::sync::Arc;
+
 use anyhow::bail;
 
-use crate::cli::backup::store;
+use crate::cli::backup::{read_contents, store};
 use crate::cli::order::{Wait, reserve_stdout};
 use crate::cli::up::arrival::follow_founding;
 use crate::cli::{DONE, FAILED, Invocation, runtime};
@@ -10,21 +12,25 @@ use crate::config::Settings;
 use crate::database::{self, Keys};
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
 use crate::engine::start::node_name;
-use crate::founding::{NewestBackup, Permission};
+use crate::founding::Permission;
 use crate::k3s::config::spec::Passwords;
 use crate::order::OrderKind;
 use crate::order::check::own;
-use crate::types::Known;
+use crate::types::{Known, Why};
 
-/// The store's newest backup. If one exists, only an operator may allow an empty cluster.
-fn backups(settings: &Settings) -> anyhow::Result<Known<NewestBackup>> {
-    let Some(store) = store(settings)? else { return Ok(Known::Absent) };
-    Ok(match runtime()?.block_on(store.list()) {
-        Ok(all) => all.into_iter().last().map_or(Known::Absent, |newest| {
-            Known::Yes(NewestBackup { id: newest.id, era: 0, silent_for: Known::Absent })
-        }),
-        Err(error) => Known::unknown("the store", error.to_string()),
-    })
+/// Why this machine creates no cluster without a person.
+fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
+    let contents = match store(settings)? {
+        Some(store) => Known::of_result("the store", read_contents(&store, settings, None).map(Arc::new)),
+        None => Known::Absent,
+    };
+    let permission = match Permission::of(settings.founds, &today(), false, &contents) {
+        Permission::Open if contents.yes().is_some_and(|contents| contents.heartbeat.is_some()) => {
+            Permission::ClusterInStore { cause: "that cluster may still run".to_owned() }
+        }
+        permission => permission,
+    };
+    Ok(permission.why())
 }
 
 /// Another machine that is creating the cluster in the external database and has not saved it yet.
@@ -47,7 +53,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     let loaded = ctx.settings()?;
     own::opening(&record, &loaded).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
-    let closed = Permission::of(loaded.founds, &today(), false, &backups(&loaded)?).why();
+    let closed = find_obstacle(&loaded)?;
     let founder = founder_in_database(&loaded)?;
     if closed.is_none() && founder.is_none() {
         println!("This machine can already create a cluster. Nothing was changed; see muster why.");

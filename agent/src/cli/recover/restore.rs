@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
+use muster_core::backup::{BackupInfo, StoreContents};
 
 use super::{RecoverArgs, follow_recovery};
 use crate::backup::pack::SNAPSHOT;
-use crate::backup::{rule, snapshot};
-use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, store};
+use crate::backup::snapshot;
+use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, read_contents, store};
 use crate::cli::up::arrival::follow_founding;
 use crate::cli::{FAILED, Invocation, runtime};
+use crate::config::Settings;
 use crate::decide::admission::requirements::Restore;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
@@ -46,8 +48,8 @@ pub(super) fn living(
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
     let passwords = PasswordHistory::of(&settings);
     let opens = manifest.opens_with(&passwords);
-    let backup = Restore { id: &about.id, cluster: &about.cluster_id, release: &about.k3s, opens };
-    backup.check(&certificate.cluster_id, &status.k3s.version).map_err(anyhow::Error::msg)?;
+    let backup = Restore { id: &about.id, ca: &about.ca, release: &about.k3s, opens };
+    backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
     describe(&about, &manifest);
     let paths = Paths::of(&settings);
     let http = Http::new();
@@ -55,7 +57,7 @@ pub(super) fn living(
         EtcdApi::local(&http, &paths).assume_absent("it is only shown")?.revision().await.ok()
     });
     let age = age(about.taken_unix);
-    match now {
+    match now.filter(|_| about.cluster_id == certificate.cluster_id) {
         Some(now) => paragraph!(
             "\nWhat is lost: everything that was written in the last {age}, which is {} changes.",
             now.saturating_sub(about.revision)
@@ -81,7 +83,13 @@ pub(super) fn living(
     let rekey = |entries| {
         bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
     };
-    snapshot::prepare(&room.path().join(SNAPSHOT), &restored(&paths, &about.id), &|_| false, &rekey)?;
+    let source = room.path().join(SNAPSHOT);
+    // The servers of an earlier era were given up when the cluster was restored.
+    let is_earlier = about.cluster_id != certificate.cluster_id;
+    let mut gone = if is_earlier { snapshot::list_members(&source)? } else { BTreeSet::new() };
+    gone.retain(|name| status.peers.iter().all(|peer| !peer.live || peer.name != *name) && name != own);
+    let is_left_out = |key: &[u8]| is_earlier && snapshot::is_of_a_machine(key, |name| gone.contains(name));
+    snapshot::prepare(&source, &restored(&paths, &about.id), &is_left_out, &rekey)?;
     let request = RecoverRequest {
         after: number(record.recovery.as_ref()),
         survivor: own.clone(),
@@ -94,6 +102,22 @@ pub(super) fn living(
     requests::submit(&settings.state_dir, &request)?;
     println!("\nMuster carries it out.");
     follow_recovery(ctx, args, request.after)
+}
+
+/// The newest backup that a machine has, if the store lacks it and it is of the store's line.
+fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
+    let id = ctx.status().ok()?.backup?.id;
+    if contents.line.iter().any(|backup| backup.id == id) {
+        return None;
+    }
+
+    match LocalBackup::get(ctx, settings, &id).and_then(|copy| copy.open(None)) {
+        Ok((about, _)) => Some(about.info()).filter(|copy| Some(&copy.ca) == contents.ca()),
+        Err(cause) => {
+            paragraph!("Backup {id} is not in the store, and cannot be used: {cause:#}.");
+            None
+        }
+    }
 }
 
 /// On a machine that knows no cluster: the group creates one from a backup in the store.
@@ -115,30 +139,40 @@ pub(super) fn all_lost(
              cluster's data is lost with its servers; to begin with an empty cluster: {anew}"
         )
     })?;
-    let runtime = runtime()?;
-    let all = runtime.block_on(store.list())?;
-    let found = if id == "latest" { all.last() } else { all.iter().rev().find(|one| one.id == id) };
-    let Some(found) = found else {
-        bail!(
-            "there is no such backup in the store: {} of this cluster's name and token are there",
-            all.len()
-        )
-    };
-    let about = runtime.block_on(store.about(found))?;
-    let before = runtime.block_on(store.restorer(&found.cluster))?;
-    let age = age(about.taken_unix);
+    let named = Some(id).filter(|id| *id != "latest");
+    let contents = read_contents(&store, &settings, named)?;
+    let mut backups = contents.line.clone();
+    backups.extend(find_unstored_copy(ctx, &settings, &contents));
+
+    let newest = backups.iter().max_by_key(|backup| (backup.version, &backup.id));
+    let found = if named.is_some() { backups.iter().find(|backup| backup.id == id) } else { newest };
+    let about = found.with_context(|| match contents.foreign.last().filter(|_| named.is_none()) {
+        Some(other) => format!(
+            "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
+            other.id
+        ),
+        None => "there is no such backup of this cluster in the store: see muster backup list".to_owned(),
+    })?;
     paragraph!(
-        "Backup {} of cluster {}: made {age} ago by {}, k3s {}, etcd revision {}, {} MiB.",
+        "Backup {} of cluster {}: made {} ago, etcd revision {}.",
         about.id,
-        about.cluster,
-        about.by,
-        about.k3s,
-        about.revision,
-        found.bytes.div_ceil(1 << 20)
+        settings.cluster,
+        age(about.taken_unix),
+        about.version.revision
     );
-    if let Some(newer) = all.last().filter(|last| last.id != found.id && rule::made_at(&last.id).is_some()) {
+    if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
         println!("A newer one is there: {}.", newer.id);
     }
+    if let Some(other) = contents.foreign.last() {
+        paragraph!(
+            "The store also has backups of another cluster with this name. Its last one is {}.",
+            other.id
+        );
+    }
+    if let Some(damaged) = contents.unreadable.last().filter(|damaged| **damaged > about.id) {
+        println!("A later one is damaged: {damaged}.");
+    }
+    let before = contents.restorer.clone();
     if let Some(before) = &before {
         paragraph!(
             "{} restored this cluster before. Continue only if that machine is destroyed, too.",
@@ -158,8 +192,8 @@ pub(super) fn all_lost(
     let replaces = before.map(|before| before.node);
     let reason = format!("back to backup {}", about.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
-    let era = record.era.max(about.era.saturating_add(1));
-    request_opening(&settings.run_dir, era, &reason, Some((about.id, replaces)))?;
+    let era = record.era.max(contents.next_era()).max(about.version.era.saturating_add(1));
+    request_opening(&settings.run_dir, era, &reason, Some((about.id.clone(), replaces)))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60

@@ -9,6 +9,7 @@ mod worker;
 
 use std::sync::Arc;
 
+use muster_core::backup::StoreContents;
 use tokio::sync::{Notify, watch};
 
 use super::tasks::{Job, Probe};
@@ -23,12 +24,12 @@ use crate::edge::http::Http;
 use crate::edge::http::serve::HttpServer;
 use crate::edge::systemd::Init;
 use crate::founding::Certificate;
-use crate::gossip::{BackupClaim, Claim, WantedRole};
+use crate::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
 use crate::types::{ClusterId, Known, Why};
-use probes::{HeartbeatWriter, Search, StoreReading};
+use probes::{HeartbeatWriter, Search};
 use store_check::StoreChecker;
 use worker::{Finished, Worker};
 
@@ -97,6 +98,7 @@ impl Backups {
         self.search.run_if(tasks::searches_store(seen, &worker.settings), || Search {
             store: Arc::clone(store),
             restores,
+            cache: Default::default(),
         });
 
         if let Some(wanted) = &worker.settings.backups.store {
@@ -115,10 +117,14 @@ impl Backups {
 
         let writes = restores && tasks::writes_heartbeat(seen);
         if writes {
-            self.roster.send_if_modified(|last| std::mem::replace(last, loss::build_roster(seen)) != *last);
+            let roster = loss::build_roster(seen, &worker.settings);
+            self.roster.send_if_modified(|last| std::mem::replace(last, roster) != *last);
         }
-        self.heartbeat
-            .run_if(writes, || HeartbeatWriter { store: Arc::clone(store), roster: self.roster.subscribe() });
+        self.heartbeat.run_if(writes, || HeartbeatWriter {
+            store: Arc::clone(store),
+            roster: self.roster.subscribe(),
+            started: clock::since_boot(),
+        });
     }
 
     fn note_last_change(&mut self, seen: &Observed) {
@@ -184,6 +190,9 @@ impl Backups {
             let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
             seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
             seen.own.settings = ours.clone().filter_map(|about| about.settings).max();
+            seen.own.data = ours.peek().map(|about| {
+                BackupData { cluster: about.cluster_id.clone(), version: about.version() }.into()
+            });
             let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
             seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
             self.listed = listed;
@@ -206,21 +215,21 @@ impl Backups {
     }
 
     /// The store's content, while this machine knows no cluster or may have lost it.
-    pub(super) fn read_store(&self) -> StoreReading {
-        let Some(worker) = &self.worker else { return StoreReading::EMPTY };
+    pub(super) fn read_store(&self) -> Known<Arc<StoreContents>> {
+        let Some(worker) = &self.worker else { return Known::Absent };
         if worker.settings.k3s.datastore.is_some() {
             // The database itself tells whether there was a cluster.
-            return StoreReading::EMPTY;
+            return Known::Absent;
         }
         if let Some(cause) = &self.unfit {
-            return StoreReading::unknown(format!("{cause:#}"));
+            return Known::unknown("the store", format!("{cause:#}"));
         }
         if worker.finder.store.is_none() {
-            return StoreReading::EMPTY;
+            return Known::Absent;
         }
         self.search
             .get(clock::since_boot())
-            .unwrap_or_else(|| StoreReading::unknown("it is being asked".to_owned()))
+            .unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
     }
 
     /// The newest backup of the cluster that is known, and who has it. `own` is this machine's claim.
@@ -234,7 +243,12 @@ impl Backups {
                 Some((rule::made_at(&backup.newest)?, backup, claim.name.as_str()))
             })
             .collect();
-        let (taken_unix, id) = held.iter().map(|(at, backup, _)| (*at, backup.newest.as_str())).max()?;
+        // Muster 0.4.0 does not say what its backup holds. Only the times can then be compared.
+        let has_versions = held.iter().all(|(_, backup, _)| backup.data.is_some());
+        let version =
+            |backup: &BackupClaim| backup.data.as_ref().filter(|_| has_versions).map(|data| data.version);
+        let (_, taken_unix, id) =
+            held.iter().map(|(at, backup, _)| (version(backup), *at, backup.newest.as_str())).max()?;
         let of_it = || held.iter().filter(|(_, backup, _)| backup.newest == id);
         let mut on: Vec<String> = of_it().map(|(_, _, name)| (*name).to_owned()).collect();
         on.sort();

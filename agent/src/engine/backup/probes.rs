@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::backup::{Standing, StoreContents};
 use tokio::sync::watch;
 
-use crate::backup::store::{Heartbeat, Roster, Store, StoreError};
+use crate::backup::store::{DescriptionCache, Heartbeat, HeartbeatOf, Roster, Store, StoreError};
 use crate::decide::Fault;
+use crate::edge::clock;
 use crate::engine::tasks::{Output, Sensor};
-use crate::founding::NewestBackup;
 use crate::types::Known;
 
 /// How often a machine without a cluster asks the store.
@@ -23,58 +24,21 @@ pub(super) struct Search {
     pub(super) store: Arc<Store>,
     /// Whether new machines restore a silent cluster automatically.
     pub(super) restores: bool,
-}
-
-#[derive(Clone, PartialEq)]
-pub(in crate::engine) struct StoreReading {
-    pub(in crate::engine) newest: Known<NewestBackup>,
-    pub(in crate::engine) heartbeat: Option<Heartbeat>,
-}
-
-impl StoreReading {
-    pub(super) const EMPTY: Self = Self { newest: Known::Absent, heartbeat: None };
-
-    pub(super) fn unknown(cause: String) -> Self {
-        Self { newest: Known::unknown("the store", cause), heartbeat: None }
-    }
-}
-
-impl Search {
-    async fn read_store(&self) -> Result<StoreReading, StoreError> {
-        // The heartbeat comes first: once it is old, the list has the last server's final backup.
-        let heartbeat = if self.restores { self.store.read_heartbeat().await? } else { None };
-        let Some(newest) = self.store.list().await?.pop() else {
-            return Ok(StoreReading { newest: Known::Absent, heartbeat });
-        };
-
-        let about = self.store.about(&newest).await?;
-        let silent_for = match &heartbeat {
-            Some(heartbeat) => heartbeat.silence(about.taken_unix),
-            None if self.restores => {
-                Known::unknown("the mark", "its servers have never written their mark to the store")
-            }
-            None => Known::Absent,
-        };
-        Ok(StoreReading {
-            newest: Known::Yes(NewestBackup { id: newest.id, era: about.era, silent_for }),
-            heartbeat,
-        })
-    }
+    pub(super) cache: DescriptionCache,
 }
 
 impl Sensor for Search {
-    type Reading = Option<StoreReading>;
+    type Reading = Option<Known<Arc<StoreContents>>>;
     const MAX_AGE: Duration = Duration::from_secs(60);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        output.publish(Some(match self.read_store().await {
-            Ok(found) => found,
-            // With write-only credentials, only the token's expiry prevents a new, empty cluster.
+        output.publish(Some(match self.store.read_contents(self.restores, None, &mut self.cache).await {
+            Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
                 tracing::info!(cause, "this machine may not look for backups in the store");
-                StoreReading::EMPTY
+                StoreContents::denied(self.restores, cause)
             }
-            Err(error) => StoreReading::unknown(error.to_string()),
+            Err(error) => Known::unknown("the store", error.to_string()),
         }));
         SEARCH_INTERVAL
     }
@@ -85,26 +49,60 @@ impl Sensor for Search {
 pub(super) struct HeartbeatWriter {
     pub(super) store: Arc<Store>,
     pub(super) roster: watch::Receiver<Option<Roster>>,
+    pub(super) started: Duration,
+}
+
+impl HeartbeatWriter {
+    /// A cluster whose credentials may only write must not fall silent: it would be restored elsewhere.
+    async fn read_last(&self, of: HeartbeatOf) -> Result<Option<Heartbeat>, StoreError> {
+        match self.store.read_heartbeat(of).await {
+            Err(StoreError::Denied(_)) => Ok(None),
+            result => result,
+        }
+    }
+
+    async fn write(&self, roster: &Roster) -> Result<Standing, StoreError> {
+        let watched = clock::since_boot().saturating_sub(self.started);
+        let first = self.read_last(HeartbeatOf::FirstCluster).await?;
+        let second = self.read_last(HeartbeatOf::SecondCluster).await?;
+
+        let standing = roster.find_standing(first.as_ref(), second.as_ref(), watched);
+        match standing {
+            Standing::First { .. } => self.store.write_heartbeat(HeartbeatOf::FirstCluster, roster).await?,
+            Standing::Second { .. } => self.store.write_heartbeat(HeartbeatOf::SecondCluster, roster).await?,
+            Standing::Undecided => {}
+        }
+        Ok(standing)
+    }
 }
 
 impl Sensor for HeartbeatWriter {
-    /// Why the last write failed.
+    /// Why the last write failed, or that another cluster writes, too.
     type Reading = Option<Fault>;
 
     async fn read(&mut self, output: &Output<Option<Fault>>) -> Duration {
-        let roster = self.roster.borrow_and_update().clone();
-        let Err(cause) = self.store.write_heartbeat(roster.as_ref()).await else {
-            output.publish(None);
-            // A new server must be in the store before it votes.
-            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, self.roster.changed()).await;
-            return HEARTBEAT_MIN_PAUSE;
+        let Some(roster) = self.roster.borrow_and_update().clone() else { return HEARTBEAT_RETRY_DELAY };
+        let result = self.write(&roster).await;
+        let is_written = matches!(result, Ok(Standing::First { .. } | Standing::Second { .. }));
+
+        let fault = match result {
+            Ok(Standing::First { second }) => {
+                second.map(|other| Fault::StoreShared { other, is_first: true })
+            }
+            Ok(Standing::Second { first }) => Some(Fault::StoreShared { other: first, is_first: false }),
+            Ok(Standing::Undecided) => None,
+            Err(cause) => Some(Fault::HeartbeatFailed(cause.to_string())),
         };
-        let fault = Fault::HeartbeatFailed(cause.to_string());
-        if output.peek(|last| last.as_ref() != Some(&fault)) {
-            let why = fault.why();
+        if let Some(why) = fault.as_ref().filter(|_| output.peek(|last| *last != fault)).map(Fault::why) {
             tracing::warn!(rule = %why.rule, "{}", why.detail);
         }
-        output.publish(Some(fault));
-        HEARTBEAT_RETRY_DELAY
+        output.publish(fault);
+
+        if !is_written {
+            return HEARTBEAT_RETRY_DELAY;
+        }
+        // A new server must be in the store before it votes.
+        let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, self.roster.changed()).await;
+        HEARTBEAT_MIN_PAUSE
     }
 }

@@ -1,23 +1,24 @@
 //! Restores a backup as a provisional cluster: fetches it, checks it, and hands it to k3s's reset. Like every
 //! provisional cluster, it counts only once a certificate is chosen.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
+use muster_core::backup::{RestoreTerms, describe_time};
 
-use crate::backup::pack::{self, SNAPSHOT};
-use crate::backup::store::{ClaimResult, Restorer, Store};
+use crate::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
+use crate::backup::store::{ClaimResult, Store};
 use crate::backup::{Finder, snapshot};
 use crate::config::sources::revision;
 use crate::decide::K3sWanted;
 use crate::edge::fs;
+use crate::engine::Outcome;
 use crate::engine::Real;
-use crate::engine::recover::{NeedsRelease, Taken, restore_files, start};
+use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
 use crate::engine::state_files::RESTORED_RELEASE;
-use crate::engine::{Outcome, requests};
-use crate::founding::OpenRequest;
+use crate::identity::BackupKey;
 use crate::k3s::Paths;
 use crate::k3s::config::place;
 use crate::k3s::config::render::WantedFile;
@@ -26,19 +27,14 @@ use crate::k3s::data::reset::{self, ResetFiles, restored, unfinished};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::step::{Release, step};
-use crate::types::{Secret, lock};
+use crate::types::Secret;
 
 /// The inputs of a restore.
 struct RestoreJob {
     backup: String,
     finder: Finder,
     peers: Vec<SocketAddr>,
-    me: Restorer,
-    heard: BTreeSet<String>,
-    replaces: Option<String>,
-    /// Whether an operator requested it. It then proceeds even if the store cannot rule out a concurrent
-    /// restore.
-    asked: bool,
+    terms: RestoreTerms,
     passwords: Passwords,
     history: PasswordHistory,
     /// The installed release of k3s.
@@ -53,7 +49,12 @@ struct RestoreJob {
 
 impl Real {
     /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
-    pub(crate) fn restore(&mut self, backup: String, ballot: u64) -> anyhow::Result<Outcome> {
+    pub(crate) fn restore(
+        &mut self,
+        backup: String,
+        ballot: u64,
+        terms: RestoreTerms,
+    ) -> anyhow::Result<Outcome> {
         let Some(finder) = self.backups.finder() else {
             return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
         };
@@ -63,9 +64,7 @@ impl Real {
         if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
-        let request =
-            requests::read::<OpenRequest>(&self.settings.run_dir).assume_absent("nobody has then allowed it");
-        let heard = lock(&self.ledger).record().heard.iter().map(|id| id.as_str().to_owned()).collect();
+        self.reset.sealed = None;
         let view = self.view.borrow().clone();
         let has = |peer: &&crate::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
@@ -75,10 +74,7 @@ impl Real {
         let snapshot = restored(&self.k3s.paths, &backup);
         let job = RestoreJob {
             peers: view.peers.values().filter(has).map(at).collect(),
-            me: self.restorer(),
-            heard,
-            asked: request.is_some() || view.live().any(|claim| claim.door.opened),
-            replaces: request.and_then(|request| request.replaces),
+            terms,
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
@@ -106,24 +102,10 @@ impl Real {
         Ok(Outcome::Begun)
     }
 
-    /// This machine as a nominee.
-    fn restorer(&self) -> Restorer {
-        let ballot = lock(&self.ledger).record().ballot_counter;
-        Restorer {
-            node: self.node.id.as_str().to_owned(),
-            name: self.node.name.clone(),
-            ballot,
-            sealed: false,
-        }
-    }
-
     /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
-    pub(crate) async fn seal(&mut self, backup: &str) -> Outcome {
+    pub(crate) async fn seal(&mut self, backup: &str, folder: &str) -> Outcome {
         let store = self.backups.finder().and_then(|finder| finder.store);
-        let done = match store {
-            Some(store) => seal(&store, backup, &self.restorer()).await,
-            None => Ok(()),
-        };
+        let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
         self.reset.restorer = done.as_ref().err().and_then(Taken::by);
         match done {
             Ok(()) => {
@@ -136,36 +118,47 @@ impl Real {
     }
 }
 
-async fn seal(store: &Store, backup: &str, me: &Restorer) -> anyhow::Result<()> {
-    let all = store.list().await?;
-    let Some(stored) = all.iter().find(|one| one.id == backup) else { return Ok(()) };
-    match store.seal(&stored.cluster, me).await? {
+async fn seal(store: Option<&Store>, folder: &str, node: &str) -> anyhow::Result<()> {
+    match store.context("there is no store")?.seal(folder, node).await? {
         ClaimResult::Ours | ClaimResult::Untold => Ok(()),
         ClaimResult::By(other) => bail!(Taken(other.name)),
     }
 }
 
+/// Unpacks a backup into an empty `room`.
+fn unpack(id: &str, file: &Path, key: &BackupKey, room: &Path) -> anyhow::Result<(About, Manifest)> {
+    fs::remove_tree(room)?;
+    fs::create_directory(room, 0o700)?;
+
+    // A backup that needs a later token is intact. An older one in its place would lose data.
+    let has_key = || pack::about(file).is_ok_and(|about| key.of_file(about.token.as_deref(), "").is_some());
+    let cause = match pack::open(file, key, Some(room)) {
+        Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
+        Ok((about, _)) => format!("its file holds {}", about.id),
+        Err(error @ (PackError::Damaged(_) | PackError::Foreign)) => error.to_string(),
+        Err(PackError::Sealed) if has_key() => "it is damaged".to_owned(),
+        Err(error) => return Err(error.into()),
+    };
+    bail!(DamagedBackup { id: id.to_owned(), cause })
+}
+
 impl RestoreJob {
     async fn prepare(self) -> anyhow::Result<()> {
-        if let Some(store) = self.finder.store.clone() {
-            self.take_right(&store).await?;
-        }
+        self.take_right().await?;
+
         let scratch = self.finder.backup_dir.scratch_dir()?;
-        let file = self.finder.find(&self.backup, &self.peers, scratch.path()).await?;
-        tokio::task::spawn_blocking(move || self.lay_out(&scratch, &file)).await?
+        let room = scratch.path().join("open");
+        let (about, manifest) = self.open_intact_copy(scratch.path(), &room).await?;
+        tokio::task::spawn_blocking(move || self.lay_out(&room, about, &manifest)).await?
     }
 
     /// Keeps two halves of a partitioned network from both restoring the cluster.
-    async fn take_right(&self, store: &Store) -> anyhow::Result<()> {
-        let all = store.list().await?;
-        // No other machine can restore a backup that exists only here.
-        let Some(stored) = all.iter().find(|one| one.id == self.backup) else { return Ok(()) };
-        let claimed = store.claim(&stored.cluster, &self.me, &self.heard, self.replaces.as_deref()).await;
-        match claimed? {
+    async fn take_right(&self) -> anyhow::Result<()> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
+        match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Ours => Ok(()),
-            ClaimResult::Untold if self.asked => {
-                Ok(store.claim_for_operator(&stored.cluster, &self.me).await?)
-            }
+            ClaimResult::Untold if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
             ClaimResult::Untold => bail!(
                 "this store cannot tell whether another machine does the same. Run muster recover --from \
                  latest instead"
@@ -174,13 +167,34 @@ impl RestoreJob {
         }
     }
 
+    /// Tries the nearest copy, then each peer's, then the store's.
+    async fn open_intact_copy(&self, scratch: &Path, room: &Path) -> anyhow::Result<(About, Manifest)> {
+        let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
+        let mut sources = self.peers.chunks(1).chain([&[][..]]);
+        loop {
+            let (id, key, room) = (self.backup.clone(), self.finder.key.clone(), room.to_owned());
+            let damage = match tokio::task::spawn_blocking(move || unpack(&id, &file, &key, &room)).await? {
+                Err(error) if error.is::<DamagedBackup>() => error,
+                result => return result,
+            };
+
+            let Some(peers) = sources.next() else { return Err(damage) };
+            if peers.is_empty() && !self.is_stored().await? {
+                return Err(damage);
+            }
+            // A copy that cannot be fetched may be intact.
+            file = self.finder.fetched(&self.backup, peers, scratch).await?;
+        }
+    }
+
+    async fn is_stored(&self) -> anyhow::Result<bool> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        Ok(store.list().await?.iter().any(|stored| stored.id == self.backup))
+    }
+
     /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
-    fn lay_out(self, scratch: &tempfile::TempDir, file: &std::path::Path) -> anyhow::Result<()> {
-        let room = scratch.path().join("open");
-        fs::create_directory(&room, 0o700)?;
-        let (about, manifest) = pack::open(file, &self.finder.key, Some(&room))?;
+    fn lay_out(self, room: &Path, about: About, manifest: &Manifest) -> anyhow::Result<()> {
         let id = &about.id;
-        ensure!(*id == self.backup, "the file of backup {} holds {id}", self.backup);
         ensure!(
             manifest.has_cluster(),
             "backup {id} is of a cluster in an external database, and holds files alone"
@@ -194,10 +208,18 @@ impl RestoreJob {
             RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
             bail!(NeedsRelease(about.k3s));
         }
-        // The machines in the backup are gone.
+
+        let source = room.join(SNAPSHOT);
+        let mut gone = self.terms.gone_nodes;
+        if self.terms.forgets_members {
+            gone.extend(snapshot::list_members(&source)?);
+        }
+        let is_left_out = |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone.contains(name));
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
-        snapshot::prepare(&room.join(SNAPSHOT), &target, &snapshot::is_of_a_machine, &rekey)?;
+        snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
+        tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
+
         let server = self.paths.data_dir.join("server");
         fs::remove_tree(&server)?;
         fs::remove_synced(&self.files.log)?;

@@ -13,7 +13,7 @@ use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::founding::Certificate;
 use crate::k3s::service::logtext;
-use crate::types::{ClusterId, Rule};
+use crate::types::{CaHash, ClusterId, Rule};
 
 pub(super) struct Worker {
     pub(super) settings: Settings,
@@ -51,7 +51,7 @@ impl Worker {
             |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(not_made));
         match step {
             BackupStep::Prune { keep } => {
-                backup_dir.prune(cluster, clock::wall_seconds(), keep.as_deref());
+                backup_dir.prune(&certificate.ca_hash, clock::wall_seconds(), keep.as_deref());
                 Finished::Pruned(backup_dir.names())
             }
             BackupStep::Make => {
@@ -66,7 +66,7 @@ impl Worker {
             }
             BackupStep::Test { id, from } => Finished::Tested(self.test(&id, &from).await),
             BackupStep::Upload { id, keep } => {
-                let failed = self.upload(&id, cluster, keep.as_deref()).await.err();
+                let failed = self.upload(&id, &certificate.ca_hash, keep.as_deref()).await.err();
                 Finished::Uploaded(
                     id,
                     failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
@@ -123,10 +123,10 @@ impl Worker {
         Some(logged(Rule::DrillFailed, format!("backup {id} could not be restored in a test: {cause}")))
     }
 
-    async fn upload(&self, id: &str, cluster: &ClusterId, keep: Option<&str>) -> anyhow::Result<()> {
+    async fn upload(&self, id: &str, ca: &CaHash, keep: Option<&str>) -> anyhow::Result<()> {
         self.store_backup(id).await?;
         let store = self.finder.store.as_ref().context("there is no store")?;
-        Ok(store.prune(cluster, clock::wall_seconds(), keep).await?)
+        Ok(store.prune(ca, clock::wall_seconds(), keep).await?)
     }
 
     pub(super) async fn store_backup(&self, id: &str) -> anyhow::Result<()> {

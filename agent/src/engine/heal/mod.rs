@@ -52,6 +52,7 @@ impl Real {
         requests: Requests,
     ) -> HealReadings {
         self.k3s.check_certificates(now);
+        let etcd = self.read_etcd_log(now, record, k3s, peers).await;
         let senders = self.gossip.speakers();
         let facts = self.k3s.facts();
         let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
@@ -80,7 +81,8 @@ impl Real {
             restart: self.read_restarts(now, record, peers),
             token: record.certificate.as_ref().and_then(|_| self.rotation.observe(now)),
             trial: Some(self.read_trial()),
-            log: self.read_etcd_log(now, record, k3s, peers).await,
+            log: (etcd.log_end, etcd.votes),
+            revision: etcd.revision,
             restore: self.read_restore(record).await,
             passwords: self.k3s.observe_passwords(now, &self.http, k3s.votes()).await,
             adoption: Default::default(),

@@ -348,7 +348,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             let detail = format!("reset etcd to this server alone, recovery {number}, attempt {attempt}");
             step("k3s data", "reset-etcd", &detail)
         }
-        Act::Restore { backup, ballot } => {
+        Act::Restore { backup, ballot, .. } => {
             let detail = format!("begin a provisional cluster with backup {backup}, ballot {ballot}");
             step("k3s data", "restore", &detail)
         }

@@ -51,10 +51,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .after("backup-order"),
 ];
 
-const SHELF: &str = "/var/lib/muster/backups";
+pub(super) const SHELF: &str = "/var/lib/muster/backups";
 
 /// Takes a backup, and waits until `on` machines have it.
-fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
+pub(super) fn taken(ctx: &mut Context, lab: &Lab, server: &Host, on: usize) -> Result<String> {
     let began = Instant::now();
     let said: Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
     ctx.fact_seconds("taken_seconds", began);

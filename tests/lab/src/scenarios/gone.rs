@@ -5,17 +5,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use muster::types::labels::INSTANCE;
 use serde_json::{Value, json};
 
 use super::context::Context;
 use super::heal::role;
 use super::workload::attach_volume;
 use super::{Scenario, ageing, backups, health_k3s, upgrade, volumes};
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, Mood};
 use crate::cloud::{Cloud, Lifecycle};
 use crate::conf::K3S_SOURCE;
 use crate::host::Host;
 use crate::lab::{Lab, all};
+use crate::status::Why;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -35,6 +37,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         lose_cluster,
     )
     .long().with_next_release(),
+    Scenario::new(
+        "gone-newest",
+        "a denied store creates no cluster; the restore passes over a damaged backup, takes an agent's copy and keeps its Node",
+        restore_newest,
+    )
+    .long(),
     Scenario::new("gone-source", "no source has the cluster's patch release: the server warns, and a restore uses the image's k3s", lose_source).nightly().stand_in_only("it makes up a release"),
     Scenario::new(
         "gone-to-zero",
@@ -211,13 +219,22 @@ fn lose_agents(ctx: &mut Context) -> Result<()> {
         })
     };
 
+    // Silence counts only for a Node about which no cloud can be asked.
     all(&group.lab.hosts[1..], Host::power_cut)?;
+    let node: Value =
+        serde_json::from_str(&server.shell(&format!("kubectl get node {} -o json", terminated.name))?)?;
+    let instance = node["metadata"]["annotations"][INSTANCE].as_str().context("the Node has no instance")?;
+    for host in &group.lab.hosts[1..] {
+        server.shell(&format!("kubectl annotate node {} {INSTANCE}-", host.name))?;
+    }
+
     await_departure(silent)?;
     ctx.throughout(10, || {
         ensure!(list_nodes(server)?.len() == 3, "silence has deleted a Node with a volume");
         Ok(())
     })?;
 
+    server.shell(&format!("kubectl annotate node {} '{INSTANCE}={instance}'", terminated.name))?;
     group.terminate(std::slice::from_ref(terminated))?;
     await_departure(terminated)?;
 
@@ -266,6 +283,57 @@ fn lose_cluster(ctx: &mut Context) -> Result<()> {
         ctx.until("the server has the release's images", 30, || Ok(server.shell(&has_archive).ok()))?;
     }
     Ok(())
+}
+
+fn restore_newest(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 1, 1, "")?;
+    let [server, agent] = &group.lab.hosts[..] else { anyhow::bail!("two hosts are needed") };
+    let write =
+        |value: &str| server.shell(&format!("kubectl label namespace default written={value} --overwrite"));
+    let await_label = |ctx: &Context, wanted: &str| {
+        ctx.until(&format!("the API serves the write {wanted}"), 180, || {
+            Ok(read_label(server, "written").ok().filter(|value| value == wanted))
+        })
+    };
+
+    write("first")?;
+    let first = backups::kept(ctx, &group.lab, &group.bucket, server)?;
+    let node = list_nodes(server)?.remove(&agent.name);
+
+    // The store gets the third backup, which is damaged. Only the agent keeps the second one.
+    write("second")?;
+    let second = backups::taken(ctx, &group.lab, server, 2)?;
+    let third = backups::kept(ctx, &group.lab, &group.bucket, server)?;
+    let find_key = |id: &str| group.bucket.keys().into_iter().find(|key| key.contains(id));
+    group.bucket.damage(&find_key(&third).context("it is not stored")?);
+    find_key(&second).inspect(|key| group.bucket.damage(key));
+
+    stop_checker(ctx)?;
+    let replaced = std::slice::from_ref(server);
+    group.terminate(replaced)?;
+    agent.shell(&format!("rm -f {}/{third}.*", backups::SHELF))?;
+    group.age_heartbeat();
+
+    group.bucket.feels(Mood::WriteOnly);
+    agent.shell("systemctl stop muster")?;
+    group.launch(ctx, replaced, "")?;
+    ctx.until("the server reports the denial", 60, || {
+        let is_denial = |why: &Why| why.rule == "backups-unknown" && !why.detail.contains("being asked");
+        Ok(server.status().filter(|status| status.why.iter().any(is_denial)))
+    })?;
+
+    agent.shell("systemctl start muster")?;
+    ctx.until("the server hears the agent", 60, || {
+        Ok(server.status().and_then(|status| status.certificate))
+    })?;
+    group.bucket.feels(Mood::Well);
+    await_label(ctx, "second")?;
+    group.await_cluster(ctx)?;
+    ensure!(list_nodes(server)?.remove(&agent.name) == node, "the agent has lost its Node");
+
+    let done = server.inside(&["muster", "recover", "--from", &first, "--yes"], ctx.limit(120))?;
+    ensure!(done.success(), "{}{}", done.stdout, done.stderr);
+    await_label(ctx, "first").map(drop)
 }
 
 fn lose_source(ctx: &mut Context) -> Result<()> {

@@ -6,7 +6,7 @@ use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
 use crate::types::version::FIRST_VERSION;
-use crate::types::{ClusterId, MusterRelease, MusterStage, Rule, Why};
+use crate::types::{CaHash, MusterRelease, MusterStage, Rule, Why};
 
 /// Shortest time for which a drill stops k3s.
 const MIN_OUTAGE_SECONDS: u64 = 5;
@@ -154,17 +154,18 @@ impl PasswordChange<'_> {
 #[derive(Debug, Clone, Copy)]
 pub struct Restore<'a> {
     pub id: &'a str,
-    pub cluster: &'a ClusterId,
+    /// A restored cluster keeps its CA, and can go back to the backups from before.
+    pub ca: &'a CaHash,
     pub release: &'a str,
     /// Whether one of this machine's passwords opens the backup.
     pub opens: bool,
 }
 
 impl Restore<'_> {
-    pub fn check(self, cluster: &ClusterId, release: &str) -> Result<(), String> {
+    pub fn check(self, ca: &CaHash, release: &str) -> Result<(), String> {
         let id = self.id;
-        if self.cluster != cluster {
-            return Err(format!("backup {id} is of another cluster: {}", self.cluster.short()));
+        if self.ca != ca {
+            return Err(format!("backup {id} is of another cluster, with the CA {}", self.ca.short()));
         }
         if !self.opens {
             return Err(format!(
@@ -284,7 +285,7 @@ mod tests {
 
     #[test]
     fn muster_is_upgraded_neither_backwards_nor_during_its_trial() {
-        let cluster = ClusterId::from_digest(&[1; 32]);
+        let cluster = crate::types::ClusterId::from_digest(&[1; 32]);
         let newer = MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums: Default::default() };
         assert_eq!(muster_upgrade(&newer, Some(MusterStage::Done)), Ok(()));
         refuses(muster_upgrade(&newer, Some(MusterStage::Trial)), "is trying");
@@ -302,8 +303,8 @@ mod tests {
 
     #[test]
     fn a_backup_must_fit_the_cluster_its_passwords_and_its_release() {
-        let [ours, other] = [1, 2].map(|byte| ClusterId::from_digest(&[byte; 32]));
-        let backup = Restore { id: "b", cluster: &ours, release: NOW, opens: true };
+        let [ours, other] = [1, 2].map(|byte| CaHash::from_digest(&[byte; 32]));
+        let backup = Restore { id: "b", ca: &ours, release: NOW, opens: true };
         assert_eq!(backup.check(&ours, NOW), Ok(()));
         refuses(backup.check(&other, NOW), "another cluster");
         refuses(Restore { opens: false, ..backup }.check(&ours, NOW), "token");

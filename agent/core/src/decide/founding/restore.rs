@@ -1,19 +1,18 @@
 //! Restores a cluster from a backup after all servers were lost: picks the backup and tracks the progress.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backup::{HEARTBEAT_SILENCE, RestoreTerms, describe_time};
 use crate::config::Settings;
 use crate::decide::loss;
 use crate::decide::observed::Observed;
-use crate::decide::plan::Act;
+use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
-use crate::founding::NewestBackup;
+use crate::founding::Certificate;
 use crate::gossip::Role;
-use crate::ledger::Data;
-use crate::types::{Rule, Why};
-
-/// How long the store's heartbeat must be silent before an automatic restore. Servers write it every minute.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::ledger::{Data, Record};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// How long after the last heartbeat the agents wait for new machines, before some of them restore the cluster.
 const NEW_MACHINES_TIMEOUT: Duration = Duration::from_secs(300);
@@ -22,16 +21,16 @@ const NEW_MACHINES_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The backup to restore automatically, if the configuration allows it and the cluster is lost.
-pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a NewestBackup> {
-    let found = seen.permission.backups.yes()?;
-    // A cluster without a heartbeat in the store may still run. Only a person can know.
-    let silence = *found.silent_for.yes()?;
-    let is_lost = if loss::needs_proof(seen, settings) {
-        loss::is_cluster_lost(seen)
-    } else {
-        silence >= HEARTBEAT_TIMEOUT
-    };
-    (settings.backups.restores_automatically() && is_lost).then_some(found)
+pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a str> {
+    if !settings.backups.restores_automatically() || loss::check_loss(seen, settings).is_err() {
+        return None;
+    }
+    loss::find_newest_backup(seen).map(|(_, id)| id)
+}
+
+/// Whether the cluster has written a heartbeat again since its automatic restore began.
+fn is_contradicted(seen: &Observed) -> bool {
+    seen.opened().is_none() && loss::heartbeat(seen).is_some_and(|last| last.age < HEARTBEAT_SILENCE)
 }
 
 /// Whether this machine restores a cluster whose end the cloud has confirmed. Nothing then needs to guard against
@@ -57,7 +56,7 @@ fn takes_part(seen: &Observed, settings: &Settings) -> bool {
 
 /// A group that has its size starts no new machine. So as many agents as the vote lacks give up their pods.
 fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
-    let has_waited = seen.permission.heartbeat.as_ref().is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
+    let has_waited = loss::heartbeat(seen).is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
 
     has_waited
         && loss::list_candidates(seen, settings).count() + 1 >= settings.founders
@@ -80,8 +79,8 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)
     if record.certificate.is_some() && !takes_part(seen, settings) {
         return None;
     }
-    let found = automatic(seen, settings).filter(|found| (record.era..u64::MAX).contains(&found.era))?;
-    Some((found.era, format!("back to backup {}", found.id)))
+    let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
+    Some((era, format!("back to backup {}", automatic(seen, settings)?)))
 }
 
 /// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
@@ -89,7 +88,8 @@ pub(super) fn backup_after(seen: &Observed, settings: &Settings, era: u64) -> Op
     let request = seen.permission.opened.as_ref().filter(|request| request.era > era);
     let heard =
         || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
-    let allowed = || automatic(seen, settings).filter(|found| found.era == era).map(|found| found.id.clone());
+    let allowed =
+        || automatic(seen, settings).filter(|_| loss::find_lost_era(seen) == Some(era)).map(str::to_owned);
     request.and_then(|request| request.restores.clone()).or_else(heard).or_else(allowed)
 }
 
@@ -107,12 +107,63 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
     if let Some(request) = seen.open_request() {
         return request.restores.clone();
     }
-    match seen.live().find(|claim| claim.opens(seen.record.era)) {
-        Some(claim) => claim.restores.clone(),
-        None => {
-            seen.record.restores.clone().or_else(|| automatic(seen, settings).map(|found| found.id.clone()))
-        }
+    if let Some(claim) = seen.live().find(|claim| claim.opens(seen.record.era)) {
+        return claim.restores.clone();
     }
+
+    // The era may have begun before a newer copy was heard of, or before its backup was found damaged. Only a
+    // person begins it with an older one.
+    let first = seen.record.restores.as_deref();
+    let mut older =
+        loss::store(seen).into_iter().flat_map(|store| store.line.iter().skip(1).chain(&store.foreign));
+    let is_deliberate = older.any(|backup| Some(&*backup.id) == first);
+    let begun = match &seen.record.data {
+        Data::Provisional { restores, .. } => restores.as_deref(),
+        _ => None,
+    };
+    automatic(seen, settings).filter(|_| !is_deliberate).or(begun).or(first).map(str::to_owned)
+}
+
+/// A nominee takes another backup as long as k3s has not restored its present one.
+pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
+    let Data::Provisional { ballot, restores: Some(present) } = &seen.record.data else { return None };
+    let is_idle = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
+    let wanted = backup(seen, settings).filter(|wanted| is_idle && wanted != present)?;
+
+    let why = announce(seen, &wanted);
+    let next = seen.record.with_data(Data::Provisional { ballot: ballot.clone(), restores: Some(wanted) });
+    Some(commits(Phase::Founding, why, next))
+}
+
+/// A restorer proposes the same certificate under every ballot. The marker admits one restorer in an era, so only
+/// one certificate can be chosen, however many machines vote.
+pub(super) fn repeat_proposal(
+    seen: &Observed,
+    proposed: Arc<Certificate>,
+    next: &mut Record,
+) -> Arc<Certificate> {
+    if proposed.founder != seen.node.id || !matches!(next.data, Data::Provisional { restores: Some(_), .. }) {
+        return proposed;
+    }
+
+    let is_same_cluster = |earlier: &Arc<Certificate>| {
+        (earlier.era, &earlier.ca_hash, earlier.founder_address, &earlier.parameters_hash)
+            == (proposed.era, &proposed.ca_hash, proposed.founder_address, &proposed.parameters_hash)
+    };
+    let earlier = next.restored.take().filter(is_same_cluster);
+    Arc::clone(next.restored.insert(earlier.unwrap_or(proposed)))
+}
+
+fn announce(seen: &Observed, backup: &str) -> Why {
+    let mut detail = format!("this machine restores the cluster from backup {backup}");
+    if let Some(time) = describe_time(backup) {
+        detail.push_str(&format!(", and goes back to {time}"));
+    }
+    let damaged = loss::list_damaged(seen, backup);
+    if !damaged.is_empty() {
+        detail.push_str(&format!("; it passes over damaged ones: {}", damaged.join(", ")));
+    }
+    Why::new(Rule::RestoringBackup, detail, "continues by itself")
 }
 
 /// The reason to show while a backup is being restored.
@@ -126,25 +177,43 @@ pub(super) fn progress(seen: &Observed) -> Option<Why> {
         );
         return Some(Why::new(Rule::RestoredElsewhere, detail, next));
     }
+    if !seen.heal.restore.sealed && find_marker_folder(seen, backup).is_none() {
+        let cause = match &seen.permission.store {
+            Known::Unknown(unread) => &*unread.cause,
+            Known::Yes(_) | Known::Absent => "this machine finds no backup there",
+        };
+        let detail = format!("a restore needs the store: {cause}");
+        return Some(Why::new(Rule::RestoreFailed, detail, "asked again every 20 seconds"));
+    }
+    if !seen.heal.restore.sealed && is_contradicted(seen) {
+        let detail = "the cluster that this machine was about to restore writes to the store again";
+        return Some(Why::new(
+            Rule::ClusterInStore,
+            detail,
+            "fix the network between this machine and its servers",
+        ));
+    }
     match &seen.heal.restore.reset {
         ResetSeen::Succeeded => None,
         ResetSeen::Failed(cause, _) | ResetSeen::Unknown(cause) => {
-            let detail = format!("backup {backup} could not be restored here: {cause}");
+            let mut detail = format!("backup {backup} could not be restored here: {cause}");
+            if seen.heal.restore.damaged.contains(backup)
+                && let Some((_, other)) = loss::find_newest_backup(seen)
+            {
+                detail.push_str(&format!("; the newest other backup is {other}"));
+            }
             Some(Why::new(
                 Rule::RestoreFailed,
                 detail,
                 "tried again here, and after a while on another machine",
             ))
         }
-        ResetSeen::NotRun | ResetSeen::Running => {
-            let detail = format!("this machine restores the cluster from backup {backup}");
-            Some(Why::new(Rule::RestoringBackup, detail, "continues by itself"))
-        }
+        ResetSeen::NotRun | ResetSeen::Running => Some(announce(seen, backup)),
     }
 }
 
 /// The steps that a nominee takes instead of starting k3s, until its backup is restored.
-pub(super) fn steps(seen: &Observed) -> Option<Vec<Act>> {
+pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     let Data::Provisional { ballot, restores: Some(backup) } = &seen.record.data else { return None };
     let due = match &seen.heal.restore.reset {
         ResetSeen::Succeeded => return None,
@@ -152,5 +221,44 @@ pub(super) fn steps(seen: &Observed) -> Option<Vec<Act>> {
         ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
         ResetSeen::Running | ResetSeen::Unknown(_) => false,
     };
-    Some(due.then(|| Act::Restore { backup: backup.clone(), ballot: ballot.counter }).into_iter().collect())
+    let folder = find_marker_folder(seen, backup).filter(|_| due && !is_contradicted(seen));
+    let restore = |folder| Act::Restore {
+        backup: backup.clone(),
+        ballot: ballot.counter,
+        terms: build_terms(seen, settings, folder).into(),
+    };
+    Some(folder.map(restore).into_iter().collect())
+}
+
+/// The step after which no other machine can restore the cluster.
+pub(super) fn seal(seen: &Observed) -> Option<Act> {
+    let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
+    let is_due = !seen.heal.restore.sealed && !is_contradicted(seen);
+    let folder = find_marker_folder(seen, backup).filter(|_| is_due)?;
+    Some(Act::Seal { backup: backup.clone(), folder })
+}
+
+fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
+    loss::store(seen)?.find_marker_folder(seen.record.era, Some(backup))
+}
+
+fn build_terms(seen: &Observed, settings: &Settings, folder: String) -> RestoreTerms {
+    let is_ordered = seen.opened().is_some();
+    let declared = seen.open_request().and_then(|request| request.replaces.as_deref());
+    let proven = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
+
+    // These machines have no data of k3s, so a Node of their name is an earlier machine's, or has no pods left.
+    let bare = seen.live().filter(|claim| claim.role == Role::Undecided && claim.era == seen.record.era);
+    let mut gone_nodes = loss::list_gone_servers(seen);
+    gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
+
+    RestoreTerms {
+        folder,
+        restorer: loss::build_marker(seen, settings),
+        heard: seen.record.heard.iter().map(|id| id.as_str().to_owned()).collect(),
+        replaces: declared.or_else(proven).map(str::to_owned),
+        is_ordered,
+        gone_nodes,
+        forgets_members: is_ordered || !loss::needs_proof(seen, settings),
+    }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::{LiveCheck, Move, Other, Own, Terms, api, fenced, founders, judge, restore, trust};
 use crate::config::Settings;
-use crate::decide::database;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{
     Act, FAST_TICK, K3sWanted, MOVED_ASIDE, Plan, WAITING_TICK, commits, discards, store, waits,
 };
+use crate::decide::{database, loss};
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
 use crate::k3s::Trouble;
@@ -36,7 +36,7 @@ impl LiveCheck for Checks<'_> {
 
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     // Keep a provisional cluster running in any state of the vote. This also resumes it after a crash.
-    let keep_up = keep_provisional(seen);
+    let keep_up = keep_provisional(seen, settings);
     let mut plan = fenced::decide(seen, settings).unwrap_or_else(|| judged(seen, settings));
     if plan.commit.is_none() && plan.phase != Phase::Parked {
         plan.acts.extend(keep_up);
@@ -74,7 +74,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::gives_way(seen) {
         return plan;
     }
-    if let Some(plan) = starts_again(seen) {
+    if let Some(plan) = starts_again(seen).or_else(|| restore::change_backup(seen, settings)) {
         return plan;
     }
     let own = own(seen, settings);
@@ -117,6 +117,11 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
                     return waits;
                 }
                 let restores = restore::backup(seen, settings);
+                // A machine may have promised for a restore whose reason has gone since.
+                if restores.is_none() && terms.permission.is_refused_by_store() {
+                    plan.why.splice(0..0, terms.permission.why());
+                    continue;
+                }
                 next.data = Data::Provisional { ballot: proposal.ballot.clone(), restores };
             }
             Move::Store(certificate) => return store(seen, certificate),
@@ -136,6 +141,7 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
                 next.proposal = Some(Proposal { ballot, certificate: None });
             }
             Move::Propose(certificate) => {
+                let certificate = restore::repeat_proposal(seen, certificate, &mut next);
                 if let Some(proposal) = &mut next.proposal {
                     proposal.certificate = Some(certificate);
                 }
@@ -227,7 +233,16 @@ fn permission(seen: &Observed, settings: &Settings) -> Permission {
     let opened = seen.opened().is_some()
         || seen.record.restores.is_some()
         || restore::automatic(seen, settings).is_some();
-    Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.backups)
+    let permission = Permission::of(settings.founds, &seen.permission.today, opened, &seen.permission.store);
+
+    if !opened
+        && permission == Permission::Open
+        && loss::heartbeat(seen).is_some()
+        && let Err(doubt) = loss::check_loss(seen, settings)
+    {
+        return Permission::ClusterInStore { cause: doubt.to_string() };
+    }
+    permission
 }
 
 /// The part of the claim about the permission, while there is no certificate.
@@ -272,6 +287,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         patience: choose_patience(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
+        is_restore: restore::backup(seen, settings).is_some(),
         fresh_cluster: seen.fresh_cluster.clone(),
     }
 }
@@ -294,7 +310,7 @@ fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
     let max = usize::try_from(seen.discovery.group_max?).ok()?;
     let most = crate::founding::quorum::most_voters(settings.founders);
     let founds = settings.listed_founders.is_empty() && settings.may_found(seen.node.address);
-    if max <= most || !founds {
+    if max <= most || !founds || restore::backup(seen, settings).is_some() {
         return None;
     }
     let detail = format!(
@@ -306,11 +322,11 @@ fn large_group(seen: &Observed, settings: &Settings) -> Option<Why> {
 }
 
 /// Steps that keep a provisional cluster running.
-fn keep_provisional(seen: &Observed) -> Vec<Act> {
+fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if !matches!(seen.record.data, Data::Provisional { .. }) {
         return Vec::new();
     }
-    if let Some(steps) = restore::steps(seen) {
+    if let Some(steps) = restore::steps(seen, settings) {
         return steps;
     }
     let mut steps = vec![Act::Configure { wanted: K3sWanted::Provisional }];
@@ -320,12 +336,7 @@ fn keep_provisional(seen: &Observed) -> Vec<Act> {
     if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
-    if let Data::Provisional { restores: Some(backup), .. } = &seen.record.data
-        && serves(seen).is_some()
-        && !seen.heal.restore.sealed
-    {
-        steps.push(Act::Seal { backup: backup.clone() });
-    }
+    steps.extend(serves(seen).and_then(|_| restore::seal(seen)));
     steps
 }
 

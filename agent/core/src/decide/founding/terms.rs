@@ -71,6 +71,8 @@ pub struct Terms {
     pub may_retry: bool,
     /// Whether a machine that has not taken part yet may start.
     pub permission: Permission,
+    /// Whether a marker in the store admits only one founder, so that any number of machines may vote.
+    pub is_restore: bool,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
 }

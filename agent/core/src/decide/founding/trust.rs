@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::decide::database;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, store, waits};
+use crate::decide::{database, loss};
 use crate::founding::quorum::most_voters;
 use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
 use crate::gossip::Claim;
@@ -120,7 +120,11 @@ fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate
     let known = seen.heard().filter(|claim| knows(claim)).map(|claim| &claim.owner);
     let heard = &seen.record.heard;
     let (met, strange): (Vec<_>, Vec<_>) = known.chain(voted).partition(|id| heard.contains(*id));
-    met.len() + strange.len().min(most_voters(settings.founders).saturating_sub(heard.len()))
+    // Any number of machines may vote in a restore.
+    let is_restored = loss::store(seen).is_some_and(|store| store.vouches_for(certificate));
+    let room =
+        if is_restored { usize::MAX } else { most_voters(settings.founders).saturating_sub(heard.len()) };
+    met.len() + strange.len().min(room)
 }
 
 /// Whether this machine is the founder and may still vote. The founder votes last, and machines that know the

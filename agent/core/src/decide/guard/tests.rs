@@ -296,7 +296,8 @@ fn a_place_in_a_database_is_taken_and_left_by_who_has_nothing_of_its_own() {
 
 #[test]
 fn a_backup_is_brought_back_only_for_the_founding_that_names_it() {
-    let restores = |backup: &str, ballot| Act::Restore { backup: backup.into(), ballot };
+    let restores =
+        |backup: &str, ballot| Act::Restore { backup: backup.into(), ballot, terms: Box::default() };
     let down = GuardFacts { server_down: Known::Yes(true), ..facts() };
     for (state, data) in states() {
         let record = Record { data, ..Record::new("default") };

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::quorum::lists;
-use super::volumes::{VOLUME_RELEASE_TIMEOUT, confirmed_by_cloud};
-use super::{HealSeen, NodeSeen, Remedy};
+use super::volumes::VOLUME_RELEASE_TIMEOUT;
+use super::{GoneProof, HealSeen, NodeSeen, Remedy};
 use crate::decide::loss;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -47,7 +47,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
         wanted.extend(silent.filter_map(|(claim, _)| claim.instance.clone()));
     }
 
-    wanted.extend(loss::missing_servers(seen).into_keys().cloned());
+    wanted.extend(loss::list_missing_instances(seen).cloned());
     if matches!(seen.record.data, Data::Recovering { .. }) {
         wanted
             .extend(seen.record.last_given_up().into_iter().flat_map(|given| given.awaited.keys().cloned()));
@@ -73,7 +73,7 @@ pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
 
     unnoticed.find_map(|node| {
         let instance = node.instance.clone()?;
-        let report = seen.heal.instances.confirm_end(Some(&instance))?;
+        let report = GoneProof::of_instance(&seen.heal.instances, &instance)?;
 
         let why = Why::new(
             Rule::MachineGone,
@@ -108,8 +108,8 @@ fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
     }
 
     let has_waited = seen.age(seen.heal.since.freed.get(&node.uid).copied()) >= VOLUME_RELEASE_TIMEOUT;
-    match confirmed_by_cloud(&seen.heal, node) {
-        Some(report) => (has_waited || !node.held.volumes).then_some(report),
+    match GoneProof::from_cloud(&seen.heal, node) {
+        Some(report) => (has_waited || !node.held.volumes).then(|| report.to_string()),
         None => has_waited.then(|| "it was declared destroyed".to_owned()),
     }
 }
@@ -128,6 +128,12 @@ fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<Str
     let has_volumes = node.held.volumes || !seen.heal.census.as_ref()?.without_volumes.contains(&node.uid);
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
     if node.server || has_volumes || silence < limit {
+        return None;
+    }
+
+    // Where a cloud can be asked, its answer decides.
+    let instances = node.instance.as_ref().zip(seen.heal.instances.own.as_ref());
+    if instances.is_some_and(|(its, own)| its.scope() == own.scope()) {
         return None;
     }
 
@@ -203,13 +209,19 @@ mod tests {
 
     #[test]
     fn silence_deletes_a_node_only_by_the_setting_and_never_with_a_volume() {
-        let mut silent = with_silent_node(Held::default(), Fate::Exists, 60);
+        let without_cloud = |held, seconds| {
+            let mut seen = with_silent_node(held, Fate::Exists, seconds);
+            heal_of(&mut seen).instances = Default::default();
+            seen
+        };
+        let mut silent = without_cloud(Held::default(), 60);
         assert!(delete_node(&silent, MINUTE).is_some());
         assert!(delete_node(&silent, None).is_none());
-        assert!(delete_node(&with_silent_node(Held::default(), Fate::Exists, 59), MINUTE).is_none());
+        assert!(delete_node(&without_cloud(Held::default(), 59), MINUTE).is_none());
+        assert!(delete_node(&with_silent_node(Held::default(), Fate::Exists, 60), MINUTE).is_none());
 
         let attached = Held { volumes: true, ..Held::default() };
-        assert!(delete_node(&with_silent_node(attached, Fate::Exists, 60), MINUTE).is_none());
+        assert!(delete_node(&without_cloud(attached, 60), MINUTE).is_none());
 
         heal_of(&mut silent).census = Some(Census::default().into());
         assert!(delete_node(&silent, MINUTE).is_none(), "its pods may use a volume that needs no attachment");

@@ -219,7 +219,7 @@ mod tests {
             name: "node4".into(),
             uid: "u".into(),
             address: address.map(|n| [10, 0, 0, n].into()),
-            by: "aws".into(),
+            by: crate::decide::heal::GoneProof::for_test(),
         };
         let node =
             |ready| Known::Yes(NodeSeen { ready: Known::Yes(ready), ..crate::decide::heal::tests::node(4) });

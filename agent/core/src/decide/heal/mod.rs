@@ -19,6 +19,7 @@ mod hold;
 mod nodeless;
 pub mod notice;
 pub(super) mod own;
+mod proof;
 pub mod quorum;
 mod quorum_lost;
 mod remedy;
@@ -39,6 +40,7 @@ pub(super) use nodeless::{NODELESS_ALONE, registers};
 #[cfg(test)]
 pub(super) use own::tests;
 pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};
+pub use proof::GoneProof;
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
 pub use remedy::Remedy;
 pub use seen::{

@@ -66,8 +66,7 @@ pub enum Remedy {
         uid: String,
         /// The address at which the machine would answer if it were up.
         address: Option<IpAddr>,
-        /// The source that reported it as gone.
-        by: String,
+        by: super::GoneProof,
     },
     /// Delete the Node of a machine that is gone and has no member.
     Forget { name: String, uid: String },

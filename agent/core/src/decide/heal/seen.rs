@@ -237,6 +237,8 @@ pub struct OwnSeen {
     pub instance: Option<Instance>,
     /// The end of etcd's log, while its member does not vote.
     pub log: Option<crate::types::LogEnd>,
+    /// The last revision in etcd's database, read along with the log.
+    pub revision: Option<u64>,
     /// Whether that log lists its member as a voter. Read while it joins and no server answers.
     pub votes_by_log: bool,
     pub wal: Known<()>,
@@ -354,6 +356,8 @@ pub struct RestoreSeen {
     pub restorer: Option<String>,
     /// Whether no other machine can restore it any more.
     pub sealed: bool,
+    /// The backups of which this machine has found no intact copy.
+    pub damaged: BTreeSet<String>,
     /// After a restore: the release that the backup needed, if this machine's image had another one.
     pub release: Option<String>,
 }

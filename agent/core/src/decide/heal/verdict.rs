@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::quorum::lists;
-use super::{HealSeen, NodeSeen, Reach, volumes};
+use super::{GoneProof, HealSeen, NodeSeen, Reach};
 use crate::gossip::{Ask, Claim, NoVote, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
@@ -281,7 +281,7 @@ fn of_member(
         terminated: member
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())
-            .or_else(|| volumes::gone(seen, node?)),
+            .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
         replaced: replaced.filter(|_| gossip != Some(true)).or(confessed),
     };
     let impostor = same_name.is_some() && gossip == Some(true) && !mine && identity.is_some();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::quorum::lists;
-use super::{HealSeen, NodeSeen, Remedy};
+use super::{GoneProof, HealSeen, NodeSeen, Remedy};
 use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::types::{InstancesSeen, NodeId, Rule, Why};
@@ -28,27 +28,9 @@ pub fn ended<'a>(
     peers.values().filter(|peer| !peer.live).filter(ended).map(|peer| peer.claim.name.as_str())
 }
 
-/// The source that reports a Node's machine as permanently gone.
-pub(super) fn gone(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
-    if node.held.destroyed {
-        Some("its Node says that it is destroyed".to_owned())
-    } else {
-        confirmed_by_cloud(seen, node)
-    }
-}
-
-/// The cloud's report that a Node's machine is terminated. Only a Node without an instance ID is matched by its
-/// address, which another machine may have had.
-pub(super) fn confirmed_by_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<String> {
-    if node.instance.is_some() && seen.instances.own.is_some() {
-        return seen.instances.confirm_end(node.instance.as_ref());
-    }
-    node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned())
-}
-
 /// Whether a server's Node must stay for a moment: its volumes are about to be free.
 pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
-    node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && gone(seen, node).is_some()
+    node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && GoneProof::of_node(seen, node).is_some()
 }
 
 /// Frees the resources that Kubernetes keeps for a machine that is permanently gone, and undoes that if the
@@ -67,7 +49,7 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
         .chain(unlisted)
         .filter(|node| !node.held.freed && node.is_left_behind() && (heals || node.held.destroyed))
         .filter(|node| !seen.hears_machine_of(node))
-        .find_map(|node| Some((node, gone(heal, node)?)))?;
+        .find_map(|node| Some((node, GoneProof::of_node(heal, node)?)))?;
     // If another machine has the address now, an answer from it proves nothing.
     let free = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
     let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));

@@ -1,14 +1,17 @@
 //! Adds the cloud's answers to the advice about lost servers, so that nobody is told to start a terminated one.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use super::{Doubt, HEARTBEAT_SILENCE, account_for_servers, needs_proof, stored_roster};
+use super::{Doubt, account_for_servers, check_loss, find_newer_backup, has_cloud, needs_proof};
 use crate::config::Settings;
 use crate::decide::heal::quorum::majority;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Plan;
 use crate::gossip::Role;
 use crate::types::{Datastore, Rule, Why};
+
+const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reasons of a machine that waits for lost servers.
 const WAITS: [Rule; 6] = [
@@ -25,10 +28,29 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
         if let Some(next) = advise_command(seen, why) {
             why.next = next.into();
         }
-        if needs_proof(seen, settings) {
-            describe_progress(seen, why);
+        if settings.backups.restores_automatically() && seen.datastore() == Datastore::Etcd {
+            describe_progress(seen, settings, why);
         }
     }
+    plan.why.extend(warn_of_unknown_instance(seen, settings));
+}
+
+/// The heartbeat cannot list this server, so its loss could never be proven.
+fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why> {
+    let instances = &seen.heal.instances;
+    let is_lasting = seen.age(seen.watch.started) >= IDENTIFICATION_TIMEOUT;
+    if instances.own.is_some() || !is_lasting || !seen.serves() || !settings.backups.restores_automatically()
+    {
+        return None;
+    }
+    if !has_cloud(seen, settings) && seen.other_servers().all(|claim| claim.instance.is_none()) {
+        return None;
+    }
+
+    let cause = instances.failure.as_deref().unwrap_or("it has no discovery source for the cluster's cloud");
+    let detail = format!("this server does not know its instance ID: {cause}");
+    let next = "fix the cause. Until then, the cluster is neither recovered nor restored without a person";
+    Some(Why::new(Rule::InstanceUnknown, detail, next))
 }
 
 /// The command for a person, once starting the other servers cannot help.
@@ -70,26 +92,31 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
 }
 
 /// Says what `backup.restore = "latest"` waits for.
-fn describe_progress(seen: &Observed, why: &mut Why) {
+fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
     if why.rule == Rule::BackupsFound {
-        why.detail = "the store has backups of this cluster, and no machine that answers knows it".into();
         why.next =
             "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest"
                 .into();
+    } else if !needs_proof(seen, settings) {
+        return;
     }
 
-    let is_behind = stored_roster(seen).is_some_and(|roster| roster.behind.contains(&seen.node.name));
-    let progress = match (account_for_servers(seen), &seen.heal.instances.failure) {
-        (Err(Doubt::MayExist(_)), Some(cause)) => format!("The cloud cannot be asked about the servers: {cause}"),
-        (Err(doubt @ Doubt::MayExist(_)), None) => format!("An automatic recovery waits: {doubt}"),
-        _ if is_behind && seen.holds_data() => {
-            "The newest backup is newer than this server's data. To use it instead: muster recover --from latest".to_owned()
+    let loss = if seen.holds_data() { account_for_servers(seen) } else { check_loss(seen, settings) };
+    let newer = find_newer_backup(seen).filter(|_| seen.holds_data() && seen.heal.own.revision.is_some());
+    let progress = match (loss, &seen.heal.instances.failure, newer) {
+        (Err(Doubt::MayExist(_)), Some(cause), _) => {
+            format!("The cloud cannot be asked about the servers: {cause}")
         }
-        (Err(Doubt::RecentHeartbeat), _) => format!(
-            "Or wait: Muster gives up terminated servers {} s after their last heartbeat in the store",
-            HEARTBEAT_SILENCE.as_secs()
+        (Ok(()) | Err(Doubt::RecentHeartbeat(_)), _, Some(backup)) => format!(
+            "Backup {backup} is newer than this server's data. To use it instead: muster recover --from {backup}"
         ),
-        (Err(Doubt::NoRoster) | Ok(_), _) => return,
+        (Err(Doubt::RecentHeartbeat(silence)), ..) => format!(
+            "Or wait: Muster gives up lost servers {} s after their last heartbeat in the store",
+            silence.as_secs()
+        ),
+        (Err(Doubt::NoHeartbeat), ..) if why.rule != Rule::BackupsFound => return,
+        (Err(doubt), ..) => format!("Muster does not continue by itself: {doubt}"),
+        (Ok(()), ..) => return,
     };
     why.next = format!("{}. {progress}", why.next).into();
 }

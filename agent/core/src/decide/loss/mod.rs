@@ -1,63 +1,98 @@
 //! Proves, without a person, that a cluster's servers are lost.
 //!
-//! The invariant: Muster recovers or restores only when every server in the store's [`Roster`] either answers,
-//! or is reported as terminated under the instance ID that it had recorded. A server that is only silent may
-//! serve behind a broken network.
+//! The invariant: in a cloud, Muster recovers or restores only when every server in the store's [`Roster`] either
+//! answers, or has a [`GoneProof`]. A server that is only silent may serve behind a broken network.
 
 mod advice;
+mod newest;
+mod restorer;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(super) use advice::explain;
+pub(super) use newest::{find_newer_backup, find_newest_backup, list_damaged};
+pub(super) use restorer::{build_marker, find_lost_era, find_replaced_restorer};
 pub use roster::build_roster;
 
+use super::heal::GoneProof;
 use super::observed::Observed;
-use crate::backup::Roster;
+use crate::backup::{HEARTBEAT_SILENCE, Heartbeat, Roster, StoreContents};
 use crate::config::Settings;
 use crate::config::discovery::CloudSettings;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::types::{Datastore, Fate, Instance};
+use crate::types::{Datastore, Instance};
 
-/// Servers write a heartbeat every minute, so a server that the roster lacks would have replaced it by then.
-const HEARTBEAT_SILENCE: Duration = Duration::from_secs(90);
-/// AWS lists a terminated instance for about an hour. A group may return from zero much later, so after this
-/// silence an empty answer is enough for a restore. It is never enough for a recovery.
-const UNLISTED_SILENCE: Duration = Duration::from_secs(15 * 60);
+/// How long the heartbeat must be silent where no cloud can prove a loss.
+const UNPROVEN_SILENCE: Duration = Duration::from_secs(300);
+/// How many seconds older than a backup the heartbeat of its cluster may be: a store takes requests from clocks that
+/// are wrong by up to 15 minutes.
+const MAX_HEARTBEAT_LAG: i64 = 20 * 60;
 /// How long the same machines must have answered. The first claim of a machine may not show its data.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
 /// Why a loss is not proven.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Doubt {
+    #[error("the store cannot be read, or no server has written a heartbeat there")]
+    NoHeartbeat,
+    #[error("a backup was stored long after the last heartbeat, so a cluster may still run")]
+    OutdatedHeartbeat,
+    #[error("backup {0} is of a restored copy of the cluster, which has not written the last heartbeat")]
+    RestoredCopy(String),
+    #[error("a second cluster with this name and token writes to the store")]
+    SecondCluster,
     #[error("the store has no instance IDs of this cluster's servers")]
     NoRoster,
+    #[error("{0} does not answer, and the store does not have its instance ID")]
+    Unidentified(String),
+    #[error("{0} does not answer, and is in another region or account")]
+    Elsewhere(String),
     #[error("{0} does not answer, and its cloud does not report it as terminated")]
     MayExist(String),
-    #[error("a server has written to the store in the last {} s", HEARTBEAT_SILENCE.as_secs())]
-    RecentHeartbeat,
+    #[error("a server has written to the store in the last {} s", .0.as_secs())]
+    RecentHeartbeat(Duration),
+    #[error("{0} may have the cluster's data")]
+    Survivor(String),
 }
 
-/// The store's roster, unless it is of another cluster than this machine's.
+pub(super) fn store(seen: &Observed) -> Option<&StoreContents> {
+    seen.permission.store.yes().map(|contents| &**contents)
+}
+
+pub(super) fn heartbeat(seen: &Observed) -> Option<&Heartbeat> {
+    store(seen)?.heartbeat.as_ref()
+}
+
+/// The store's roster, unless this machine knows an unrelated cluster.
 pub(super) fn stored_roster(seen: &Observed) -> Option<&Roster> {
-    let roster = seen.permission.heartbeat.as_ref()?.roster.as_ref()?;
-    let is_ours = seen.record.certificate.as_ref().is_none_or(|own| own.cluster_id == roster.cluster);
+    let store = store(seen)?;
+    let roster = store.roster().filter(|roster| !roster.servers.is_empty())?;
+    let is_ours = seen.record.certificate.as_ref().is_none_or(|own| {
+        own.cluster_id == roster.cluster || store.ca() == Some(&own.ca_hash) && own.era != store.last_era()
+    });
     (is_ours && seen.datastore() == Datastore::Etcd).then_some(roster)
 }
 
-/// Whether this machine's cloud is responsible for the servers. Their silence is then no reason to restore: one
-/// of them may recover the cluster.
+fn has_cloud(seen: &Observed, settings: &Settings) -> bool {
+    seen.heal.instances.own.is_some()
+        || settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances)
+}
+
+/// Whether this machine or the cluster has a cloud. Silence is then never a reason to restore.
 pub(super) fn needs_proof(seen: &Observed, settings: &Settings) -> bool {
-    let Some(roster) = stored_roster(seen) else { return false };
-    match &seen.heal.instances.own {
-        Some(own) => roster.servers.keys().any(|server| server.scope() == own.scope()),
-        None => settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances),
-    }
+    let roster = store(seen).and_then(StoreContents::roster);
+    has_cloud(seen, settings) || roster.is_some_and(|roster| !roster.servers.is_empty())
+}
+
+fn answers(seen: &Observed, instance: &Instance) -> bool {
+    seen.heal.instances.own.as_ref() == Some(instance)
+        || seen.live().any(|claim| claim.instance.as_ref() == Some(instance))
 }
 
 /// The servers that may hold data and do not answer, with their names.
-pub(super) fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
+fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let Some(roster) = stored_roster(seen) else { return BTreeMap::new() };
     let listed = roster.servers.iter().map(|(instance, name)| (instance, name.as_str()));
 
@@ -70,54 +105,89 @@ pub(super) fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let heard =
         seen.heard().filter(may_be_newer).filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
-    let answers = |instance: &Instance| {
-        seen.heal.instances.own.as_ref() == Some(instance)
-            || seen.live().any(|claim| claim.instance.as_ref() == Some(instance))
-    };
-    listed.chain(heard).filter(|(instance, _)| !answers(instance)).collect()
+    listed.chain(heard).filter(|(instance, _)| !answers(seen, instance)).collect()
+}
+
+/// The instances whose fate decides whether the cluster, or a restore of it, is lost.
+pub(super) fn list_missing_instances(seen: &Observed) -> impl Iterator<Item = &Instance> {
+    missing_servers(seen).into_keys().chain(restorer::list_missing(seen))
 }
 
 fn heartbeat_age(seen: &Observed) -> Duration {
-    seen.permission.heartbeat.as_ref().map_or(Duration::ZERO, |heartbeat| heartbeat.age)
+    heartbeat(seen).map_or(Duration::ZERO, |heartbeat| heartbeat.age)
 }
 
-/// Checks that every server answers or is terminated. Returns the names of the terminated ones.
-pub(super) fn account_for_servers(seen: &Observed) -> Result<BTreeSet<String>, Doubt> {
-    let roster = stored_roster(seen).ok_or(Doubt::NoRoster)?;
-    let silence = heartbeat_age(seen);
-    let accepts_unlisted = silence >= UNLISTED_SILENCE && !seen.record.is_member_server();
-
-    let mut terminated = BTreeSet::new();
-    for (instance, name) in missing_servers(seen) {
-        let fate = seen.heal.instances.fates.get(instance);
-        let has_ended = match fate {
-            Some(Fate::Terminated) => true,
-            Some(Fate::Unlisted) => accepts_unlisted || !roster.servers.contains_key(instance),
-            Some(Fate::Exists) | None => false,
-        };
-        if !has_ended {
-            return Err(Doubt::MayExist(name.to_owned()));
-        }
-        if fate == Some(&Fate::Terminated) {
-            terminated.insert(name.to_owned());
-        }
-    }
-
-    if silence < HEARTBEAT_SILENCE {
-        return Err(Doubt::RecentHeartbeat);
-    }
-    Ok(terminated)
+fn prove_server_gone(seen: &Observed, instance: &Instance) -> Option<GoneProof> {
+    let is_listed = stored_roster(seen).is_some_and(|roster| roster.servers.contains_key(instance));
+    // A recovery gives up servers whose data may be newer, so it takes no shortcut.
+    let age = if is_listed && !seen.record.is_member_server() { heartbeat_age(seen) } else { Duration::ZERO };
+    GoneProof::of_old_instance(&seen.heal.instances, instance, age)
 }
 
-/// Whether no other machine can have the cluster's data any more.
-pub(super) fn is_cluster_lost(seen: &Observed) -> bool {
-    let may_hold_data = |claim: &Claim| match claim.role {
+/// The names of the servers that are proven gone.
+pub(super) fn list_gone_servers(seen: &Observed) -> BTreeSet<String> {
+    let missing = missing_servers(seen).into_iter();
+    let gone = missing.filter(|(instance, _)| prove_server_gone(seen, instance).is_some());
+    gone.map(|(_, name)| name.to_owned()).collect()
+}
+
+/// Checks that every server answers or is proven gone.
+pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
+    heartbeat(seen).ok_or(Doubt::NoHeartbeat)?;
+    stored_roster(seen).ok_or(Doubt::NoRoster)?;
+    check_line(seen)?;
+
+    let mut missing = missing_servers(seen).into_iter();
+    if let Some((instance, name)) = missing.find(|(instance, _)| prove_server_gone(seen, instance).is_none())
+    {
+        let name = name.to_owned();
+        return Err(match &seen.heal.instances.own {
+            _ if instance.is_unidentified() => Doubt::Unidentified(name),
+            Some(own) if own.scope() != instance.scope() => Doubt::Elsewhere(name),
+            _ => Doubt::MayExist(name),
+        });
+    }
+    check_silence(seen, HEARTBEAT_SILENCE)
+}
+
+/// A restore next to a living cluster forks the line. Only a person knows which side counts.
+fn check_line(seen: &Observed) -> Result<(), Doubt> {
+    let Some(store) = store(seen) else { return Ok(()) };
+    match (store.line.first(), store.roster()) {
+        (Some(newest), Some(roster)) if roster.ca.is_some() && newest.version.era > roster.era => {
+            Err(Doubt::RestoredCopy(newest.id.clone()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
+    if heartbeat_age(seen) < needed { Err(Doubt::RecentHeartbeat(needed)) } else { Ok(()) }
+}
+
+/// Checks that the cluster that wrote the heartbeat is lost, so that another one may take its place.
+pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Doubt> {
+    let (store, heartbeat) = store(seen).zip(heartbeat(seen)).ok_or(Doubt::NoHeartbeat)?;
+    let last_covered = heartbeat.written_unix.saturating_add(MAX_HEARTBEAT_LAG);
+    if store.line.iter().chain(&store.foreign).any(|backup| backup.taken_unix > last_covered) {
+        return Err(Doubt::OutdatedHeartbeat);
+    }
+    if store.second_heartbeat.as_ref().is_some_and(|second| second.age < UNPROVEN_SILENCE) {
+        return Err(Doubt::SecondCluster);
+    }
+    if !needs_proof(seen, settings) {
+        check_line(seen)?;
+        return check_silence(seen, UNPROVEN_SILENCE);
+    }
+
+    account_for_servers(seen)?;
+    let may_hold_data = |claim: &&Claim| match claim.role {
         Role::Server => claim.no_vote != Some(NoVote::Joining),
         Role::Undecided => claim.is_recovering(),
         Role::Agent => false,
         Role::Unknown => true,
     };
-    account_for_servers(seen).is_ok() && !seen.live().any(may_hold_data)
+    seen.live().find(may_hold_data).map_or(Ok(()), |claim| Err(Doubt::Survivor(claim.name.clone())))
 }
 
 /// How many machines would take part in a restore before this agent: all new ones, and agents with a lower identity.

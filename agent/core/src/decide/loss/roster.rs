@@ -1,46 +1,51 @@
 //! Lists the servers for the heartbeat in the store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::backup::{Roster, made_at};
+use super::has_cloud;
+use crate::backup::Roster;
+use crate::config::Settings;
 use crate::decide::observed::Observed;
 use crate::gossip::Role;
 use crate::types::Instance;
 use crate::types::recovery::number;
 
-/// None if the instance of any server is unknown: a partial roster would prove a loss that has not happened.
-pub fn build_roster(seen: &Observed) -> Option<Roster> {
+/// A server whose instance is unknown is listed as unidentified, so that no cloud ever proves it gone.
+pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
     let certificate = seen.record.certificate.as_ref()?;
-    let mut roster = Roster {
-        cluster: certificate.cluster_id.clone(),
-        recovery: number(seen.record.recovery.as_ref()),
-        servers: BTreeMap::from([(seen.heal.instances.own.clone()?, seen.node.name.clone())]),
-        behind: BTreeSet::new(),
-    };
+    let mut servers = vec![(seen.heal.instances.own.as_ref(), seen.node.name.as_str())];
 
     // A machine claims its role before k3s starts, so it is listed before it can vote.
-    for claim in seen.live_in(certificate).filter(|claim| claim.role == Role::Server) {
-        roster.servers.insert(claim.instance.clone()?, claim.name.clone());
-    }
+    let live = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
+    servers.extend(live.map(|claim| (claim.instance.as_ref(), claim.name.as_str())));
 
-    let members: Vec<&String> = match seen.k3s.members.yes() {
-        Some(members) => members.iter().map(|member| &member.node).collect(),
-        None if seen.record.voters.is_empty() => return None,
-        None => seen.record.voters.keys().collect(),
+    let members: Vec<&str> = match seen.k3s.members.yes() {
+        Some(members) => members.iter().map(|member| &*member.node).collect(),
+        None if seen.record.voters.is_empty() => vec!["an unlisted member"],
+        None => seen.record.voters.keys().map(String::as_str).collect(),
     };
     // A member without a name has not started.
-    for name in members.into_iter().filter(|name| !name.is_empty() && **name != seen.node.name) {
+    for name in members.into_iter().filter(|name| !name.is_empty() && *name != seen.node.name) {
         let instances = instances_named(seen, name);
-        if instances.is_empty() {
-            return None;
-        }
-        roster.servers.extend(instances.into_iter().map(|instance| (instance.clone(), name.clone())));
-
-        if has_missed_a_backup(seen, name) {
-            roster.behind.insert(name.clone());
-        }
+        servers.extend(instances.is_empty().then_some((None, name)));
+        servers.extend(instances.into_iter().map(|instance| (Some(instance), name)));
     }
-    Some(roster)
+
+    let is_silent = |name: &&str| *name != seen.node.name && !seen.could_vote(name);
+    let behind = servers.iter().map(|(_, name)| *name).filter(is_silent).map(str::to_owned).collect();
+
+    let is_in_cloud = has_cloud(seen, settings) || servers.iter().any(|(instance, _)| instance.is_some());
+    let identify = |(instance, name): (Option<&Instance>, &str)| {
+        (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
+    };
+    Some(Roster {
+        cluster: certificate.cluster_id.clone(),
+        ca: Some(certificate.ca_hash.clone()),
+        era: certificate.era,
+        behind,
+        recovery: number(seen.record.recovery.as_ref()),
+        servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },
+    })
 }
 
 /// The instances that a member may run on. Names are used again, so there may be several.
@@ -49,14 +54,4 @@ fn instances_named<'a>(seen: &'a Observed, name: &str) -> Vec<&'a Instance> {
     let claims =
         seen.claims().filter(|(claim, live)| claim.name == name && (*live || !seen.could_vote(name)));
     claims.filter_map(|(claim, _)| claim.instance.as_ref()).chain(recorded).collect()
-}
-
-fn has_missed_a_backup(seen: &Observed, name: &str) -> bool {
-    let Some(backups) = &seen.backups else { return false };
-    let held = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([&backups.own]);
-    let Some(made) = held.filter_map(|backup| made_at(&backup.newest)).max() else { return false };
-
-    let backup_age = backups.now_unix.saturating_sub(made).max(0).unsigned_abs();
-    let mut claims = seen.heard().filter(|claim| claim.name == name);
-    claims.all(|claim| seen.age(seen.silent_since(claim)).as_secs() > backup_age)
 }

@@ -1,14 +1,17 @@
+use std::sync::Arc;
+
 use super::*;
-use crate::backup::{BackupsSeen, Heartbeat, made_at};
-use crate::config::testing::restoring_store;
+use crate::backup::{BackupInfo, DataVersion, RestoreTerms, Restorer};
+use crate::config::testing::{cloud, restoring_store};
+use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{
     address, alone, claim, etcd_voter, heal_of, hears, record, rule, server, settings, view,
 };
-use crate::decide::{UnitSeen, decide, should_gossip};
-use crate::founding::NewestBackup;
-use crate::founding::testing::{certificate, id};
+use crate::decide::{Act, UnitSeen, decide, should_gossip};
+use crate::founding::testing::{ballot, certificate};
+use crate::gossip::{BackupClaim, BackupData};
 use crate::ledger::Data;
-use crate::types::{Known, LogEnd};
+use crate::types::{Fate, Known, LogEnd};
 
 fn instance(n: u8) -> Instance {
     Instance::new("aws", &format!("i-{n}"))
@@ -20,6 +23,29 @@ fn restoring() -> Settings {
     ours
 }
 
+/// A backup of the lost cluster, named after its revision.
+fn backup(revision: u64) -> BackupInfo {
+    BackupInfo {
+        id: format!("b{revision}"),
+        cluster: certificate(2).cluster_id.clone(),
+        ca: certificate(2).ca_hash.clone(),
+        version: DataVersion { era: 1, recovery: 0, revision },
+        taken_unix: 0,
+    }
+}
+
+fn store_of(seen: &mut Observed) -> &mut StoreContents {
+    let Known::Yes(contents) = &mut seen.permission.store else { panic!("there is no store") };
+    Arc::make_mut(contents)
+}
+
+/// The cloud has given this answer for 20 seconds.
+fn answer(seen: &mut Observed, n: u8, fate: Fate) {
+    for seconds in [0, 20] {
+        heal_of(seen).instances.record(instance(n), fate, Duration::from_secs(seconds));
+    }
+}
+
 /// Machine 1 reads a heartbeat of these servers, which is so many seconds old.
 fn after_a_loss(servers: [u8; 3], fate: Fate, seconds: u64) -> Observed {
     let mut seen = alone(&restoring());
@@ -28,16 +54,39 @@ fn after_a_loss(servers: [u8; 3], fate: Fate, seconds: u64) -> Observed {
         cluster: certificate(2).cluster_id.clone(),
         recovery: 0,
         servers: servers.map(|n| (instance(n), format!("node{n}"))).into(),
+        ca: Some(certificate(2).ca_hash.clone()),
+        era: 1,
         behind: BTreeSet::new(),
     };
-    seen.permission.heartbeat = Some(Heartbeat { age, written_unix: 0, roster: Some(roster) });
-    seen.permission.backups =
-        Known::Yes(NewestBackup { id: "b".into(), era: 1, silent_for: Known::Yes(age) });
+    let heartbeat = Heartbeat { age, written_unix: 0, roster: Some(roster) };
+    seen.permission.store =
+        Known::Yes(StoreContents::new(vec![backup(4), backup(5)], Some(heartbeat), None).into());
 
-    let instances = &mut heal_of(&mut seen).instances;
-    instances.own = Some(instance(1));
-    instances.fates = servers.map(|n| (instance(n), fate)).into();
+    heal_of(&mut seen).instances.own = Some(instance(1));
+    servers.into_iter().for_each(|n| answer(&mut seen, n, fate));
     seen
+}
+
+/// The backup that machine 1 begins the next era with.
+fn restores(seen: &Observed, settings: &Settings) -> Option<String> {
+    decide(seen, settings).commit?.restores
+}
+
+/// Machine 1 has begun the next era, and is its nominee.
+fn nominate(seen: &mut Observed) {
+    seen.record = decide(seen, &restoring()).commit.unwrap().into();
+    let (restores, era) = (seen.record.restores.clone(), seen.record.era);
+    record(seen).data = Data::Provisional { ballot: ballot(1, 1), restores };
+    hears(seen, Claim { era, ..claim(2, &restoring()) }, &restoring());
+}
+
+fn find_terms(seen: &Observed) -> Option<RestoreTerms> {
+    let mut seen = seen.clone();
+    while let Some(next) = decide(&seen, &restoring()).commit {
+        seen.record = next.into();
+    }
+    let terms_of = |act| if let Act::Restore { terms, .. } = act { Some(*terms) } else { None };
+    decide(&seen, &restoring()).acts.into_iter().find_map(terms_of)
 }
 
 /// Server 1, whose two peers are terminated.
@@ -58,6 +107,7 @@ fn survivor() -> Observed {
     seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
     seen.k3s.server_data = Known::Yes(());
     heal_of(&mut seen).own.log = Some(LogEnd { term: 1, index: 1 });
+    heal_of(&mut seen).own.revision = Some(5);
     seen
 }
 
@@ -84,7 +134,7 @@ fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
     seen.api.insert("https://balancer:6443".into(), Known::unknown("the balancer", "timeout"));
     assert_eq!(rule(&decide(&seen, &ours)), "waiting-for-founders");
 
-    seen.permission.heartbeat = None;
+    store_of(&mut seen).heartbeat = None;
     assert_eq!(rule(&decide(&seen, &ours)), "founding-never");
 }
 
@@ -110,8 +160,8 @@ fn a_survivor_recovers_by_itself_unless_it_is_paused() {
 #[test]
 fn an_empty_answer_of_the_cloud_recovers_no_quorum() {
     let mut seen = survivor();
-    seen.permission.heartbeat.as_mut().unwrap().age = Duration::from_secs(86_400);
-    heal_of(&mut seen).instances.fates.insert(instance(3), Fate::Unlisted);
+    store_of(&mut seen).heartbeat.as_mut().unwrap().age = Duration::from_secs(86_400);
+    answer(&mut seen, 3, Fate::Unlisted);
 
     assert_eq!(rule(&decide(&seen, &restoring())), "quorum-lost");
 }
@@ -128,27 +178,142 @@ fn without_the_setting_the_advice_names_the_terminated_servers() {
 #[test]
 fn a_server_that_has_missed_a_backup_does_not_recover_by_itself() {
     let mut seen = survivor();
-    let mut backups = BackupsSeen::default();
-    backups.own.newest = "20261219T210000Z-1a2b3c".to_owned();
-    backups.now_unix = made_at(&backups.own.newest).unwrap() + 30;
-    seen.backups = Some(backups);
-
-    let now = seen.now;
-    heal_of(&mut seen).since.silent = [(id(2), now - Duration::from_secs(31)), (id(3), now)].into();
-    let mut roster = build_roster(&seen).unwrap();
-    assert_eq!(roster.behind, ["node2".to_owned()].into());
-
-    roster.behind.insert("node1".to_owned());
-    seen.permission.heartbeat.as_mut().unwrap().roster = Some(roster);
+    heal_of(&mut seen).own.revision = Some(4);
     let plan = decide(&seen, &restoring());
-    assert!(plan.commit.is_none() && plan.why[0].next.ends_with("--from latest"), "{plan:?}");
+    assert!(plan.commit.is_none() && plan.why[0].next.ends_with("--from b5"), "{plan:?}");
+
+    heal_of(&mut seen).own.revision = None;
+    assert!(decide(&seen, &restoring()).commit.is_none());
 }
 
 #[test]
-fn there_is_no_roster_while_a_member_has_no_instance() {
-    let mut seen = survivor();
-    assert_eq!(build_roster(&seen).unwrap().servers.len(), 3);
+fn a_server_without_an_instance_is_listed_and_never_proven_gone() {
+    let mut serving = survivor();
+    serving.k3s.members = Known::Yes([1, 2, 3, 4].map(etcd_voter).into());
+    let roster = build_roster(&serving, &restoring());
+    assert_eq!(roster.as_ref().unwrap().servers.len(), 4);
+    assert_eq!(Vec::from_iter(&roster.as_ref().unwrap().behind), ["node2", "node3", "node4"]);
 
-    seen.k3s.members = Known::Yes([1, 2, 3, 4].map(etcd_voter).into());
-    assert_eq!(build_roster(&seen), None);
+    let mut seen = after_a_loss([1, 2, 3], Fate::Terminated, 86_400);
+    store_of(&mut seen).heartbeat.as_mut().unwrap().roster = roster;
+    assert_eq!(check_loss(&seen, &restoring()), Err(Doubt::Unidentified("node4".into())));
+}
+
+#[test]
+fn silence_restores_only_where_neither_side_has_a_cloud() {
+    let mut seen = after_a_loss([4, 5, 6], Fate::Exists, 86_400);
+    heal_of(&mut seen).instances = Default::default();
+    assert_eq!(restores(&seen, &restoring()), None, "the cluster has a cloud");
+
+    heal_of(&mut seen).instances.own = Some(Instance::new("another-region", "i-1"));
+    assert_eq!(check_loss(&seen, &restoring()), Err(Doubt::Elsewhere("node4".into())));
+
+    heal_of(&mut seen).instances.own = None;
+    store_of(&mut seen).heartbeat.as_mut().unwrap().roster = None;
+    let mut in_cloud = restoring();
+    in_cloud.discovery.clouds = vec![cloud()];
+    assert_eq!(restores(&seen, &in_cloud), None, "this machine has a cloud");
+    assert_eq!(restores(&seen, &restoring()).as_deref(), Some("b5"));
+}
+
+#[test]
+fn a_denial_or_a_heartbeat_forbids_an_empty_cluster() {
+    let mut ours = settings(&[]);
+    ours.backups.store = Some(restoring_store());
+    let find_rule = |fate, seconds, is_denied: bool| {
+        let mut seen = after_a_loss([4, 5, 6], fate, seconds);
+        hears(&mut seen, claim(2, &ours), &ours);
+        store_of(&mut seen).line.clear();
+        if is_denied {
+            seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
+        }
+        rule(&decide(&seen, &ours)).to_string()
+    };
+
+    assert_eq!(find_rule(Fate::Terminated, 600, true), "backups-unknown");
+    assert_eq!(find_rule(Fate::Terminated, 30, false), "cluster-in-store");
+    assert_eq!(find_rule(Fate::Exists, 86_400, false), "cluster-in-store");
+    assert_eq!(find_rule(Fate::Terminated, 600, false), "waiting-for-founders");
+}
+
+#[test]
+fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
+    let ours = restoring();
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    nominate(&mut seen);
+    let changes_to = |seen: &mut Observed, wanted: &str| {
+        let plan = decide(seen, &ours);
+        seen.record = plan.commit.unwrap().into();
+        assert!(matches!(&seen.record.data, Data::Provisional { restores: Some(id), .. } if id == wanted));
+        plan.why.iter().find(|why| why.rule == "restoring-backup").unwrap().detail.to_string()
+    };
+
+    let BackupInfo { id, cluster, version, .. } = backup(6);
+    let held =
+        BackupClaim { newest: id, data: Some(BackupData { cluster, version }.into()), ..Default::default() };
+    hears(&mut seen, Claim { era: 2, backup: Some(held), ..claim(3, &ours) }, &ours);
+    changes_to(&mut seen, "b6");
+
+    heal_of(&mut seen).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
+    heal_of(&mut seen).restore.damaged = ["b5".to_owned(), "b6".to_owned()].into();
+    assert!(changes_to(&mut seen, "b4").ends_with("damaged ones: b5, b6"));
+}
+
+#[test]
+fn a_restore_forgets_only_gone_servers_and_stops_for_a_new_heartbeat() {
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    nominate(&mut seen);
+    let terms = find_terms(&seen).unwrap();
+    assert_eq!(Vec::from_iter(&terms.gone_nodes), ["node1", "node2", "node4", "node5", "node6"]);
+    assert!(!terms.forgets_members);
+
+    store_of(&mut seen).heartbeat.as_mut().unwrap().age = Duration::from_secs(5);
+    assert_eq!(find_terms(&seen), None);
+}
+
+#[test]
+fn a_terminated_restorer_is_replaced_unless_its_cluster_may_serve() {
+    for (sealed, restorer, voter, era, is_replaced) in [
+        (false, Fate::Exists, Fate::Exists, 2, false),
+        (false, Fate::Terminated, Fate::Exists, 2, true),
+        (true, Fate::Terminated, Fate::Exists, 2, false),
+        (true, Fate::Terminated, Fate::Terminated, 3, true),
+    ] {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let voters = [(instance(8), "node8".to_owned())].into();
+        let marker = Restorer {
+            node: "r".into(),
+            sealed,
+            era: 2,
+            instance: Some(instance(7)),
+            voters,
+            ..Default::default()
+        };
+        store_of(&mut seen).restorer = Some(marker.clone());
+        answer(&mut seen, 7, restorer);
+        answer(&mut seen, 8, voter);
+
+        nominate(&mut seen);
+        let terms = find_terms(&seen).unwrap();
+        let yields = marker.yields_to(&terms.restorer, &terms.heard, terms.replaces.as_deref());
+        assert_eq!((seen.record.era, yields), (era, is_replaced), "{sealed} {restorer:?} {voter:?}");
+    }
+}
+
+#[test]
+fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
+    let find_doubt = |change: fn(&mut StoreContents)| {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        change(store_of(&mut seen));
+        check_loss(&seen, &restoring()).err()
+    };
+
+    assert_eq!(find_doubt(|_| {}), None);
+    assert_eq!(find_doubt(|store| store.line[0].version.era = 2), Some(Doubt::RestoredCopy("b5".into())));
+    assert_eq!(find_doubt(|store| store.line[1].taken_unix = 3_600), Some(Doubt::OutdatedHeartbeat));
+
+    let add_second = |store: &mut StoreContents| {
+        store.second_heartbeat = Some(Heartbeat { age: Duration::ZERO, written_unix: 0, roster: None });
+    };
+    assert_eq!(find_doubt(add_second), Some(Doubt::SecondCluster));
 }

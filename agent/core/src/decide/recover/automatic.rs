@@ -26,7 +26,8 @@ pub(super) fn recover_on_proof(
         return None;
     }
 
-    let terminated = loss::account_for_servers(seen).ok()?;
+    loss::account_for_servers(seen).ok()?;
+    let terminated = loss::list_gone_servers(seen);
     let own = this(seen);
     let others = witnesses(seen, certificate);
     let mut ended = lost(&own, &seen.record.voters, &others, &terminated, false).ok()?.silent;
@@ -55,7 +56,8 @@ pub(super) fn recover_on_proof(
     RuleResult::plan(plan)
 }
 
-/// Whether this server was a member at the last heartbeat, and nobody has recovered or restored the cluster since.
+/// Whether this server was a member at the last heartbeat, no backup is newer than its data, and nobody has
+/// recovered or restored the cluster since.
 fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
     let Some(roster) = loss::stored_roster(seen) else { return false };
     let is_listed = seen.heal.instances.own.as_ref().is_some_and(|own| roster.servers.contains_key(own));
@@ -64,7 +66,8 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
     is_member(seen, certificate)
         && seen.k3s.server_data.yes().is_some()
         && is_listed
-        && !roster.behind.contains(&seen.node.name)
+        && loss::find_newer_backup(seen).is_none()
+        && roster.cluster == certificate.cluster_id
         && roster.recovery == recovery
         && heard::highest(seen, certificate) == recovery
         && seen.heard().all(|claim| claim.era <= certificate.era)

@@ -408,6 +408,10 @@ rules! {
             "Muster cannot tell whether the store has backups of a lost cluster; `muster why` names the cause"
             | "creates no cluster, and asks again every 20 seconds"
             | "fix the cause. Only if you want a new, empty cluster: `muster founding open`";
+        ClusterInStore "cluster-in-store" Either:
+            "the store has the [heartbeat](backups.md#without-a-person) of a cluster with this name and token, which may still run"
+            | "creates no cluster; joins as soon as a machine of that one answers"
+            | "fix the network. A separate cluster needs its own name or token. Only if that cluster is destroyed: `muster founding open`";
         ClusterRestored "cluster-restored" Muster:
             "all servers of this agent's cluster are gone, and other machines restored it [from a backup](backups.md#after-the-loss-of-every-machine)"
             | "joins the restored cluster; its pods keep running"
@@ -422,7 +426,7 @@ rules! {
             | "fix the cause";
         RestoredElsewhere "restored-elsewhere" Either:
             "another machine restores this cluster, or has restored it"
-            | "waits, and joins when that machine answers"
+            | "waits, and joins when that machine answers. With `backup.restore = \"latest\"`, takes over once the cloud reports it as terminated"
             | "fix the network between them. Only if that machine is destroyed: `muster recover --from latest`";
         TokenRetired "token-retired" Either:
             "the cluster's token was changed, and this machine still has the old one. New machines get it from an old image or launch template"
@@ -1482,6 +1486,14 @@ rules! {
             "the [store](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
             | "checks it again within 5 minutes"
             | "`muster backup check` names what the store or the credentials lack";
+        StoreShared "store-shared" Person:
+            "two clusters with the same name and token write to one folder of the [store](backups.md#without-a-person)"
+            | "keeps their backups apart, and restores neither by itself while the second one runs"
+            | "shut one of them down, or give the second one another folder in `backup.bucket`";
+        InstanceUnknown "instance-unknown" Either:
+            "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its end"
+            | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"
+            | "fix the cause that `muster why` names";
         DrillFailed "drill-failed" Either:
             "a backup could not be restored in a [test](backups.md#drills)"
             | "tries another one tomorrow"

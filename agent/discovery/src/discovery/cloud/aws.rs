@@ -356,7 +356,7 @@ impl InstanceApi for Aws {
         if reply.status == 400
             && super::error_text(&reply.body).as_deref() == Some("InvalidInstanceID.NotFound")
         {
-            return Ok(Fate::Terminated);
+            return Ok(Fate::Unlisted);
         }
         let reply = accept(what, reply)?;
         let xml = String::from_utf8_lossy(&reply.body).into_owned();

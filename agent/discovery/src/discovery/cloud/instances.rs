@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::api::InstanceApi;
 use super::{Api, Failure, MOST_ALONE, aws, azure, gcp};
 use crate::config::{CloudKind, CloudSettings};
+use crate::edge::clock;
 use crate::edge::http::web::Web;
 use crate::types::{Fate, Instance, InstancesSeen};
 
@@ -40,6 +41,8 @@ pub struct InstanceLookup {
     clouds: Vec<Box<dyn InstanceApi>>,
     api: Option<Api>,
     own_retry: Retry,
+    /// Whether the API has found this machine.
+    is_confirmed: bool,
     open: BTreeMap<Instance, Retry>,
     pub seen: InstancesSeen,
 }
@@ -58,6 +61,7 @@ impl InstanceLookup {
             clouds: clouds.iter().filter(|cloud| cloud.looks_up_instances()).filter_map(client).collect(),
             api: None,
             own_retry: Retry::new(),
+            is_confirmed: false,
             open: BTreeMap::new(),
             seen: InstancesSeen::default(),
         }
@@ -70,7 +74,7 @@ impl InstanceLookup {
         };
 
         self.seen.failure = Some(failure.cause);
-        let pause = if self.seen.own.is_none() { self.own_retry.postpone() } else { ROUND_INTERVAL };
+        let pause = if self.is_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
         Some(pause.max(failure.again.unwrap_or_default().min(MOST_ALONE)))
     }
 
@@ -78,7 +82,7 @@ impl InstanceLookup {
         let api = self.connect()?;
         let own = self.confirm_own_instance(&api).await?;
 
-        self.seen.fates.retain(|instance, _| wanted.contains(instance));
+        self.seen.retain(|instance| wanted.contains(instance));
         self.open.retain(|instance, _| wanted.contains(instance));
         for instance in wanted {
             if instance.scope() == own.scope() && !self.seen.is_terminated(instance) {
@@ -93,10 +97,10 @@ impl InstanceLookup {
             retry.postpone();
 
             let fate = self.clouds[0].look_up(&api, instance.id()).await?;
-            if fate == Fate::Terminated {
+            self.seen.record(instance.clone(), fate, clock::since_boot());
+            if self.seen.is_terminated(&instance) {
                 self.open.remove(&instance);
             }
-            self.seen.fates.insert(instance, fate);
             self.seen.failure = None;
         }
         Ok(())
@@ -112,6 +116,21 @@ impl InstanceLookup {
 
     /// An API that does not find this machine, as in a wrong region, would report every other one as gone, too.
     async fn confirm_own_instance(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let own = self.identify(api).await?;
+        if !self.is_confirmed {
+            if self.clouds[0].look_up(api, own.id()).await? != Fate::Exists {
+                return Err(Failure::new(format!(
+                    "the cloud's API does not know this machine, {}",
+                    own.id()
+                )));
+            }
+            (self.is_confirmed, self.seen.failure) = (true, None);
+        }
+        Ok(own)
+    }
+
+    /// Asks only the metadata service, so that a server is in the heartbeat even while the API throttles it.
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
         if let Some(own) = &self.seen.own {
             return Ok(own.clone());
         }
@@ -119,12 +138,6 @@ impl InstanceLookup {
         // Each attempt takes another cloud.
         let next = self.clouds.pop().ok_or_else(|| Failure::new("no cloud is configured"))?;
         self.clouds.insert(0, next);
-
-        let own = self.clouds[0].identify(api).await?;
-        if self.clouds[0].look_up(api, own.id()).await? != Fate::Exists {
-            return Err(Failure::new(format!("the cloud's API does not know this machine, {}", own.id())));
-        }
-        self.seen.failure = None;
-        Ok(self.seen.own.insert(own).clone())
+        Ok(self.seen.own.insert(self.clouds[0].identify(api).await?).clone())
     }
 }

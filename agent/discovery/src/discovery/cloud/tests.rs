@@ -327,7 +327,7 @@ async fn aws_names_the_addresses_of_machines_that_are_gone_and_of_no_running_one
             i("i-4", "10.0.0.4", "running"),
         ]),
         // 2 is gone, and listed without its address. 3 is gone, and another machine has its address. 4 is not
-        // listed: it is looked up, and AWS does not know it.
+        // listed: it is looked up, and AWS does not know it, which is no proof.
         list(&[
             i("i-1", "10.0.0.1", "running"),
             i("i-2", "", "terminated"),
@@ -342,7 +342,7 @@ async fn aws_names_the_addresses_of_machines_that_are_gone_and_of_no_running_one
         facts.terminated.iter().map(|(ip, words)| format!("{ip} {words}")).collect::<Vec<_>>().join("; ")
     };
     let found = lookup(&mut aws).await.unwrap();
-    assert_eq!(gone(&found.facts), "10.0.0.2 aws: i-2 is terminated; 10.0.0.4 aws: i-4 no longer exists");
+    assert_eq!(gone(&found.facts), "10.0.0.2 aws: i-2 is terminated");
     // A failed list removes nothing and adds nothing.
     let failure = lookup(&mut aws).await.unwrap_err();
     assert_eq!(gone(&failure.facts.unwrap()), gone(&found.facts));

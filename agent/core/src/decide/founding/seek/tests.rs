@@ -1,9 +1,10 @@
 use super::*;
+use crate::backup::{BackupInfo, DataVersion, Heartbeat, StoreContents};
 use crate::decide::decide;
 use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{alone, claim, heal_of, hears, record, rule, settings};
+use crate::founding::OpenRequest;
 use crate::founding::testing::{ballot, certificate};
-use crate::founding::{NewestBackup, OpenRequest};
 use crate::identity::birth::parse_day;
 use crate::types::Known;
 
@@ -115,13 +116,25 @@ fn the_parameters_of_a_plain_configuration_are_those_of_the_first_release() {
     assert_eq!(found, released);
 }
 
+fn store_of_era(era: u64, silence: Option<Duration>) -> Known<std::sync::Arc<StoreContents>> {
+    let backup = BackupInfo {
+        id: "one".to_owned(),
+        cluster: certificate(1).cluster_id.clone(),
+        ca: certificate(1).ca_hash.clone(),
+        version: DataVersion { era, ..DataVersion::default() },
+        taken_unix: 0,
+    };
+    let heartbeat = silence.map(|age| Heartbeat { age, written_unix: 0, roster: None });
+    Known::Yes(StoreContents::new(vec![backup], heartbeat, None).into())
+}
+
 #[test]
 fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the_old_one_back() {
     let (mut seen, ours) = group("2026-12-18");
-    seen.permission.backups = Known::unknown("the store", "503");
+    seen.permission.store = Known::unknown("the store", "503");
     assert_eq!(rule(&decide(&seen, &ours)), "backups-unknown");
-    let found = |silent_for| Known::Yes(NewestBackup { id: "one".to_owned(), era: 3, silent_for });
-    seen.permission.backups = found(Known::Absent);
+    let found = |silence| store_of_era(3, silence);
+    seen.permission.store = found(None);
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "backups-found");
     assert!(plan.commit.is_none() && plan.acts.is_empty());
@@ -138,15 +151,14 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         authority: None,
         restores: true,
     });
-    let silent = |seconds| Known::Yes(Duration::from_secs(seconds));
+    let silent = |seconds| Some(Duration::from_secs(seconds));
     // Without a heartbeat in the store the cluster may still run: an operator must confirm that it is lost.
-    let unmarked = Known::unknown("the mark", "no server has written it");
     for (silent, goes_on, way_on) in [
         (silent(60), false, "fix the network"),
         (silent(300), true, ""),
-        (unmarked, false, "muster recover --from latest"),
+        (None, false, "muster recover --from latest"),
     ] {
-        seen.permission.backups = found(silent.clone());
+        seen.permission.store = found(silent);
         let plan = decide(&seen, &alone);
         assert_eq!(rule(&plan) == "era-annulled", goes_on, "{silent:?} {:?}", plan.why);
         assert!(plan.why[0].next.contains(way_on), "{:?}", plan.why);
@@ -163,22 +175,26 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     assert_eq!(restore::backup(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };
-    let restore = Act::Restore { backup: "one".to_owned(), ballot: 1 };
-    assert_eq!(keep_provisional(&seen), [restore]);
+    let steps = keep_provisional(&seen, &ours);
+    assert!(
+        matches!(&steps[..], [Act::Restore { backup, ballot: 1, terms }] if backup == "one" && terms.is_ordered)
+    );
     // k3s starts after its reset has succeeded. The cluster is published once no other machine can restore
     // it.
     let heal = crate::decide::tests::heal_of(&mut seen);
     heal.restore.reset = ResetSeen::Succeeded;
-    assert!(matches!(keep_provisional(&seen)[0], Act::Configure { .. }));
+    assert!(matches!(keep_provisional(&seen, &ours)[0], Act::Configure { .. }));
     let ca = certificate(1).ca_hash.clone();
     (seen.k3s.disk_ca, seen.k3s.served_ca) = (Known::Yes(ca.clone()), Known::Yes(ca.clone()));
     seen.k3s.voter = Known::Yes(true);
     assert!(
-        !keep_provisional(&seen).iter().any(|act| matches!(act, Act::Seal { .. })),
+        !keep_provisional(&seen, &ours).iter().any(|act| matches!(act, Act::Seal { .. })),
         "its keys may not be saved yet"
     );
     seen.k3s.api = Known::Yes(true);
-    assert_eq!(keep_provisional(&seen).last(), Some(&Act::Seal { backup: "one".to_owned() }));
+    assert!(
+        matches!(keep_provisional(&seen, &ours).last(), Some(Act::Seal { backup, .. }) if backup == "one")
+    );
     assert!(own_of(&seen).is_unknown());
     crate::decide::tests::heal_of(&mut seen).restore.sealed = true;
     assert_eq!(own_of(&seen), Known::Yes(ca));
@@ -208,6 +224,8 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     let mut seen = alone(&ours);
     assert_eq!(restore::progress(&seen), None);
     record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("monday".into()) };
+    assert_eq!(restore::progress(&seen).unwrap().rule, "restore-failed", "there is no store");
+    seen.permission.store = store_of_era(0, None);
     let failed = || ResetSeen::Failed("no space".into(), None);
     for (reset, restorer, wanted) in [
         (ResetSeen::NotRun, None, Some("restoring-backup")),

@@ -34,7 +34,7 @@ async fn aws_proves_an_end_only_for_an_id_of_its_own_account_and_region() {
         ("aws/1/eu-west-1 i-4", Some(Fate::Exists)),
         ("aws/1/eu-west-1 i-5", Some(Fate::Unlisted)),
         ("aws/1/eu-west-1 i-6", None),
-        ("aws/1/eu-west-1 i-7", Some(Fate::Terminated)),
+        ("aws/1/eu-west-1 i-7", Some(Fate::Unlisted)),
         ("aws/1/us-east-1 i-7", None),
         ("aws/2/eu-west-1 i-7", None),
     ] {
@@ -46,6 +46,14 @@ async fn aws_proves_an_end_only_for_an_id_of_its_own_account_and_region() {
 async fn an_api_that_does_not_know_this_machine_proves_nothing() {
     let server = Server::start(None, |seen| imds(seen, "t").unwrap_or_else(|| reply(400, NOT_FOUND))).await;
     assert_eq!(fate_of(CloudKind::Aws, &server, "aws/1/eu-west-1 i-7").await, None);
+}
+
+#[tokio::test]
+async fn a_throttled_machine_still_knows_its_own_instance() {
+    let server = Server::start(None, |seen| imds(seen, "t").unwrap_or_else(|| reply(503, ""))).await;
+    let mut lookup = InstanceLookup::new(&[settings(CloudKind::Aws, Find::Group, &server)]);
+    lookup.run_round(&[].into()).await;
+    assert_eq!(lookup.seen.own, Some("aws/1/eu-west-1 i-1".into()));
 }
 
 #[tokio::test]

@@ -332,7 +332,8 @@ async fn a_machine_that_is_not_listed_is_gone_by_the_apis_own_word_alone() {
             _ => "2".to_owned(),
         };
         let mut cases: Vec<(&str, One, bool)> = vec![
-            ("its own word", Box::new(move || not_found(kind)), true),
+            // AWS answers so for a new instance, too.
+            ("its own word", Box::new(move || not_found(kind)), kind != CloudKind::Aws),
             ("there", Box::new(move || there(kind, 2, "")), false),
             ("404 of somebody on the way", Box::new(|| reply(404, "<html>not found</html>")), false),
             ("an error", Box::new(|| reply(500, "{}")), false),

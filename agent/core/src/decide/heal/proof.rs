@@ -1,0 +1,66 @@
+//! The proof that a machine is gone. Only a person's declaration or a cloud's lasting answer makes one.
+//!
+//! Silence is no proof. Neither is a failed request, or an instance in another region.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{HealSeen, NodeSeen};
+use crate::types::{Instance, InstancesSeen, brief};
+
+/// An instance of this age is known to all parts of a cloud's API.
+const SETTLED_AGE: Duration = Duration::from_secs(15 * 60);
+/// Such an instance is gone once several answers in a row have missed it.
+const SETTLED_UNLISTED_PERIOD: Duration = Duration::from_secs(15);
+
+/// It displays its source.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct GoneProof(String);
+
+impl GoneProof {
+    pub(in crate::decide) fn of_instance(instances: &InstancesSeen, instance: &Instance) -> Option<Self> {
+        instances.is_terminated(instance).then(|| Self::name(instance))
+    }
+
+    /// For an instance that already existed `age` ago.
+    pub(in crate::decide) fn of_old_instance(
+        instances: &InstancesSeen,
+        instance: &Instance,
+        age: Duration,
+    ) -> Option<Self> {
+        let is_missed = age >= SETTLED_AGE && instances.unlisted_for(instance) >= SETTLED_UNLISTED_PERIOD;
+        (is_missed || instances.is_terminated(instance)).then(|| Self::name(instance))
+    }
+
+    fn name(instance: &Instance) -> Self {
+        Self(format!("its cloud reports {} as terminated", brief(instance.id())))
+    }
+
+    /// The cloud's report. Only a Node without an instance ID is matched by its address, which another machine may
+    /// have had.
+    pub(super) fn from_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
+        match &node.instance {
+            Some(instance) if seen.instances.own.is_some() => Self::of_instance(&seen.instances, instance),
+            _ => node.addresses.iter().find_map(|address| seen.terminated.get(address).cloned()).map(Self),
+        }
+    }
+
+    /// The declaration on a Node, or the cloud's report.
+    pub(super) fn of_node(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
+        if node.held.destroyed {
+            return Some(Self("its Node says that it is destroyed".to_owned()));
+        }
+        Self::from_cloud(seen, node)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test() -> Self {
+        Self("aws".to_owned())
+    }
+}
+
+impl fmt::Display for GoneProof {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

@@ -1,0 +1,46 @@
+//! Finds the newest data among the store's backups, the copies on machines, and this server's own.
+
+use super::store;
+use crate::backup::DataVersion;
+use crate::decide::observed::Observed;
+use crate::types::ClusterId;
+use crate::types::recovery::number;
+
+/// Every backup of the line that is within reach, damaged or not.
+fn list_backups(seen: &Observed) -> impl Iterator<Item = (DataVersion, &str)> {
+    let store = store(seen);
+    let line = move || store.into_iter().flat_map(|store| &store.line);
+    let is_of_line = move |cluster: &ClusterId| {
+        store.and_then(|store| store.roster()).is_some_and(|roster| roster.cluster == *cluster)
+            || line().any(|backup| backup.cluster == *cluster)
+    };
+
+    let own = seen.backups.as_ref().map(|backups| &backups.own);
+    let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
+        let data = held.data.as_ref().filter(|data| is_of_line(&data.cluster))?;
+        Some((data.version, held.newest.as_str()))
+    });
+    line().map(|backup| (backup.version, backup.id.as_str())).chain(copies)
+}
+
+/// The backup with the newest data, except those that this machine has found damaged.
+pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVersion, &str)> {
+    list_backups(seen).filter(|(_, id)| !seen.heal.restore.damaged.contains(*id)).max()
+}
+
+/// A backup with writes that this server lacks. Without its own revision, that may be any backup.
+pub(in crate::decide) fn find_newer_backup(seen: &Observed) -> Option<&str> {
+    let own = DataVersion {
+        era: seen.record.era,
+        recovery: number(seen.record.recovery.as_ref()),
+        revision: seen.heal.own.revision.unwrap_or_default(),
+    };
+    find_newest_backup(seen).filter(|(version, _)| *version > own).map(|(_, id)| id)
+}
+
+/// The damaged backups that a restore of this one passes over.
+pub(in crate::decide) fn list_damaged<'a>(seen: &'a Observed, restored: &str) -> Vec<&'a str> {
+    let unreadable = store(seen).into_iter().flat_map(|store| &store.unreadable);
+    let damaged = unreadable.filter(|id| id.as_str() > restored).chain(&seen.heal.restore.damaged);
+    damaged.map(String::as_str).filter(|id| *id != restored).collect()
+}

@@ -1,0 +1,56 @@
+//! Lets a restore continue after its restorer was terminated.
+
+use super::{answers, has_cloud, list_candidates, store};
+use crate::backup::{Restorer, StoreContents};
+use crate::config::Settings;
+use crate::decide::heal::GoneProof;
+use crate::decide::observed::Observed;
+use crate::gossip::Role;
+use crate::types::Instance;
+
+/// This machine's marker for the store.
+pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings) -> Restorer {
+    let voters = list_candidates(seen, settings).filter(|claim| claim.role != Role::Agent).map(|claim| {
+        let instance = claim.instance.clone().unwrap_or_else(|| Instance::unidentified(&claim.name));
+        (instance, claim.name.clone())
+    });
+    Restorer {
+        node: seen.node.id.as_str().to_owned(),
+        name: seen.node.name.clone(),
+        ballot: seen.record.ballot_counter,
+        sealed: false,
+        era: seen.record.era,
+        instance: seen.heal.instances.own.clone(),
+        voters: voters.filter(|_| has_cloud(seen, settings)).collect(),
+    }
+}
+
+/// The machines of an unfinished restore that do not answer.
+pub(super) fn list_missing(seen: &Observed) -> impl Iterator<Item = &Instance> {
+    let pending = store(seen).and_then(StoreContents::pending_restorer).into_iter();
+    let machines = pending.flat_map(|(marker, _)| marker.instance.iter().chain(marker.voters.keys()));
+    machines.filter(|instance| !answers(seen, instance))
+}
+
+/// Whether the marker's machine is gone, and no cluster of it can serve.
+fn is_abandoned(seen: &Observed, marker: &Restorer) -> bool {
+    let is_gone = |instance: &Instance| GoneProof::of_instance(&seen.heal.instances, instance).is_some();
+    marker.instance.as_ref().is_some_and(is_gone) && (!marker.sealed || list_missing(seen).all(is_gone))
+}
+
+/// The node whose marker the next restorer overwrites, once the cluster that wrote the heartbeat is lost.
+pub(in crate::decide) fn find_replaced_restorer(seen: &Observed) -> Option<&str> {
+    let store = store(seen)?;
+    let is_over = store.pending_restorer().is_none_or(|(marker, _)| is_abandoned(seen, marker));
+    store.restorer.as_ref().filter(|_| is_over).map(|marker| &*marker.node)
+}
+
+/// The era that an automatic restore ends.
+pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
+    let store = store(seen)?;
+    let next = match store.pending_restorer() {
+        Some((marker, era)) if !is_abandoned(seen, marker) => era,
+        _ => store.next_era(),
+    };
+    Some(next - 1)
+}
