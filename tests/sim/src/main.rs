@@ -113,9 +113,10 @@ struct Cli {
     /// With --crash-after: only the agent ends, not the machine.
     #[arg(long, requires = "crash_after")]
     agent_only: bool,
-    /// Crashes so many histories without faults of chance after each of their effects.
-    #[arg(long, default_value_t = 8, value_name = "BASES")]
-    crash_points: usize,
+    /// Crashes so many histories without faults of chance after each of their effects. Without it: every scene of
+    /// healing or recovery, or eight foundings.
+    #[arg(long, value_name = "BASES")]
+    crash_points: Option<usize>,
     /// Runs an agent that is broken on purpose, until it is caught.
     #[arg(long, value_enum, default_value_t = Control::None)]
     control: Control,

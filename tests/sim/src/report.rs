@@ -50,12 +50,13 @@ pub fn run(cli: &Cli, threads: usize) -> ExitCode {
 }
 
 fn crash_points(cli: &Cli, threads: usize) -> Points {
+    let foundings = cli.crash_points.unwrap_or(8);
+    let scenes = cli.crash_points.unwrap_or(usize::MAX);
+
     match cli.kind() {
-        Kind::Founding | Kind::Restoring => crash::enumerate(cli.crash_points, cli.seed, threads),
-        Kind::Healing if cli.crash_points > 0 => {
-            crash::enumerate_healing(cli.crash_points, cli.seed, threads)
-        }
-        Kind::Recovery => crash::enumerate_recovery(cli.crash_points, cli.seed, threads),
+        Kind::Founding | Kind::Restoring => crash::enumerate(foundings, cli.seed, threads),
+        Kind::Healing if scenes > 0 => crash::enumerate_healing(scenes, cli.seed, threads),
+        Kind::Recovery => crash::enumerate_recovery(scenes, cli.seed, threads),
         Kind::Healing | Kind::Losses | Kind::Upgrading | Kind::Adopting | Kind::Overlapping => {
             Points::default()
         }

@@ -112,7 +112,7 @@ const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the la
 /// When a scenario runs, unless it is selected by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// By `.ci/run`, and also by `tests/run` if it is in [`QUICK`].
+    /// By `.ci/run`, and also by `tests/run` if it is in `QUICK`.
     Always,
     /// At night: it takes minutes, or it is a variant of one that always runs.
     Long,
