@@ -392,8 +392,7 @@ pub(super) fn rehearse_release(
     match fetched() {
         Ok((scratch, verified)) => {
             let binary = scratch.path().join("k3s");
-            let mut rehearsal = Rehearsal::of(settings, &ctx.load()?.revision);
-            rehearsal.binary = Some(binary.clone());
+            let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone());
             rehearse(ctx, settings, &rehearsal).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
 
             let paths = crate::k3s::Paths::of(settings);

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
 use super::rehearsal::Rehearsal;
+use super::sandbox_flags::SandboxFlags;
 use super::sandbox_lock::lock_sandbox;
 use super::{Finder, sandbox_limits, snapshot};
 use crate::config::Settings;
@@ -301,7 +302,7 @@ fn lay_out(
     }
     let open = sandbox.join("open");
     fs::create_directory(&open, 0o700)?;
-    pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
+    let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
     let from = open.join(SNAPSHOT);
     let length = snapshot::checked(&from).map_err(bad)?;
     let needed = FREE_MIB.max(1_000 + (length >> 20));
@@ -319,7 +320,8 @@ fn lay_out(
     snapshot::raised(&from, length, snapshot::RAISE, &sandbox_limits::is_left_out, &rekey, to)
         .map_err(bad)?;
     let length = snapshot::checked(&target).map_err(bad)?;
-    let objects = snapshot::summary(&target, length).map_err(bad)?.objects;
+    let snapshot::Summary { objects, encryption, .. } = snapshot::summary(&target, length).map_err(bad)?;
+    let flags = SandboxFlags::read(&open, &manifest, encryption)?;
     let api = SocketAddr::new(loopback(&settings.k3s.service_cidr), SUPERVISOR_PORT);
     fs::write_json(&sandbox.join("expected.json"), &Expected { api, objects })?;
     let file = |path, text, mode| WantedFile { path, content: Secret::new(text), mode };
@@ -331,10 +333,11 @@ fn lay_out(
         secret("token", &passwords.server),
         secret("k3s/server/token", &passwords.server),
         secret("agent-token", &passwords.agent),
-        file(sandbox.join("config.yaml"), config(settings, sandbox, rehearsal, length), 0o600),
+        file(sandbox.join("config.yaml"), config(settings, sandbox, &flags, rehearsal, length), 0o600),
         file(paths.root.join(format!("run/systemd/system/{}.service", service(rehearsal))), unit, 0o644),
     ];
     place::put(&files)?;
+    place::put(flags.provider.as_slice())?;
     Ok(free)
 }
 
@@ -355,7 +358,13 @@ fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static st
 }
 
 /// k3s's configuration: an API server over etcd, without any component that acts on the objects.
-fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>, snapshot_bytes: u64) -> String {
+fn config(
+    settings: &Settings,
+    sandbox: &Path,
+    flags: &SandboxFlags,
+    rehearsal: Option<&Rehearsal>,
+    snapshot_bytes: u64,
+) -> String {
     let at = |name: &str| sandbox.join(name).display().to_string();
     let ips: Vec<&str> =
         addresses(&settings.k3s.cluster_cidr).into_iter().map(|(_, address, _)| address).collect();
@@ -384,9 +393,6 @@ fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>, sn
     ] {
         keys[switch] = Value::Bool(true);
     }
-    if let Some(encrypts) = settings.k3s.server_config.get("secrets-encryption") {
-        keys["secrets-encryption"] = json!(encrypts);
-    }
     for (flag, values) in rehearsal.into_iter().flat_map(|rehearsal| &rehearsal.arguments) {
         keys[flag] = if flag.ends_with("-arg") { json!(values) } else { json!(values.last()) };
         // A component runs only if it has arguments to try.
@@ -394,6 +400,7 @@ fn config(settings: &Settings, sandbox: &Path, rehearsal: Option<&Rehearsal>, sn
             keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
         }
     }
+    flags.add_to(&mut keys);
     let etcd_arguments = rehearsal.and_then(|rehearsal| rehearsal.arguments.get("etcd-arg")).cloned();
     keys["etcd-arg"] = json!(sandbox_limits::add_quota(etcd_arguments.unwrap_or_default(), snapshot_bytes));
     // JSON is valid YAML.

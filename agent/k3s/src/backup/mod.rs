@@ -15,6 +15,7 @@ pub mod make;
 pub mod pack;
 pub mod rehearsal;
 pub mod rule;
+mod sandbox_flags;
 mod sandbox_limits;
 mod sandbox_lock;
 pub mod sizes;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use super::sandbox_flags::PROVIDER;
 use crate::config::revisions::Revision;
 use crate::config::{Settings, plain_key, texts};
 use crate::k3s::Paths;
@@ -82,6 +83,13 @@ impl Rehearsal {
             new.arguments.clear();
         }
         new
+    }
+
+    /// Another release with today's arguments. The provider of encryption comes from the backup.
+    pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf) -> Self {
+        let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
+        rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
+        rehearsal
     }
 
     /// Whether there is anything to try.

@@ -15,6 +15,7 @@ use super::pack::HashingReader;
 use crate::edge::fs::{self, FsError};
 use crate::edge::protobuf::{Field, take_field};
 use crate::k3s::etcd::bootstrap::{self, Entries};
+use crate::k3s::secrets::key_file::ENCRYPTED;
 
 /// Length of the checksum at the end.
 const SUM: u64 = 32;
@@ -61,6 +62,31 @@ pub struct Summary {
     pub objects: BTreeMap<String, u64>,
     /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
     pub tokens: BTreeSet<String>,
+    /// The greatest among the existing objects.
+    pub encryption: Encryption,
+}
+
+/// Whose key has encrypted an object.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Encryption {
+    #[default]
+    None,
+    /// A key of `secrets-encryption`, which k3s keeps in the snapshot.
+    K3s,
+    /// A key of the operator, or of a key service.
+    Other,
+}
+
+impl Encryption {
+    fn of(value: &[u8]) -> Self {
+        // The value begins with the provider and the key's name. k3s adds the time to the names of later keys.
+        const OF_K3S: [&[u8]; 2] = [b"aescbc:v1:aescbckey", b"secretbox:v1:secretboxkey"];
+        match value.strip_prefix(ENCRYPTED) {
+            None => Self::None,
+            Some(rest) if OF_K3S.iter().any(|key| rest.starts_with(key)) => Self::K3s,
+            Some(_) => Self::Other,
+        }
+    }
 }
 
 /// The time that a slow and busy machine may need for a database of this size.
@@ -168,7 +194,7 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let mut kinds: Vec<String> = Vec::new();
     let mut places: HashMap<String, u32> = HashMap::new();
     // Counted by a hash of the key, because a database may have millions of keys.
-    let mut living: HashMap<u64, u32> = HashMap::new();
+    let mut living: HashMap<u64, (u32, Encryption)> = HashMap::new();
     let mut strange = false;
     bolt.each(changes, &mut |revision, value| {
         let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
@@ -194,14 +220,15 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
                 kinds.push(kind.clone());
                 (kinds.len() - 1) as u32
             });
-            living.insert(hash, place);
+            living.insert(hash, (place, Encryption::of(field_of(value, VALUE).unwrap_or_default())));
         }
         Ok(())
     })?;
     if strange {
         return Err(SnapshotError::Foreign("a change has another form"));
     }
-    for place in living.into_values() {
+    for (place, encryption) in living.into_values() {
+        summary.encryption = summary.encryption.max(encryption);
         *summary.objects.entry(kinds[place as usize].clone()).or_default() += 1;
     }
     Ok(summary)
@@ -441,6 +468,25 @@ mod tests {
         ("/registry/secrets/kube-system/node1.node-password.k3s", Some("s")),
         ("/registry/secrets/kube-system/mine", Some("s")),
     ];
+
+    #[test]
+    fn only_the_present_values_decide_which_keys_a_snapshot_needs() {
+        let (one, two) = ("/registry/secrets/default/one", "/registry/secrets/default/two");
+        let of_k3s = Some("k8s:enc:aescbc:v1:aescbckey-2026-01-01T00:00:00Z:x");
+        let of_service = Some("k8s:enc:kms:v2:vault:x");
+        let file = tempfile::NamedTempFile::new().unwrap();
+
+        for (changes, wanted) in [
+            ([(one, Some("a text about k8s:enc:kms")), (two, Some(""))], Encryption::None),
+            ([(one, of_service), (one, None)], Encryption::None),
+            ([(one, of_service), (one, of_k3s)], Encryption::K3s),
+            ([(one, Some("k8s:enc:aescbc:v1:mine:x")), (two, of_k3s)], Encryption::Other),
+        ] {
+            testing::snapshot(file.path(), &changes);
+            let found = summary(file.path(), checked(file.path()).unwrap()).unwrap();
+            assert_eq!(found.encryption, wanted, "{changes:?}");
+        }
+    }
 
     #[test]
     fn a_snapshot_is_counted_and_raised_and_a_wrong_byte_is_seen() {
