@@ -5,7 +5,7 @@ variable "program" {
 }
 
 variable "image" {
-  description = "AMI with cloud-init and curl 7.75 or later. Default: Ubuntu 24.04 for amd64"
+  description = "AMI with cloud-init, and the command aws or curl 7.86 or later. Default: Ubuntu 24.04 for amd64"
   type        = string
   default     = null
 }

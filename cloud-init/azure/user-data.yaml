@@ -56,7 +56,9 @@ write_files:
         [ -n "$access" ] && echo "Authorization: Bearer $access" | get -H @- "$@"
       }
 
-      download_private() { call_azure storage.azure.com%2F "$1" -H 'x-ms-version: 2021-08-06'; }
+      download_private() {
+        call_azure storage.azure.com "$1" -H 'x-ms-version: 2021-08-06' -H "x-ms-date: $(LC_ALL=C date -u '+%a, %d %b %Y %T GMT')"
+      }
 
       fetch_token() { call_azure vault.azure.net "${secret:?}?api-version=7.4" | json_field value; }
   - path: /var/lib/cloud/scripts/per-boot/muster-got-no-program
