@@ -86,6 +86,7 @@ impl Aws {
                 }
             };
             let request = CloudRequest {
+                headers: Vec::new(),
                 secrets: vec![("x-aws-ec2-metadata-token", &token)],
                 ..CloudRequest::get("metadata", format!("{base}/latest/{path}"))
             };

@@ -100,8 +100,7 @@ impl Azure {
             return Ok(token);
         }
         // Sovereign clouds have their own URL, and tokens for it.
-        let (token, life) =
-            self.fetch_token(api, &format!("{}/", base(&self.settings.endpoint, API))).await?;
+        let (token, life) = self.fetch_token(api, base(&self.settings.endpoint, API)).await?;
         Ok(self.token.keep(bearer(&token), life))
     }
 

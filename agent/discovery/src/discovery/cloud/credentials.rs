@@ -11,7 +11,7 @@ use crate::edge::http::web::Web;
 use crate::edge::store::Access;
 
 /// The same in Azure's public and national clouds.
-const AZURE_STORAGE: &str = "https://storage.azure.com/";
+const AZURE_STORAGE: &str = "https://storage.azure.com";
 
 /// Asks the metadata service. `clouds` are those of discovery, which may name another address for it.
 pub async fn store_access(

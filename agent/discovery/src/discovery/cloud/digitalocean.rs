@@ -44,15 +44,17 @@ impl Provider for DigitalOcean {
         let Find::Tag(tag, _) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let base = base(&self.settings.endpoint, API).to_owned();
         let (what, mut listing) = ("droplets", Listing::new());
-        // Droplets with GPUs are in a list of their own.
-        for kind in ["droplets", "gpus"] {
+        // Droplets with GPUs are in a list of their own, which the API cannot filter by a tag.
+        let (by_tag, with_gpus) = (format!("tag_name={}", url_encoded(&tag)), "type=gpus");
+        for filter in [&by_tag, with_gpus] {
+            let is_ours =
+                |droplet: &&Value| filter == by_tag || items(droplet, "/tags").any(|one| *one == tag);
             let mut pages = 1..=MOST_PAGES;
             loop {
                 let Some(page) = pages.next() else { return Err(endless(what)) };
-                let tag = url_encoded(&tag);
-                let url = format!("{base}/v2/droplets?tag_name={tag}&type={kind}&per_page=200&page={page}");
+                let url = format!("{base}/v2/droplets?{filter}&per_page=200&page={page}");
                 let json = accept_json(what, self.get(api, what, url).await?)?;
-                for machine in items(&json, "/droplets").filter_map(machine) {
+                for machine in items(&json, "/droplets").filter(is_ours).filter_map(machine) {
                     if !listing.machines.iter().any(|known| known.id == machine.id) {
                         listing.machines.push(machine);
                     }

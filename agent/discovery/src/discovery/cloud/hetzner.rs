@@ -26,21 +26,22 @@ impl Hetzner {
         let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
         api.get_with(("authorization", &token), what, url).await
     }
+
+    async fn metadata(&self, api: &Api, name: &str) -> Result<String, Failure> {
+        let url = format!("{}/hetzner/v1/metadata/{name}", base(&self.settings.metadata, METADATA));
+        let request = CloudRequest { headers: Vec::new(), ..CloudRequest::get("metadata", url) };
+        Ok(read_text(&api.ask(&request).await?))
+    }
 }
 
 #[async_trait]
 impl Provider for Hetzner {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let url = format!("{}/hetzner/v1/metadata/instance-id", base(&self.settings.metadata, METADATA));
-        let reply = api.ask(&CloudRequest::get("metadata", url)).await?;
-        Ok(format!("hcloud://{}", read_text(&reply)))
+        Ok(format!("hcloud://{}", self.metadata(api, "instance-id").await?))
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
-        let base = base(&self.settings.metadata, METADATA);
-        let url = format!("{base}/hetzner/v1/metadata/availability-zone");
-        let reply = api.ask(&CloudRequest::get("metadata", url)).await?;
-        let zone = read_text(&reply);
+        let zone = self.metadata(api, "availability-zone").await?;
         let plain = zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         Ok(OwnInstance::of((plain && !zone.is_empty()).then_some(zone)))
     }

@@ -476,7 +476,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
             ),
             // The token is for the endpoint that it is used with: sovereign clouds have another one.
             path if path.starts_with("/metadata/identity/oauth2/token?api-version=2018-02-01&") => {
-                let resource = url_encoded(&format!("http://{}/", seen.header("host").unwrap()));
+                let resource = url_encoded(&format!("http://{}", seen.header("host").unwrap()));
                 assert!(path.ends_with(&format!("&resource={resource}")), "{path}");
                 reply(200, r#"{"access_token":"canary","expires_in":"86399","token_type":"Bearer"}"#)
             }
@@ -584,15 +584,15 @@ async fn digitalocean_gives_droplets_by_tag() {
             "/metadata/v1.json" => reply(200, r#"{"droplet_id":1,"region":"fra1"}"#),
             // The next page's URL has lost the tag. It is not followed, and only shows that there is a next
             // page.
-            "/v2/droplets?tag_name=k3s%3Aweb&type=droplets&per_page=200&page=1" => reply(
+            "/v2/droplets?tag_name=k3s%3Aweb&per_page=200&page=1" => reply(
                 200,
                 r#"{"droplets":[{"id":1,"status":"active","networks":{"v4":[{"ip_address":"203.0.113.1","type":"public"},{"ip_address":"10.0.0.1","type":"private"}],"v6":[]}}],"links":{"pages":{"next":"http://other.test/v2/droplets?page=2"}}}"#,
             ),
-            "/v2/droplets?tag_name=k3s%3Aweb&type=gpus&per_page=200&page=1" => reply(
+            "/v2/droplets?type=gpus&per_page=200&page=1" => reply(
                 200,
-                r#"{"droplets":[{"id":4,"status":"active","networks":{"v4":[{"ip_address":"10.0.0.4","type":"private"}]}}],"links":{}}"#,
+                r#"{"droplets":[{"id":5,"status":"active","tags":["k3s"],"networks":{"v4":[{"ip_address":"10.0.0.5","type":"private"}]}},{"id":4,"status":"active","tags":["k3s:web"],"networks":{"v4":[{"ip_address":"10.0.0.4","type":"private"}]}}],"links":{}}"#,
             ),
-            "/v2/droplets?tag_name=k3s%3Aweb&type=droplets&per_page=200&page=2" => reply(
+            "/v2/droplets?tag_name=k3s%3Aweb&per_page=200&page=2" => reply(
                 200,
                 r#"{"droplets":[{"id":2,"status":"new","networks":{"v4":[{"ip_address":"10.0.0.2","type":"private"}]}},{"id":3,"status":"off","networks":{"v4":[{"ip_address":"10.0.0.3","type":"private"}]}}],"links":{}}"#,
             ),
