@@ -14,6 +14,7 @@ mod fates;
 mod lifecycle;
 mod lookups;
 mod matrix;
+mod vendors;
 
 fn settings(kind: CloudKind, find: Find, server: &Server) -> CloudSettings {
     let base = Some(format!("http://{}", server.at));
