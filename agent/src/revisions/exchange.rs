@@ -41,6 +41,7 @@ fn for_workers(revisions: &Revisions) -> Revisions {
         let all: Vec<String> = revision.values.keys().cloned().collect();
         revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
         revision.files.retain(|name, _| agents_need(name));
+        revision.sources.clear();
     }
     for change in &mut copy.history {
         change.lines.clear();
@@ -154,7 +155,7 @@ mod tests {
             ("server-files/etc/muster/key", ""),
         ];
         let files = files.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
-        let after = Revision { number: 0, values, files };
+        let after = Revision { values, files, ..Revision::default() };
         let all = Revisions::propose(None, &certificate(1).ca_hash, "a", after, 0).unwrap();
         let all = all.begin(vec!["backup.bucket: 1".into()], 0);
         FILE.write(state.path(), &all).unwrap();

@@ -118,7 +118,9 @@ impl Draft<'_> {
         let path = path_of(paths, &name)?;
         check_content(&name, &text, &self.revision)?;
 
-        if put.name.is_none() && FileKind::of(&name) == Some(FileKind::Manifest) {
+        let is_manifest = FileKind::of(&name) == Some(FileKind::Manifest);
+        let source = std::path::absolute(&put.file)?.display().to_string();
+        if is_manifest && put.name.is_none() && !self.may_be_update(&name, &source) {
             let old = read_placed(paths, &self.revision, &name).unwrap_or_default();
             let old = list_objects(&old).unwrap_or_default();
             ensure!(
@@ -131,8 +133,17 @@ impl Draft<'_> {
         }
 
         self.revision.files.retain(|other, _| !path_of(paths, other).is_ok_and(|other| other == path));
+        if is_manifest {
+            self.revision.sources.insert(name.clone(), source);
+        }
         self.revision.files.insert(name, text);
         Ok(())
+    }
+
+    /// Whether the cluster has a manifest of this name, and it is not known to come from another file.
+    fn may_be_update(&self, name: &str, source: &str) -> bool {
+        let Revision { files, sources, .. } = &self.revision;
+        files.contains_key(name) && sources.get(name).is_none_or(|known| known == source)
     }
 
     fn choose_name(&self, put: &PutArgs, text: &str) -> anyhow::Result<String> {
@@ -256,6 +267,24 @@ mod tests {
             draft.remove_entry("shop/app.yaml").unwrap();
         });
         assert_eq!(Vec::from_iter(revision.files.keys()), ["manifests/blog.yaml"]);
+    }
+
+    #[test]
+    fn a_manifest_replaces_its_own_earlier_version_whatever_its_objects() {
+        let server = Server::with_settings("");
+        let put = |object: &str| {
+            server.write("job.yaml", &format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {object}}}"));
+            PutArgs { file: server.paths.root.join("job.yaml"), ..PutArgs::default() }
+        };
+
+        let revision = edit(&server, |draft| {
+            draft.put_file(&put("first")).unwrap();
+            draft.put_file(&put("second")).unwrap();
+            // As an older Muster leaves it.
+            draft.revision.sources.clear();
+            draft.put_file(&put("third")).unwrap();
+        });
+        assert!(revision.files["manifests/job.yaml"].contains("third"));
     }
 
     #[test]

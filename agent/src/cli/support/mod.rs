@@ -222,7 +222,8 @@ mod tests {
         let values = [("k3s.server-config.etcd-s3-secret-key".to_owned(), "planted-value".into())].into();
         let files = [("registries.yaml".to_owned(), "password: planted-file\n".to_owned())].into();
         let ca = crate::founding::testing::certificate(1).ca_hash.clone();
-        let proposal = Revisions::propose(None, &ca, "a", Revision { number: 0, values, files }, 0);
+        let proposal =
+            Revisions::propose(None, &ca, "a", Revision { values, files, ..Revision::default() }, 0);
         put(root.path(), "var/lib/muster/revisions.json", &serde_json::to_string(&proposal).unwrap());
         secrets.extend(["planted-value", "planted-file"].map(str::to_owned));
         (root, secrets)

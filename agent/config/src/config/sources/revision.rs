@@ -233,7 +233,7 @@ mod tests {
         put("muster.toml", "seeds = [\"10.0.0.1\"]\n[k3s.server-config]\ndebug = true\nv = 1\n");
         let values = [("servers".to_owned(), json!(5)), ("k3s.server-config.v".to_owned(), json!(2))].into();
         let env = Env::of(&[("MUSTER_SERVERS", "3"), ("MUSTER_TOKEN", "correct-horse-battery-staple")])
-            .with_revision(Revision { number: 7, values, files: BTreeMap::new() });
+            .with_revision(Revision { number: 7, values, ..Revision::default() });
         let loaded = load(root.path(), &env, &Flags::default()).unwrap();
         assert_eq!(json!(loaded.settings.k3s.server_config), json!({ "debug": true, "v": 2 }));
         assert!(loaded.shown.iter().any(|row| row.key == "servers" && row.origin == "revision 7"));
