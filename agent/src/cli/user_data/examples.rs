@@ -19,6 +19,7 @@ fn example(about: &str, peers: &str) -> FirstBoot {
     FirstBoot {
         comment: format!("{about}\nGenerated. muster user-data writes this file with your own values."),
         cloud: None,
+        leaves_on_poweroff: false,
         token: TokenDelivery::Inline(Secret::new(placeholder.to_owned())),
         files: vec![MachineFile {
             path: CONFIG_FILE.into(),

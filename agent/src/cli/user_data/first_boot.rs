@@ -13,6 +13,8 @@ use crate::types::Secret;
 pub(super) struct FirstBoot {
     pub(super) comment: String,
     pub(super) cloud: Option<Cloud>,
+    /// Machines of a cloud's group always do.
+    pub(super) leaves_on_poweroff: bool,
     pub(super) token: TokenDelivery,
     /// `muster.toml`, and the files that it names.
     pub(super) files: Vec<MachineFile>,
@@ -78,7 +80,7 @@ impl FirstBoot {
             set("secret", secret);
         }
 
-        if self.cloud.is_some_and(Cloud::has_groups) {
+        if self.leaves_on_poweroff || self.cloud.is_some_and(Cloud::has_groups) {
             set("units", "muster-metadata.service muster-leave.service");
         } else {
             set("units", "muster-metadata.service");

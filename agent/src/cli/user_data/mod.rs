@@ -5,6 +5,7 @@ pub(super) mod cloud_config;
 #[cfg(test)]
 mod examples;
 mod first_boot;
+mod floating_address;
 mod program;
 mod settings;
 #[cfg(test)]
@@ -49,6 +50,9 @@ pub(super) struct UserDataArgs {
     /// Write the file for workers. They get only the worker token, and never become servers.
     #[arg(long)]
     worker: bool,
+    /// Let a machine leave the cluster when it is powered off. A server first waits for its successor. Always on with --cloud aws, gcp or azure.
+    #[arg(long)]
+    leave_on_poweroff: bool,
     /// Find the other machines through this cloud, and keep to its size limit.
     #[arg(long, value_enum, ignore_case = true)]
     cloud: Option<Cloud>,
@@ -103,6 +107,7 @@ fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData
     );
 
     let mut notes: Vec<String> = loaded.notes.iter().map(|note| format!("Warning: {note}")).collect();
+    notes.extend(floating_address::check(settings)?);
     notes.extend(describe_needs(args, settings, token_path)?);
     if may_create {
         notes.push(describe_boot(settings)?);
@@ -113,6 +118,7 @@ fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData
     let first_boot = FirstBoot {
         comment: "Made by muster user-data. Keep it secret.".to_owned(),
         cloud: args.cloud,
+        leaves_on_poweroff: args.leave_on_poweroff,
         token: choose_delivery(args, &token, &settings.cluster),
         files,
         program: args.from.as_ref().map(download).transpose()?,
@@ -177,6 +183,12 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
     if args.from.is_none() {
         needs.push("The image must contain Muster. For a plain image, add --from URL.".to_owned());
     }
+    if args.from.as_ref().is_some_and(|url| !names_version(url)) {
+        needs.push(
+            "Never replace the file at --from: machines with this user-data install no other. Put each version at its own URL."
+                .to_owned(),
+        );
+    }
     if args.cloud.is_some_and(Cloud::has_groups) {
         needs.push(format!(
             "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."
@@ -198,6 +210,12 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
         needs.push(format!("Store the token, and allow the machines to read it:\n  {command}"));
     }
     Ok(needs)
+}
+
+/// Whether the path of a URL has a number such as `1.2`.
+fn names_version(url: &str) -> bool {
+    let is_version = |part: &[u8]| matches!(part, [b'0'..=b'9', b'.', b'0'..=b'9']);
+    reqwest::Url::parse(url).is_ok_and(|url| url.path().as_bytes().windows(3).any(is_version))
 }
 
 /// Which machines create the cluster, and until when. Fails if they would not create one.
@@ -231,5 +249,11 @@ fn describe_next_command(args: &UserDataArgs, settings: &Settings, token_path: &
     let url_of = |name: &String| name.parse().map_or_else(|_| format!("https://{name}:6443"), server_url);
     let server = args.api_name.first().map(url_of).or_else(|| settings.api_addresses.first().cloned());
     let server = server.unwrap_or_else(|| "https://A-SERVER:6443".to_owned());
-    format!("Then:\n  muster kubeconfig --server {server} --token-file {token_path} > admin.yaml")
+
+    let founders: Vec<String> = settings.listed_founders.iter().map(IpAddr::to_string).collect();
+    let ask = if founders.is_empty() { String::new() } else { format!(" --ask {}", founders.join(",")) };
+    format!(
+        "Then:\n  muster kubeconfig --server {server} --token-file {token_path}{ask} > admin.yaml\n\
+         If that takes long, a machine's console says why, and so does:\n  muster why --server MACHINE --token-file {token_path}"
+    )
 }

@@ -126,6 +126,9 @@ fn a_mistake_is_named_and_leaves_no_token() {
         ("", "--servers 1", "--founders"),
         ("", "--node-name a", "one machine"),
         ("", "--floating-address 127.0.0.1", "(command line)"),
+        ("", "--floating-address 10.0.0.2 --founders 10.0.0.1,10.0.0.2,10.0.0.3", "of a founder"),
+        ("", "--floating-address 10.43.0.100", "k3s.service-cidr"),
+        ("", "--floating-address 10.42.0.100", "k3s.cluster-cidr"),
         ("", "--worker", "only join"),
         ("", "--from ./muster", "needs a URL"),
         ("", "--from s3://bucket/muster", "--cloud aws"),
@@ -143,6 +146,29 @@ fn a_mistake_is_named_and_leaves_no_token() {
         assert!(refusal.contains(cause), "{options}: {refusal}");
         assert_eq!(workstation.token(), None);
     }
+}
+
+#[test]
+fn what_will_probably_fail_later_gets_a_note() {
+    let founders = "--founders 10.77.0.1,10.77.0.2,10.77.0.3 --floating-address";
+    let from = format!("--cloud aws --sha256 {} --from s3://a1.2", "a".repeat(64));
+
+    for (options, words, is_expected) in [
+        (format!("{founders} 10.78.0.100"), "no founder is in 10.78.0.0/24", true),
+        (format!("{founders} 10.77.0.100"), "no founder", false),
+        (format!("{from}/muster"), "its own URL", true),
+        (format!("{from}/0.4.0/muster"), "its own URL", false),
+    ] {
+        let notes = Workstation::new().run(&options).unwrap().notes.concat();
+        assert_eq!(notes.contains(words), is_expected, "{options}: {notes}");
+    }
+}
+
+#[test]
+fn machines_leave_at_a_power_off_only_if_asked_or_in_a_group() {
+    let leaves = |options| Workstation::new().run(options).unwrap().text.contains("muster-leave.service");
+
+    assert_eq!(["", "--leave-on-poweroff", "--cloud aws"].map(leaves), [false, true, true]);
 }
 
 #[test]

@@ -15,7 +15,7 @@ install -d -m 700 "$work"
 trap 'rm -rf "$work"' EXIT
 retry "${url%%\?*}" "$work/download" "${download_with:-download}" "$url"
 [ "$(sha256sum <"$work/download")" = "$sum  -" ] ||
-  fail "${url%%\?*} does not have the SHA-256 $sum. Nothing was installed"
+  fail "${url%%\?*} does not have the SHA-256 $sum. Nothing was installed. Put that version back, or make new user-data"
 
 program=$work/download
 if gzip -t <"$program" 2>/dev/null; then
