@@ -16,6 +16,7 @@
 
 pub(crate) mod fetch;
 pub(crate) mod offer;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 

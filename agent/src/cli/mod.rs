@@ -90,7 +90,7 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
     let shown = command.get_name() == "up";
     let needed: &[&str] = match command.get_name() {
         "user-data" => &["token-file", "servers", "founders", "machines", "founding"],
-        "kubeconfig" => &["token-file"],
+        "kubeconfig" | "status" | "why" => &["token-file"],
         _ => &[],
     };
     let is_shown = |arg: &clap::Arg| shown || arg.get_long().is_some_and(|name| needed.contains(&name));
@@ -180,9 +180,9 @@ pub fn main() -> ExitCode {
         Command::Revert { host: args, yes } => host::revert(ctx, &args.root, yes),
         Command::Doctor { peers, verbose } => host::doctor(ctx, &peers, verbose),
         Command::Status(args) => status::status(ctx, args),
-        Command::Why { explain: Some(Some(rule)) } => status::explain::explain(&rule, json),
-        Command::Why { explain: Some(None) } => status::explain::all(json),
-        Command::Why { explain: None } => status::why(ctx),
+        Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
+        Command::Why { explain: Some(None), .. } => status::explain::all(json),
+        Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Leave { on_poweroff: true, .. } => remove::leave::leave_on_poweroff(ctx),
         Command::Leave { cancel: true, .. } => remove::leave::cancel(ctx),
         Command::Leave { reason, ignore_budgets, yes, wait, .. } => {

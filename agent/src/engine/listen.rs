@@ -3,6 +3,7 @@
 //! ```text
 //! GET /ready       whether the API here takes requests  balance::Ready
 //! GET /arrived     whether this machine has arrived     group
+//! GET /status      this machine's status, sealed        report::status_endpoint
 //! GET /address     the Lease of the floating address    desk
 //! GET /token       the token that followed another one  handover
 //! GET /revisions   the cluster's settings               revisions::exchange
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 use super::address::lease_relay::LeaseRelay;
 use super::group::ArrivalProbe;
+use super::report::status_endpoint::StatusEndpoint;
 use super::token::handover::Handover;
 use crate::backup::BackupDir;
 use crate::backup::exchange::{self, AT_MOST};
@@ -27,6 +29,7 @@ use crate::k3s::release::share::Share;
 use crate::revisions::exchange::Exchange;
 
 /// Starts the listener. Must be called within a runtime.
+#[expect(clippy::too_many_arguments, reason = "one for each owner of a path")]
 pub(super) fn begin(
     settings: &Settings,
     own: IpAddr,
@@ -35,6 +38,7 @@ pub(super) fn begin(
     relay: &Arc<LeaseRelay>,
     tokens: &Arc<Handover>,
     share: Arc<Share>,
+    status: Arc<StatusEndpoint>,
 ) -> HttpServer {
     let port = settings.gossip_port;
     // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
@@ -50,6 +54,7 @@ pub(super) fn begin(
         let other = other.or_else(|| arrival.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
         let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
+        let other = other.or_else(|| status.answer(request).map(now));
         let other = other.or_else(|| share.answer(request).map(now));
         other.unwrap_or_else(|| backups(request))
     });

@@ -20,6 +20,7 @@ use super::node::Node;
 use super::recover::Reset;
 use super::report::decisions::Decisions;
 use super::report::reporter::Reporter;
+use super::report::status_endpoint::StatusEndpoint;
 use super::tasks::{Job, Probe};
 use super::token::old_tokens::OldTokens;
 pub(crate) use super::token::old_tokens::gossip_keys;
@@ -100,8 +101,9 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let relay_client = RelayClient::new(settings, &http, relay_signer);
     let rotation = Rotation::new(settings, &http, token_signer);
     let share = Arc::clone(&k3s.share);
-    let served =
-        listen::begin(settings, address, &ready, group.probe.clone(), &relay, &rotation.handover, share);
+    let status_endpoint = StatusEndpoint::new(settings);
+    let (arrival, status) = (group.probe.clone(), Arc::clone(&status_endpoint));
+    let served = listen::begin(settings, address, &ready, arrival, &relay, &rotation.handover, share, status);
     let backups = Backups::new(settings, &name, &http, &init, &wake, served);
     let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
     super::address::programs::stop_unwanted(settings, &init).await;
@@ -143,7 +145,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         check: Job::default(),
         pod_tests: super::pod_test::PodTests::new(&wake),
         decisions,
-        reporter: Reporter::new(&settings.run_dir, started),
+        reporter: Reporter::new(&settings.run_dir, started, status_endpoint),
         wake,
     })
 }

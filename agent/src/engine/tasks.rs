@@ -23,8 +23,8 @@
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
-//! Event (`report/events.rs`), a backup step (`backup/worker.rs`), pruning (`prune.rs`), and the three
-//! downloads in `upgrade/`.
+//! Event (`report/events.rs`), a report to the monitor (`report/monitor.rs`), a backup step
+//! (`backup/worker.rs`), pruning (`prune.rs`), and the three downloads in `upgrade/`.
 //!
 //! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).

@@ -71,7 +71,8 @@ fn answer(caller: &TcpStream, files: &Files, asked: &Mutex<Vec<String>>) -> Resu
     let request = lines.next().context("no request")??;
     while lines.next().context("half a request")??.trim() != "" {}
     let path = target(&request).to_owned();
-    let body = files.get(&path).map(std::fs::read).transpose()?;
+    let body =
+        files.get(&path).or_else(|| files.get(path.split_once('?')?.0)).map(std::fs::read).transpose()?;
     asked.lock().unwrap_or_else(PoisonError::into_inner).push(path);
     let (status, body) = body.map_or(("404 Not Found", Vec::new()), |body| ("200 OK", body));
     let mut caller = caller;

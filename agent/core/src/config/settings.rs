@@ -367,6 +367,8 @@ pub struct Settings {
     pub gossip_port: u16,
     /// Address that serves the metrics over plain HTTP; `None` if they are off.
     pub metrics_listen: Option<SocketAddr>,
+    /// File with the URL of the monitor, read for every report.
+    pub monitor_url_file: Option<PathBuf>,
     /// Durable state: the ledger, the decision log and the host journal.
     pub state_dir: PathBuf,
     /// State of this boot: the status file.

@@ -101,6 +101,7 @@ fn defaults() -> Settings {
         host: HostSettings::default(),
         api_addresses: Vec::new(),
         floating_address: None,
+        monitor_url_file: None,
         timing: Timing::default(),
         healing: Healing::default(),
         backups: BackupSettings::default(),

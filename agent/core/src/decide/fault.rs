@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::config::discovery::Cidr;
 use crate::identity::hashes::UniqueFact;
 use crate::k3s::facts::Foreign;
 use crate::types::{Rule, Unread, Why};
@@ -30,6 +31,7 @@ pub enum Fault {
     FilesDiffer { machine: String, paths: Vec<String> },
     TaskFailed { place: String },
     MetricsNotServed(String),
+    MonitorNotReached(String),
     DecisionsLost { count: u64, path: PathBuf, cause: String },
     Shared { fact: UniqueFact, with: Vec<String> },
     /// Each is an interface with its address.
@@ -48,6 +50,7 @@ pub enum Fault {
     ProgramFileNotWritten(String),
     ProgramFileForeign { name: &'static str, file: &'static str },
     AddressTaken { by: String, advice: &'static str },
+    AddressOutside { address: IpAddr, network: Cidr },
     AddressNotAssigned { address: IpAddr, cause: String },
     AddressNotAnnounced { address: IpAddr, cause: String },
 }
@@ -155,6 +158,11 @@ impl Fault {
                 let next = "free the port, or set metrics-listen; tried again by itself";
                 Why::new(Rule::MetricsNotServed, cause.clone(), next)
             }
+            Self::MonitorNotReached(cause) => Why::new(
+                Rule::MonitorNotReached,
+                format!("the monitor gets no reports: {cause}"),
+                "check the URL in monitor-url-file, and that this server reaches it. Muster tries again every minute",
+            ),
             Self::DecisionsLost { count, path, cause } => Why::new(
                 Rule::DecisionLogUnwritable,
                 format!("{count} decisions may not have been written: {cause}"),
@@ -253,6 +261,17 @@ impl Fault {
                 ),
             ),
             Self::AddressTaken { by, advice } => Why::new(Rule::FloatingAddressTaken, by.clone(), *advice),
+            Self::AddressOutside { address, network } => Why::new(
+                Rule::FloatingAddressOutside,
+                format!(
+                    "the floating address {address} is outside this machine's networks, so clients do not reach it"
+                ),
+                format!(
+                    "choose a free address in {network}: muster config set api.floating-address ADDRESS. If your router \
+                     does deliver it here, add {} to api.addresses",
+                    crate::types::server_url(*address)
+                ),
+            ),
             Self::AddressNotAssigned { address, cause } => Why::new(
                 Rule::FloatingAddressFailed,
                 format!("this machine cannot take {address}: {cause}"),

@@ -12,6 +12,8 @@
 //! | worker secret | `address exchange` | key that authenticates balancers' requests for the API's address |
 //! | a sealing key | `public key id` | 4 bytes that are in clear on every datagram |
 //! | cluster token | `access key` | the input of the names and keys in [`super::access`] |
+//! | cluster token | `status key` | the input of the keys in [`super::StatusKey`] |
+//! | worker gossip sealing key | `worker status key` | the same, on machines with a worker token |
 //! | cluster token | `backup key` | 32 bytes, the input of the following rows |
 //! | backup key | `backup file` | 32 bytes that seal one backup |
 //! | backup key | `backup store` | 4 bytes in the name of this cluster's folder in a store |
@@ -196,7 +198,7 @@ impl WorkerKeys {
 pub struct ProofKey(ring::hmac::Key);
 
 impl ProofKey {
-    fn new(key: &[u8]) -> Self {
+    pub(super) fn new(key: &[u8]) -> Self {
         Self(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key))
     }
 

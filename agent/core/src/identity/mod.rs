@@ -12,6 +12,7 @@ mod group;
 pub mod hashes;
 pub mod keys;
 mod node;
+mod status_key;
 pub mod successor;
 pub mod token;
 
@@ -20,3 +21,4 @@ pub use group::GroupToken;
 pub use hashes::{IdentityHashKey, IdentityHashes};
 pub use keys::{BackupKey, ClusterKeys, WorkerKeys};
 pub use node::{Fingerprint, KeyError, NodeKey, id_of};
+pub use status_key::StatusKey;

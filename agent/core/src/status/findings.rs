@@ -24,6 +24,8 @@ const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(3_600);
 const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
 /// After this time a reason that might have passed by itself is a person's work.
 const ADVICE_DEADLINE: Duration = Duration::from_secs(600);
+/// How long a machine may be silent while its Muster restarts with new settings.
+const RELOAD_DEADLINE: Duration = Duration::from_secs(60);
 /// A drill is due every week.
 const DRILL_DEADLINE: Duration = Duration::from_secs(15 * 86_400);
 
@@ -190,6 +192,10 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
     for (name, seconds) in cluster.servers_away.iter().filter(|one| !none && !cluster.reboots(**one)) {
+        if !no_quorum && may_be_reloading(status, *seconds) {
+            found.push(reloading(Rule::ServerSilent, (*name, *seconds)));
+            continue;
+        }
         if cluster.runs_without_muster(name) {
             let detail = format!("{name} runs k3s, but its Muster does not answer");
             let next = format!("it is not replaced. On {name}: systemctl start muster");
@@ -228,12 +234,19 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(fixed_by, *seconds, why));
     }
     for silent in cluster.agents_away.iter().filter(|one| !cluster.reboots(**one)) {
-        found.push(if status.has_just_begun() { unheard(silent.0) } else { away(*silent) });
+        found.push(if status.has_just_begun() {
+            unheard(silent.0)
+        } else if may_be_reloading(status, silent.1) {
+            reloading(Rule::AgentSilent, *silent)
+        } else {
+            away(*silent)
+        });
     }
     for name in &cluster.not_ready {
         let detail = format!("Kubernetes says that {name} is not Ready");
         let next = format!("run muster why on {name}, and kubectl describe node {name}");
-        found.push(finding(FixedBy::You, None, Why::new(Rule::NodeNotReady, detail, next)));
+        let fixed_by = if restarts_for_settings(status, name) { FixedBy::Muster } else { FixedBy::You };
+        found.push(finding(fixed_by, None, Why::new(Rule::NodeNotReady, detail, next).about(name)));
     }
     for (name, takes) in &context.takes_requests {
         if !takes {
@@ -252,8 +265,10 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
             _ => continue,
         };
         let detail = format!("{} is {}: {}", peer.name, peer.phase, peer.why);
-        let next = format!("run muster why on {}", peer.name);
-        found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next)));
+        let place =
+            if peer.why == Rule::DuplicateName { peer.address.to_string() } else { peer.name.clone() };
+        let next = format!("run muster why on {place}");
+        found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next).about(&peer.name)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {
         if let Some(refusal) = find_lasting_blocker(status, peer).filter(|one| one.rule == Rule::LeaveRefused)
@@ -270,11 +285,38 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     }
 }
 
+fn is_rolling_out(status: &Status) -> bool {
+    status.notes.iter().any(|why| why.rule == Rule::SettingsChanging)
+}
+
+/// Whether a machine that has been silent for so many seconds may only be restarting its Muster.
+fn may_be_reloading(status: &Status, seconds: Option<u64>) -> bool {
+    is_rolling_out(status)
+        && seconds.map_or(status.has_just_begun(), |seconds| seconds < RELOAD_DEADLINE.as_secs())
+}
+
+fn reloading(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
+    let next = "Muster restarts there with the new settings. Look again in a minute";
+    finding(FixedBy::Muster, seconds, Why::new(rule, format!("{name} does not answer"), next).about(name))
+}
+
+/// Whether a rollout explains why k3s starts on a machine. A rollout that fails or stalls has its own finding.
+fn restarts_for_settings(status: &Status, name: &str) -> bool {
+    let own = status.own();
+    let is_starting =
+        status.peers.iter().chain([&own]).any(|one| one.name == name && one.why == Rule::K3sStarting);
+    is_starting && is_rolling_out(status) && status.paused().is_none()
+}
+
 /// The first reason for which this machine itself needs a person.
 pub fn person_needed(status: &Status) -> Option<Why> {
+    own_work_for_person(status).next()
+}
+
+pub(super) fn own_work_for_person(status: &Status) -> impl Iterator<Item = Why> {
     let mut found = Vec::new();
     own(status, &mut found);
-    found.into_iter().find(|finding| finding.fixed_by == FixedBy::You).map(|finding| finding.why)
+    found.into_iter().filter(|finding| finding.fixed_by == FixedBy::You).map(|finding| finding.why)
 }
 
 /// Silent machines that need a person.
@@ -304,7 +346,7 @@ fn away((name, seconds): Silent<'_>) -> Finding {
     finding(
         if lately { FixedBy::You } else { FixedBy::Nobody },
         seconds,
-        Why::new(Rule::AgentSilent, format!("{name} does not answer"), next),
+        Why::new(Rule::AgentSilent, format!("{name} does not answer"), next).about(name),
     )
 }
 

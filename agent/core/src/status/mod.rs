@@ -3,9 +3,11 @@
 //! During an upgrade, a command and an agent may have different versions. So new fields have a default, and a
 //! wrong value in a field that is only for people does not hide the rest.
 
+pub mod console;
 pub mod findings;
 pub mod headline;
 mod machines;
+pub mod monitor;
 pub mod pause;
 #[doc(hidden)]
 pub mod testing;
@@ -16,6 +18,7 @@ mod vitals;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -262,10 +265,12 @@ pub struct StatusNode {
     pub zone: String,
 }
 
-/// After this time the agent has received gossip from every live machine.
-const ALL_HEARD_SECONDS: f64 = 30.0;
-
 impl Status {
+    /// After this time the agent has received gossip from every live machine.
+    const ALL_HEARD: Duration = Duration::from_secs(30);
+    /// After this time it has usually heard the servers.
+    const SERVERS_HEARD: Duration = Duration::from_secs(10);
+
     /// Whether Muster only watches k3s here. Other members may not run Muster at all then.
     pub fn only_watches(&self) -> bool {
         self.node.adoption.as_ref().is_some_and(|adoption| adoption.watched)
@@ -274,7 +279,17 @@ impl Status {
     /// Whether the agent has just started. Machines may then seem to be missing because their gossip has not
     /// arrived yet.
     pub fn has_just_begun(&self) -> bool {
-        self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < ALL_HEARD_SECONDS)
+        self.is_younger_than(Self::ALL_HEARD)
+    }
+
+    /// Whether this server has just started, and would count too few servers.
+    pub fn awaits_servers(&self) -> bool {
+        let others = self.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count();
+        self.is_younger_than(Self::SERVERS_HEARD) && others + 1 < self.wanted.servers
+    }
+
+    fn is_younger_than(&self, age: Duration) -> bool {
+        self.timeline.last().is_some_and(|last| last.at_seconds + last.seconds < age.as_secs_f64())
     }
 }
 

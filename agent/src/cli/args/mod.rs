@@ -82,7 +82,7 @@ pub(super) enum Command {
     /// --token-file names the cluster token here, and is created if it is missing. Settings such as --servers, --founders and --machines
     /// go into the user-data. It contains the token: treat it as a secret.
     #[command(after_help = "Examples:\n  \
-        muster user-data --token-file token --from https://example.com/muster \\\n      --floating-address 10.0.0.100 > user-data.yaml\n  \
+        muster user-data --token-file token --from https://example.com/VERSION/muster \\\n      --floating-address 10.0.0.100 > user-data.yaml\n  \
         muster user-data --token-file token --cloud aws --worker > workers.yaml")]
     UserData(super::user_data::UserDataArgs),
     /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
@@ -145,13 +145,15 @@ pub(super) enum Command {
     Status(status::StatusArgs),
     /// Show what this machine waits for, what Muster does about it, and what you can do.
     #[command(
-        after_help = "Examples:\n  muster why\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs a person\n\n\
+        after_help = "Examples:\n  muster why\n  muster why --server 10.0.0.11 --token-file token\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs a person\n\n\
                       Exit codes: 0 it serves, 1 Muster does not run, 3 it waits, 4 a person must act."
     )]
     Why {
         /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
         #[arg(long, value_name = "RULE")]
         explain: Option<Option<String>>,
+        #[command(flatten)]
+        server: status::by_token::ServerArg,
     },
     /// Take this machine out of its cluster. Its pods move to other machines first, and its data is moved aside.
     ///

@@ -85,8 +85,8 @@ fn advise(error: &FetchError, expired_on: Option<time::Date>) -> String {
 
     let advice = match error {
         FetchError::Unreachable(_) => {
-            "A new cluster answers a few minutes after its servers have booted. If it takes longer, check the \
-             address, the firewall, and the console of a machine."
+            "A new cluster answers a few minutes after its servers have booted. If it takes longer, read a \
+             machine's console, or ask it: muster why --server MACHINE --token-file FILE"
         }
         FetchError::NotReady(_) => "k3s does that while it starts. If it lasts, check the address.",
         FetchError::NotOffered => {

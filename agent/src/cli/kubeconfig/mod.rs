@@ -22,6 +22,7 @@ use x509_parser::pem::Pem;
 
 use muster_core::status::headline::find_store_failure;
 
+use super::status::by_token::ReasonPrinter;
 use super::{DONE, Invocation, WAITING, output, runtime, workstation};
 use crate::access::Authority;
 use crate::access::fetch::fetch_authority;
@@ -55,6 +56,9 @@ pub(super) struct KubeconfigArgs {
     /// With --server and --token-file: how long to wait for a cluster that is still forming.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     wait: u32,
+    /// While it waits, show what these machines wait for. It asks the one at --server, too.
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', requires = "server")]
+    ask: Vec<String>,
 }
 
 pub(super) fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
@@ -92,7 +96,14 @@ fn sign_by_token(
     let key = AccessKey::derive(&token);
 
     let patience = Duration::from_secs(args.wait.into());
-    let fetch = async || fetch_authority(&server, &key).await;
+    let mut reasons = ReasonPrinter::new(args.ask.iter().chain([&server]), token.clone(), &ctx.flags)?;
+    let fetch = async || {
+        let fetched = fetch_authority(&server, &key).await;
+        if fetched.is_err() {
+            reasons.print_news().await;
+        }
+        fetched
+    };
     let waiting = by_token::wait_for_authority(&server, patience, workstation::expired_on(&token), fetch);
     let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
 

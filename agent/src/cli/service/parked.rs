@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::config::Flags;
 use crate::edge::clock;
+use crate::engine::report::console::Console;
 use crate::engine::report::metrics::Metrics;
 use crate::report::status::stuck;
 use crate::types::Why;
@@ -17,11 +18,12 @@ pub(crate) struct Parking<'a> {
     /// When the failure began, as time since boot.
     since: Option<Duration>,
     logged: Option<Why>,
+    console: Option<Console>,
 }
 
 impl<'a> Parking<'a> {
     pub(crate) fn new(run_dir: &'a Path, cluster: &'a str, name: Option<&'a str>) -> Self {
-        Self { run_dir, cluster, name, since: None, logged: None }
+        Self { run_dir, cluster, name, since: None, logged: None, console: Console::of_service(run_dir) }
     }
 
     /// For a node whose settings cannot be read yet.
@@ -44,6 +46,9 @@ impl<'a> Parking<'a> {
         status.since_seconds = now.saturating_sub(*self.since.get_or_insert(now)).as_secs_f64();
         status.notes.extend(metrics.why());
         crate::report::file::write_status(&crate::report::file::status_path(self.run_dir), &status);
+        if let Some(console) = &mut self.console {
+            console.show(now, &status);
+        }
         metrics.show(status, Vec::new);
         ready_and_alive();
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Status(&line)]);

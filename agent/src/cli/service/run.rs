@@ -12,6 +12,7 @@ use crate::config::{ConfigWatcher, Env, Flags, K3sOnDisk, Loaded, load_making_to
 use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::metrics::Metrics;
+use crate::engine::report::status_endpoint::serve_while_parked;
 use crate::revisions::rescue::Rescue;
 use crate::types::Rule;
 
@@ -78,7 +79,10 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
                     return Ok(());
                 }
                 let unwritable = why.rule == Rule::LedgerUnwritable;
+                let is_port_free = why.rule != Rule::AlreadyRunning;
                 parking.report(why, &metrics);
+                // The next start of the engine needs the port again.
+                let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
                 tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
                     // A service manager's sandbox may show a disk as read-only after it was fixed. Only a

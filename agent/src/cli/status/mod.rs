@@ -1,6 +1,7 @@
 //! `muster status` and `muster why`: show the agent's last status. The submodules have
 //! `muster why --explain`, `muster health`, `muster log` and `muster metrics`.
 
+pub(super) mod by_token;
 pub(super) mod cluster;
 pub(super) mod explain;
 pub(super) mod freshness;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use console::Term;
 
+use self::by_token::ServerArg;
 pub(super) use self::freshness::{OLD, age, current, is_old};
 use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
@@ -27,13 +29,15 @@ pub(super) const NOT_RUNNING: &str = "Muster is not running here. To start it: m
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(super) struct StatusArgs {
     /// Show the status again whenever it changes, until Ctrl-C.
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
     detail: Detail,
+    #[command(flatten)]
+    server: ServerArg,
 }
 
 /// The warning above a status that is too old.
@@ -54,17 +58,20 @@ fn name_reporter(ctx: &Invocation, status: &Status) -> String {
 
 pub(super) fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
     let path = ctx.status_path();
+    let machine = args.server.open(&ctx.flags)?;
     let shown = || {
-        let status = match &ctx.remote {
-            None => read_at(&path)?,
-            Some(remote) => remote.read_status()?,
+        let status = match (&machine, &ctx.remote) {
+            (None, None) => read_at(&path)?,
+            (None, Some(remote)) => remote.read_status()?,
+            (Some(machine), None) => machine.read_status()?,
+            (Some(_), Some(_)) => anyhow::bail!("give either --server or --kubeconfig"),
         };
         if !ctx.json {
             return Ok(text(ctx, &status, args.detail.is_verbose()) + &name_reporter(ctx, &status));
         }
 
         let mut json = serde_json::to_string(&status)?;
-        if ctx.remote.is_some() {
+        if ctx.remote.is_some() || machine.is_some() {
             let mut object: serde_json::Value = serde_json::from_str(&json)?;
             object["stale"] = is_old(&status).into();
             json = object.to_string();
@@ -110,8 +117,11 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
     Ok(DONE)
 }
 
-pub(super) fn why(ctx: &Invocation) -> anyhow::Result<u8> {
-    let status = ctx.status()?;
+pub(super) fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
+    let status = match server.open(&ctx.flags)? {
+        Some(machine) => machine.read_status()?,
+        None => ctx.status()?,
+    };
     if ctx.json {
         let Status { phase, why, host, notes, .. } = &status;
         print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;

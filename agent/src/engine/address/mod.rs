@@ -3,6 +3,7 @@
 pub(super) mod api_proxy;
 pub(super) mod floating;
 pub(super) mod lease_relay;
+pub(crate) mod outside;
 pub(crate) mod programs;
 
 use std::collections::BTreeSet;

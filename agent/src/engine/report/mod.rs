@@ -1,9 +1,12 @@
-//! Output of a running agent: status, decision log, Events, metrics and the status page.
+//! Output of a running agent: status, decision log, Events, metrics, the status page, the console and the monitor.
 
+pub(crate) mod console;
 pub(super) mod decisions;
 pub(super) mod events;
 pub(crate) mod metrics;
+mod monitor;
 pub(super) mod page;
 mod publisher;
 pub(super) mod reporter;
+pub(crate) mod status_endpoint;
 pub(super) mod vitals;

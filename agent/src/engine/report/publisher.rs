@@ -90,6 +90,10 @@ impl Publisher {
 
 /// Whether this is the first of the live servers that can publish. Two publishers do no harm.
 fn is_publisher(status: &Status) -> bool {
+    if status.awaits_servers() {
+        return false;
+    }
+
     let own = status.own();
     let is_ahead = |peer: &StatusPeer| (!peer.serves(), &peer.id) < (!own.serves(), &own.id);
     !status.peers.iter().any(|peer| can_publish(peer) && is_ahead(peer))
@@ -119,6 +123,7 @@ fn read_file_end(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::PhaseTime;
     use crate::report::testing::{cluster, peer};
     use crate::types::Phase;
 
@@ -137,6 +142,18 @@ mod tests {
         assert!(publishes_beside(StatusPeer { role: Role::Agent, ..first() }));
         assert!(publishes_beside(StatusPeer { phase: Phase::Degraded, ready: Some(false), ..first() }));
         assert!(publishes_beside(StatusPeer { version: Some("0.3.0".to_owned()), ..first() }));
+    }
+
+    #[test]
+    fn a_server_that_has_just_started_publishes_no_count_that_lacks_the_others() {
+        let publishes_after = |seconds: f64, peers: Vec<StatusPeer>| {
+            let timeline = vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.0, seconds }];
+            is_publisher(&Status { peers, timeline, ..cluster() })
+        };
+
+        assert!(!publishes_after(1.0, Vec::new()));
+        assert!(publishes_after(1.0, cluster().peers));
+        assert!(publishes_after(10.0, Vec::new()));
     }
 
     #[test]

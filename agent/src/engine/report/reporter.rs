@@ -6,17 +6,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use super::console::Console;
 use super::decisions::Decisions;
 use super::events::EventWriter;
 use super::metrics::Metrics;
+use super::monitor::Monitor;
 use super::publisher::Publisher;
+use super::status_endpoint::StatusEndpoint;
 use crate::access::offer::Offer;
 use crate::config::ConfigWatcher;
 use crate::decide::{Fault, Observed, issue_receipts};
 use crate::edge::{clock, fs};
 use crate::engine::Real;
+use crate::engine::address::outside::NetworkCheck;
 use crate::engine::{Outcome, Report};
-use crate::gossip::Role;
+use crate::gossip::{Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::order::{Receipt, older};
 use crate::report::discarded::{self, DiscardedDir};
@@ -42,6 +46,10 @@ pub(crate) struct Reporter {
     events: EventWriter,
     publisher: Publisher,
     offer: Option<Offer>,
+    status_endpoint: Option<Arc<StatusEndpoint>>,
+    console: Option<Console>,
+    monitor: Monitor,
+    floating_network: NetworkCheck,
     /// The warnings that the edge found in this tick.
     pub(crate) warnings: Vec<Why>,
     /// Whether the cluster has other settings than this agent has started with.
@@ -51,14 +59,21 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(run_dir: &Path, started: Duration) -> Self {
+    pub(crate) fn new(run_dir: &Path, started: Duration, status_endpoint: Arc<StatusEndpoint>) -> Self {
         let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
         let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
         let unit = unit_warning(found.as_deref(), packaged.is_some());
         if let Some(why) = unit.as_ref().map(Fault::why) {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
-        Self { path: status_path(run_dir), unit, timeline: Timeline::new(started), ..Self::default() }
+        Self {
+            path: status_path(run_dir),
+            unit,
+            timeline: Timeline::new(started),
+            status_endpoint: Some(status_endpoint),
+            console: Console::of_service(run_dir),
+            ..Self::default()
+        }
     }
 
     /// Whether the agent must reload its settings. Its own files count only while it is in no cluster.
@@ -94,6 +109,9 @@ impl Reporter {
                 Outcome::AlreadySo | Outcome::Begun | Outcome::Failed(_) | Outcome::Refused(_) => {}
             }
         }
+        if let Some(console) = &mut self.console {
+            console.show(now, &status);
+        }
         if due {
             write_status(&self.path, &status);
             self.metrics.show(status, || decisions.recent());
@@ -126,8 +144,15 @@ const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 /// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
 fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Fault> {
     let (path, own) = UNIT;
-    found.filter(|found| *found != own)?;
+    found.filter(|found| list_needed_lines(found) != list_needed_lines(own))?;
     Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged })
+}
+
+/// A unit of 0.4.0 lacks only the console, and `muster upgrade muster` keeps it. That needs no person.
+fn list_needed_lines(unit: &str) -> Vec<&str> {
+    unit.lines()
+        .filter(|line| !line.starts_with('#') && !line.starts_with("DeviceAllow=/dev/console"))
+        .collect()
 }
 
 /// How often the size of discarded data is measured.
@@ -188,16 +213,22 @@ impl Real {
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
         self.serve_workstations(now, &status, &record);
+        self.reporter.monitor.update(now, &status, &self.settings, &self.wake);
         self.reporter.show(now, status, report, entered, &self.decisions);
     }
 
-    /// On a server, keeps up what `muster kubeconfig --token-file` and the commands with `--kubeconfig` read.
+    /// Keeps up what the commands with `--token-file` or `--kubeconfig` read.
     fn serve_workstations(&mut self, now: Duration, status: &Status, record: &Record) {
         let is_server =
             matches!(record.data, Data::Member { role: Role::Server, .. }) && !status.only_watches();
         let settings = &self.settings;
 
-        let token = if is_server { self.rotation.token_in_use() } else { None };
+        let token = self.rotation.token_in_use();
+        if let (Some(endpoint), Some(token)) = (&self.reporter.status_endpoint, &token) {
+            endpoint.use_token(token.clone());
+        }
+
+        let token = token.filter(|_| is_server);
         let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
         let offer = self.reporter.offer.get_or_insert_with(new_offer);
         offer.note_store_failure(status::headline::find_store_failure(status).map(|why| &*why.detail));
@@ -213,12 +244,20 @@ impl Real {
     fn status(&mut self, now: Duration, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
+        let may_hold_address = self.settings.balances
+            || report.plan.role != Role::Agent && self.settings.role != WantedRole::Agent;
+        let outside = reporter
+            .floating_network
+            .find_fault(now, &self.settings, self.node.address)
+            .filter(|_| may_hold_address);
         let notes = [
             self.decisions.why(),
             reporter.metrics.why(),
             reporter.unit.as_ref().map(Fault::why),
             discarded_warning(&discarded),
             self.floating.why(),
+            outside.map(Fault::why),
+            reporter.monitor.fault.as_ref().map(Fault::why),
             self.k3s.revisions.why(seen),
             crate::engine::tasks::last_panic(now),
         ];
@@ -353,6 +392,7 @@ mod tests {
     fn a_unit_that_is_not_this_versions_is_named() {
         assert_eq!(unit_warning(None, true), None, "an image or a package has its own elsewhere");
         assert_eq!(unit_warning(Some(UNIT.1), false), None);
+        assert_eq!(unit_warning(Some(&UNIT.1.replace("DeviceAllow=/dev/console w\n", "")), false), None);
         let next = |packaged| {
             let why = unit_warning(Some("[Unit]\n"), packaged).unwrap().why();
             assert_eq!(why.rule, "unit-of-another-version");

@@ -45,6 +45,7 @@ mod liar;
 pub mod life;
 mod maintenance;
 mod manual;
+mod mistakes;
 mod mixed;
 mod orders;
 mod outside;
@@ -281,6 +282,7 @@ const FILES: &[&[Scenario]] = &[
     itself::SCENARIOS,
     packages::SCENARIOS,
     firewall::SCENARIOS,
+    mistakes::SCENARIOS,
     bad_input::SCENARIOS,
     bad_host::SCENARIOS,
 ];

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::Scenario;
 use super::context::Context;
 use super::first_boot::{blank, done, seed};
+use super::mistakes::{Monitor, check_good_news};
 use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -157,8 +158,10 @@ fn cut_power_in_download(ctx: &Context, host: &Host) -> Result<()> {
 fn one_server(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().agents(2).default_waits().without_muster().off()?;
     let [server, worker, desk] = &lab.hosts[..] else { bail!("three hosts") };
-    let mirror = Mirror::open(ctx, &lab)?;
+    let mut mirror = Mirror::open(ctx, &lab)?;
     let user = Workstation::start(ctx, desk)?;
+    let monitor = Monitor::open(&lab, desk)?;
+    mirror.settings.insert_str(0, Monitor::SETTING);
 
     let options = format!("--servers 1 --founders {}", server.address());
     let user_data = user.write_user_data(ctx, &mirror, &options)?;
@@ -182,6 +185,7 @@ fn one_server(ctx: &mut Context) -> Result<()> {
         ensure!(desk.mode(&format!("{HOME}/{secret}")) == Some(0o600), "others can read {secret}");
     }
 
+    check_good_news(ctx, &user, &monitor, &lab.hosts[..2])?;
     check_refusals(ctx, &user, &mirror)?;
     if ctx.binaries.real {
         check_permissions(ctx, &user)?;

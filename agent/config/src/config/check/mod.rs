@@ -153,6 +153,7 @@ impl<'a> Checker<'a> {
         }
         let interface = self.text(Key::Interface, names::interface);
         let metrics_listen = self.metrics_listen();
+        let monitor_url_file = self.text(Key::MonitorUrlFile, names::absolute);
         let state_dir = self.text(Key::StateDir, names::absolute);
         let run_dir = self.text(Key::RunDir, names::absolute);
         let k3s = self.k3s(secrets.as_ref());
@@ -203,6 +204,7 @@ impl<'a> Checker<'a> {
             interface,
             gossip_port: gossip_port?,
             metrics_listen,
+            monitor_url_file,
             state_dir: state_dir?,
             run_dir: run_dir?,
             k3s: k3s?,

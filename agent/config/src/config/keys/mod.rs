@@ -178,6 +178,8 @@ keys! {
         "Address and port of the [metrics](monitoring.md#metrics) over plain HTTP, or `off`.";
     MetricsAccess "metrics-access" ["loopback", "network"] Cluster Workers Text text("loopback"),
         "Who may read the metrics: `loopback`, or `network` when `metrics-listen` is an address that other machines reach.";
+    MonitorUrlFile "monitor-url-file" Cluster Servers Text None,
+        "File with the URL of a [monitor](monitoring.md#alerts-without-prometheus), such as Healthchecks or Uptime Kuma. One server reports to it every minute.";
     StateDir "state-dir" Machine Workers Text text("/var/lib/muster"),
         "Directory of the ledger, the decision log and the host journal. It cannot lie inside `k3s.data-dir`.";
     RunDir "run-dir" Machine Workers Text text("/run/muster"),
@@ -414,6 +416,7 @@ impl Key {
                 | Key::PreviousTokenFile
                 | Key::K3sTokenFile
                 | Key::K3sAgentTokenFile
+                | Key::MonitorUrlFile
                 | Key::DatastorePasswordFile
                 | Key::DiscoveryHetznerTokenFile
                 | Key::DiscoveryOpenstackSecretFile

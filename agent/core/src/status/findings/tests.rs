@@ -388,3 +388,43 @@ fn a_refused_leave_is_a_finding_on_every_machine() {
         assert_eq!(reported(&status, &context()), [("leave-refused".to_owned(), FixedBy::You)]);
     }
 }
+
+#[test]
+fn a_restart_for_new_settings_needs_no_person_until_it_is_overdue() {
+    let is_person_needed = |is_rolling: bool, change: &dyn Fn(&mut Status)| {
+        let mut status = well();
+        status.wanted.spares = 0;
+        status.notes.extend(is_rolling.then(|| Why::new(Rule::SettingsChanging, "", "")));
+        change(&mut status);
+        findings(&status, &context()).iter().any(|finding| finding.fixed_by == FixedBy::You)
+    };
+
+    for (peer, k3s_answers) in [(0, true), (0, false), (2, false)] {
+        for (is_rolling, seconds, expected) in [(true, 8, false), (true, 60, true), (false, 8, true)] {
+            let silence = |status: &mut Status| {
+                (status.peers[peer].live, status.peers[peer].silent_seconds) = (false, Some(seconds));
+                status.k3s.without_muster.extend(k3s_answers.then(|| "node2".to_owned()));
+            };
+            assert_eq!(is_person_needed(is_rolling, &silence), expected, "peer {peer}, {seconds} s");
+        }
+    }
+
+    for (is_rolling, why, expected) in
+        [(true, "k3s-starting", false), (true, "", true), (false, "k3s-starting", true)]
+    {
+        let restart = |status: &mut Status| {
+            let peer = &mut status.peers[2];
+            (peer.phase, peer.ready, peer.why) = (Phase::Degraded, Some(false), why.to_owned());
+        };
+        assert_eq!(is_person_needed(is_rolling, &restart), expected, "{why}");
+    }
+}
+
+#[test]
+fn a_machine_whose_name_is_taken_is_named_by_its_address() {
+    let mut status = well();
+    let (name, why) = ("node1".to_owned(), "duplicate-name".to_owned());
+    status.peers.push(StatusPeer { name, why, phase: Phase::Parked, ..peer("node5", "undecided") });
+
+    assert_eq!(findings(&status, &context())[0].why.next, "run muster why on 10.0.0.5");
+}

@@ -1454,6 +1454,10 @@ rules! {
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
             | "asks again every half second, and takes the address when it is free"
             | "take the address from that machine, or set another one with `muster config set`";
+        FloatingAddressOutside "floating-address-outside" Person:
+            "the [address of the API](api-address.md) is in none of this machine's networks"
+            | "keeps running, and holds the address"
+            | "set a free address in the machines' network. If your router does deliver this one, add its URL to `api.addresses`";
         FloatingAddressFailed "floating-address-failed" Either:
             "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
             | "keeps running; another server may hold the address"
@@ -1502,6 +1506,10 @@ rules! {
             "another program, or k3s itself, uses the port on which backups are copied"
             | "tries again every 10 seconds"
             | "set `gossip-port` to another number on all machines within a few minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
+        MonitorNotReached "monitor-not-reached" Either:
+            "this server cannot report to the [monitor](monitoring.md#alerts-without-prometheus)"
+            | "tries again every minute"
+            | "check the URL in `monitor-url-file`, and that the servers reach it";
         MetricsNotServed "metrics-not-served" Either:
             "the address of the [metrics](monitoring.md#metrics) cannot be used"
             | "tries again every 10 seconds"

@@ -1,0 +1,181 @@
+//! Decides what the monitor at `monitor-url-file` is told, and by which server.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Status;
+use super::findings::{Finding, FindingContext, FixedBy, findings};
+use super::headline::headline;
+use crate::gossip::Role;
+use crate::types::{Rule, Why, brief};
+
+/// How long a finding must last before it wakes somebody. A restart of k3s or a machine takes less.
+const ALERT_DELAY: Duration = Duration::from_secs(180);
+/// A finding that returns within this time has not ended.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+/// Uptime Kuma gets the message in a URL.
+const MAX_FINDINGS: usize = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MonitorReport {
+    pub needs_person: bool,
+    pub message: String,
+}
+
+/// A rule, and the machine that it is about.
+type Subject = (String, Option<Box<str>>);
+
+#[derive(Debug)]
+struct Sighting {
+    why: Why,
+    first: Duration,
+    last: Duration,
+}
+
+/// How long each finding for a person has lasted. Every server keeps one, because any may report next.
+#[derive(Debug, Default)]
+pub struct FindingAges {
+    first_look: Option<Duration>,
+    sightings: BTreeMap<Subject, Sighting>,
+}
+
+impl FindingAges {
+    /// Notes a status, and returns what to report. `None` while a finding may be older than this process: a
+    /// restart of Muster must not end an alert.
+    pub fn update(&mut self, now: Duration, status: &Status) -> Option<MonitorReport> {
+        let first_look = *self.first_look.get_or_insert(now);
+        self.note_findings(now, status);
+
+        let lasting =
+            self.sightings.values().filter(|seen| seen.last.saturating_sub(seen.first) >= ALERT_DELAY);
+        let lasting: Vec<&Why> = lasting.map(|seen| &seen.why).collect();
+        if !lasting.is_empty() {
+            return Some(MonitorReport { needs_person: true, message: describe(status, &lasting) });
+        }
+
+        let may_be_older = |seen: &Sighting| seen.last == now && seen.first < first_look + Status::ALL_HEARD;
+        if status.has_just_begun() || self.sightings.values().any(may_be_older) {
+            return None;
+        }
+        Some(MonitorReport { needs_person: false, message: brief(&headline(status)) })
+    }
+
+    fn note_findings(&mut self, now: Duration, status: &Status) {
+        let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
+
+        for Finding { why, fixed_by, .. } in findings(status, &context) {
+            // If a report arrives, the monitor is reached.
+            if fixed_by == FixedBy::You && why.rule != Rule::MonitorNotReached {
+                let subject = (why.rule.to_string(), why.machine.clone());
+                let first = self.sightings.get(&subject).map_or(now, |seen| seen.first);
+                self.sightings.insert(subject, Sighting { why, first, last: now });
+            }
+        }
+        self.sightings.retain(|_, seen| now.saturating_sub(seen.last) < FORGET_AFTER);
+    }
+}
+
+fn describe(status: &Status, reasons: &[&Why]) -> String {
+    let mut message = format!("Cluster {} needs a person, as seen by {}.", status.cluster, status.node.name);
+    for why in reasons.iter().take(MAX_FINDINGS) {
+        message += &format!("\n{}: {}. Next: {}", why.rule, brief(&why.detail), brief(&why.next));
+    }
+
+    if reasons.len() > MAX_FINDINGS {
+        message += &format!("\nAnd {} more: muster health --all", reasons.len() - MAX_FINDINGS);
+    }
+    message
+}
+
+/// Whether this is the first of the live servers. Those that serve come before the others.
+pub fn is_sender(status: &Status) -> bool {
+    let own = status.own();
+    let mut servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    own.role == Role::Server && servers.all(|peer| (!own.serves(), &own.id) < (!peer.serves(), &peer.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::testing::{cluster, peer};
+    use crate::types::Phase;
+
+    fn needs_person(ages: &mut FindingAges, second: u64, status: &Status) -> Option<bool> {
+        ages.update(Duration::from_secs(second), status).map(|report| report.needs_person)
+    }
+
+    fn with_not_ready(peer: usize) -> Status {
+        let mut status = cluster();
+        status.peers[peer].ready = Some(false);
+        status
+    }
+
+    #[test]
+    fn a_lasting_finding_is_reported_with_its_advice_until_it_ends() {
+        let ages = &mut FindingAges::default();
+        assert_eq!(needs_person(ages, 0, &cluster()), Some(false));
+        assert_eq!(needs_person(ages, 100, &with_not_ready(2)), Some(false));
+
+        let report = ages.update(Duration::from_secs(280), &with_not_ready(2)).unwrap();
+        assert!(report.needs_person);
+        assert!(report.message.contains("node4 is not Ready. Next: run muster why on node4"), "{report:?}");
+
+        assert_eq!(needs_person(ages, 340, &cluster()), Some(false));
+    }
+
+    #[test]
+    fn a_fault_that_comes_and_goes_is_one_alert() {
+        let ages = &mut FindingAges::default();
+        needs_person(ages, 0, &cluster());
+
+        for second in 60..600 {
+            let status = if second % 60 < 30 { with_not_ready(2) } else { cluster() };
+            assert_eq!(needs_person(ages, second, &status), Some(second >= 240), "{second} s");
+        }
+    }
+
+    #[test]
+    fn machines_that_restart_one_after_the_other_wake_nobody() {
+        let ages = &mut FindingAges::default();
+        needs_person(ages, 0, &cluster());
+
+        for second in 120..1_200 {
+            assert_eq!(needs_person(ages, second, &with_not_ready(second as usize / 120 % 3)), Some(false));
+        }
+    }
+
+    #[test]
+    fn a_restart_of_muster_does_not_end_an_alert() {
+        let ages = &mut FindingAges::default();
+
+        let reports = [500, 560, 680].map(|second| needs_person(ages, second, &with_not_ready(0)));
+        assert_eq!(reports, [None, None, Some(true)]);
+    }
+
+    #[test]
+    fn what_muster_fixes_and_a_monitor_that_was_down_wake_nobody() {
+        let mut status = cluster();
+        (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(200));
+        status.notes.push(Why::new(Rule::MonitorNotReached, "", ""));
+
+        let ages = &mut FindingAges::default();
+        assert_eq!([0, 600].map(|second| needs_person(ages, second, &status)), [Some(false); 2]);
+    }
+
+    #[test]
+    fn one_server_reports_even_without_a_quorum() {
+        let mut status = cluster();
+        status.node.id = "node5".to_owned();
+        status.peers = vec![peer("node2", "server"), peer("node1", "agent")];
+        assert!(!is_sender(&status));
+
+        status.peers[0].phase = Phase::Degraded;
+        assert!(is_sender(&status));
+
+        (status.phase, status.peers[0].live) = (Phase::Degraded, false);
+        assert!(is_sender(&status));
+
+        status.node.role = Role::Agent;
+        assert!(!is_sender(&status));
+    }
+}

@@ -1,0 +1,86 @@
+//! Notices a floating address in none of this machine's networks. A server can hold it, but no client finds it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::config::{Cidr, Settings};
+use crate::decide::Fault;
+use crate::edge::net::netif::{self, Address};
+use crate::types::server_url;
+
+/// Interfaces may come up after Muster has started.
+const CHECK_INTERVAL: Duration = Duration::from_secs(8);
+
+#[derive(Default)]
+pub(crate) struct NetworkCheck {
+    check_at: Duration,
+    fault: Option<Fault>,
+}
+
+impl NetworkCheck {
+    pub(crate) fn find_fault(&mut self, now: Duration, settings: &Settings, node: IpAddr) -> Option<&Fault> {
+        let floating = settings.floating_address?;
+        // The first entry is the floating address itself.
+        if settings.api_addresses.iter().skip(1).any(|url| *url == server_url(floating)) {
+            return None;
+        }
+
+        if now >= self.check_at {
+            self.check_at = now + CHECK_INTERVAL;
+            let network = netif::addresses().ok().and_then(|all| find_better_network(floating, node, &all));
+            self.fault = network.map(|network| Fault::AddressOutside { address: floating, network });
+        }
+        self.fault.as_ref()
+    }
+}
+
+/// The node's network, if the floating address is known to be outside all networks of this machine.
+fn find_better_network(floating: IpAddr, node: IpAddr, all: &[Address]) -> Option<Cidr> {
+    let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let comparable = || {
+        all.iter().filter(|one| {
+            one.ip != floating && one.ip.is_ipv4() == floating.is_ipv4() && !is_link_local(one.ip)
+        })
+    };
+    if comparable().any(|one| netif::shares(floating, one.ip, one.prefix)) {
+        return None;
+    }
+
+    let interface = &all.iter().find(|one| one.ip == node)?.interface;
+    let own: Vec<&Address> = comparable().filter(|one| one.interface == *interface).collect();
+    // DHCPv6 gives an address without its network.
+    let full_length = if floating.is_ipv4() { 32 } else { 128 };
+    let first = own.first().filter(|_| own.iter().all(|one| one.prefix < full_length))?;
+    Some(Cidr::around(first.ip, first.prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_address_that_is_known_to_be_outside_is_reported() {
+        let all = [
+            ("eth0", "10.77.0.1", 24),
+            ("eth0", "10.78.0.100", 32),
+            ("eth0", "fd00::1", 128),
+            ("eth1", "192.168.1.1", 24),
+            ("flannel.1", "10.42.0.0", 32),
+        ]
+        .map(|(interface, ip, prefix)| Address {
+            interface: interface.to_owned(),
+            ip: ip.parse().unwrap(),
+            prefix,
+        });
+
+        for (floating, expected) in [
+            ("10.78.0.100", Some("10.77.0.0/24")),
+            ("10.77.0.100", None),
+            ("192.168.1.100", None),
+            ("fd00::100", None),
+        ] {
+            let network = find_better_network(floating.parse().unwrap(), all[0].ip, &all);
+            assert_eq!(network.map(|network| network.to_string()).as_deref(), expected, "{floating}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Writes a machine's lasting reasons to its console, which a person can read without a login.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::edge::fs;
+use crate::report::Status;
+use crate::report::status::console::ConsoleHistory;
+
+/// A console that takes nothing must not fill the memory.
+const MAX_UNWRITTEN_BYTES: usize = 16 << 10;
+
+pub(crate) struct Console {
+    device: PathBuf,
+    /// Keeps the history across restarts of the service.
+    history_path: PathBuf,
+    history: ConsoleHistory,
+    saved_history: Vec<u8>,
+    unwritten: Vec<u8>,
+}
+
+impl Console {
+    /// `None` unless this process is the service: `muster run` in a terminal or a test must not write there.
+    #[expect(clippy::disallowed_methods, reason = "the service manager sets these, and they are no settings")]
+    pub(crate) fn of_service(run_dir: &Path) -> Option<Self> {
+        let has = |name: &str, value: &str| std::env::var(name).is_ok_and(|found| found == value);
+        let is_service = has("RUNTIME_DIRECTORY", "/run/muster") || has("RC_SVCNAME", "muster");
+        is_service.then(|| Self::open(Path::new("/dev/console"), run_dir))
+    }
+
+    fn open(device: &Path, run_dir: &Path) -> Self {
+        let history_path = run_dir.join("console.json");
+        let saved_history =
+            fs::known_bytes(&history_path).assume_absent("a line is repeated").unwrap_or_default();
+        let history = serde_json::from_slice(&saved_history).unwrap_or_default();
+        Self { device: device.to_owned(), history_path, history, saved_history, unwritten: Vec::new() }
+    }
+
+    pub(crate) fn show(&mut self, now: Duration, status: &Status) {
+        for line in self.history.update(now, status) {
+            // A login prompt may have switched off the translation of line ends.
+            self.unwritten.extend(format!("muster: {line}\r\n").bytes());
+        }
+        self.unwritten.truncate(MAX_UNWRITTEN_BYTES);
+
+        match self.write_some() {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                tracing::debug!(%error, "the console cannot be written");
+                self.unwritten.clear();
+            }
+            _ => {}
+        }
+        self.save_history();
+    }
+
+    /// Never waits: a serial console may be slow, or stopped.
+    fn write_some(&mut self) -> io::Result<()> {
+        if self.unwritten.is_empty() {
+            return Ok(());
+        }
+
+        let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
+        let written =
+            OpenOptions::new().append(true).custom_flags(flags).open(&self.device)?.write(&self.unwritten)?;
+        self.unwritten.drain(..written);
+        Ok(())
+    }
+
+    fn save_history(&mut self) {
+        let history = serde_json::to_vec(&self.history).unwrap_or_default();
+        if history != self.saved_history {
+            // Without the file, a restart only repeats a line.
+            let _ = fs::write_volatile(&self.history_path, &history, 0o600);
+            self.saved_history = history;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::cluster;
+
+    #[test]
+    fn a_restart_of_the_service_repeats_no_line() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let device = run_dir.path().join("device");
+        std::fs::write(&device, "").unwrap();
+
+        for second in [1, 60] {
+            Console::open(&device, run_dir.path()).show(Duration::from_secs(second), &cluster());
+        }
+        let shown = std::fs::read_to_string(&device).unwrap();
+        assert_eq!(shown, "muster: node1 at 10.0.0.1 serves as server of cluster muster\r\n");
+    }
+}

@@ -1,0 +1,222 @@
+//! Reports to the URL in `monitor-url-file` every minute. The URL is a secret, so no error has it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use reqwest::{Method, Url};
+use tokio::sync::Notify;
+
+use crate::config::{Settings, TokenText, read_token};
+use crate::decide::Fault;
+use crate::edge::http::HttpError;
+use crate::edge::http::web::{Web, WebRequest};
+use crate::engine::tasks::Job;
+use crate::gossip::Role;
+use crate::report::Status;
+use crate::report::status::monitor::{FindingAges, MonitorReport, is_sender};
+use crate::types::url_encoded;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the findings are computed. That takes long with thousands of machines.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_ANSWER_BYTES: usize = 64 << 10;
+/// Fewer failures in a row are no finding, once a report has arrived.
+const MAX_FAILURES: u32 = 3;
+
+#[derive(Default)]
+pub(super) struct Monitor {
+    ages: FindingAges,
+    look_at: Duration,
+    report_at: Duration,
+    job: Job<anyhow::Result<()>>,
+    failures_left: u32,
+    pub(super) fault: Option<Fault>,
+}
+
+impl Monitor {
+    /// Starts a report if one is due.
+    pub(super) fn update(&mut self, now: Duration, status: &Status, settings: &Settings, wake: &Arc<Notify>) {
+        if let Some(result) = self.job.poll() {
+            self.note_result(result);
+        }
+        let Some(url_file) = settings.monitor_url_file.clone().filter(|_| status.node.role == Role::Server)
+        else {
+            *self = Self::default();
+            return;
+        };
+        if now < self.look_at {
+            return;
+        }
+
+        self.look_at = now + LOOK_INTERVAL;
+        let report = self.ages.update(now, status);
+        if !is_sender(status) {
+            self.fault = None;
+        } else if let Some(report) = report.filter(|_| now >= self.report_at) {
+            // The next look may come that much later.
+            self.report_at = now + REPORT_INTERVAL - LOOK_INTERVAL;
+            self.job.begin(wake, async move { send(read_url(&url_file)?, &report).await });
+        }
+    }
+
+    fn note_result(&mut self, result: anyhow::Result<()>) {
+        self.failures_left = if result.is_ok() { MAX_FAILURES } else { self.failures_left.saturating_sub(1) };
+        let lasting = result.err().filter(|_| self.failures_left == 0);
+        self.fault = lasting.map(|cause| Fault::MonitorNotReached(format!("{cause:#}")));
+    }
+}
+
+fn read_url(path: &Path) -> anyhow::Result<Url> {
+    let shown = path.display();
+    let text = match read_token(path) {
+        TokenText::Text(text) => text,
+        TokenText::Absent => bail!("there is no file {shown}"),
+        TokenText::Open(_) => bail!("every user can read or replace {shown}: chmod 600 {shown}"),
+        TokenText::Unreadable(error) => bail!("{shown} cannot be read: {error}"),
+    };
+
+    let url = Url::parse(text.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+    url.filter(|_| !text.trim().contains(char::is_whitespace))
+        .with_context(|| format!("{shown} must have only a URL that begins with https:// or http://"))
+}
+
+/// The method, URL and body of a report.
+fn build_request(mut url: Url, report: &MonitorReport) -> (Method, Url, Option<Vec<u8>>) {
+    // Uptime Kuma reads the query, and its older versions take only GET. The URL that it shows has these keys.
+    if url.path().contains("/api/push/") {
+        let is_replaced =
+            |pair: &&str| ["", "status", "msg", "ping"].contains(&pair.split('=').next().unwrap_or(""));
+        let kept: String = url
+            .query()
+            .unwrap_or("")
+            .split('&')
+            .filter(|pair| !is_replaced(pair))
+            .flat_map(|pair| [pair, "&"])
+            .collect();
+
+        let status = if report.needs_person { "down" } else { "up" };
+        url.set_query(Some(&format!("{kept}status={status}&msg={}", url_encoded(&report.message))));
+        return (Method::GET, url, None);
+    }
+
+    if report.needs_person {
+        url.set_path(&format!("{}/fail", url.path().trim_end_matches('/')));
+    }
+    (Method::POST, url, Some(report.message.clone().into_bytes()))
+}
+
+async fn send(url: Url, report: &MonitorReport) -> anyhow::Result<()> {
+    let (method, url, body) = build_request(url, report);
+    let request = WebRequest {
+        method,
+        url: url.as_str(),
+        headers: &[("content-type", "text/plain; charset=utf-8")],
+        secrets: &[],
+        body,
+        deadline: TIMEOUT,
+        most_bytes: MAX_ANSWER_BYTES,
+    };
+
+    let answer = Web::new()?.call(&request).await.map_err(|error| hide_url(error, &url))?;
+    ensure!((200..300).contains(&answer.status), "it answers with HTTP status {}", answer.status);
+    // Healthchecks.io gives this answer with status 200.
+    ensure!(!answer.body.starts_with(b"OK (not found)"), "it knows no check with this URL");
+    Ok(())
+}
+
+fn hide_url(error: HttpError, url: &Url) -> anyhow::Error {
+    match error {
+        HttpError::Refused { .. } => anyhow!("it refuses the connection"),
+        HttpError::Deadline { .. } => anyhow!("it does not answer within {} s", TIMEOUT.as_secs()),
+        HttpError::TooLong { .. } => anyhow!("its answer is too long"),
+        HttpError::Tls { cause, .. } | HttpError::Prepare { cause, .. } | HttpError::Other { cause, .. } => {
+            anyhow!(if cause.contains(url.path()) { "the request failed".to_owned() } else { cause })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::fs;
+    use crate::k3s::testing::{Server, reply};
+    use crate::report::testing::cluster;
+
+    fn report(needs_person: bool) -> MonitorReport {
+        MonitorReport { needs_person, message: "a&b c".to_owned() }
+    }
+
+    #[tokio::test]
+    async fn healthchecks_and_uptime_kuma_get_what_they_expect() {
+        for (given, needs_person, expected) in [
+            ("/uuid", false, "POST /uuid a&b c"),
+            ("/uuid/", true, "POST /uuid/fail a&b c"),
+            ("/key/slug?create=1", true, "POST /key/slug/fail?create=1 a&b c"),
+            ("/api/push/key?status=up&msg=OK&ping=", true, "GET /api/push/key?status=down&msg=a%26b%20c "),
+            ("/kuma/api/push/key?x=1", false, "GET /kuma/api/push/key?x=1&status=up&msg=a%26b%20c "),
+        ] {
+            let server = Server::start(None, |_| reply(200, "OK")).await;
+            send(format!("http://{}{given}", server.at).parse().unwrap(), &report(needs_person))
+                .await
+                .unwrap();
+
+            let seen = &server.seen.lock().unwrap()[0];
+            assert_eq!(format!("{} {} {}", seen.method, seen.path, seen.body), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failure_is_named_without_the_url() {
+        for (status, body, cause) in [
+            (200, "OK (not found)".to_owned(), "no check"),
+            (404, "/canary".to_owned(), "404"),
+            (302, String::new(), "302"),
+            (200, "x".repeat(MAX_ANSWER_BYTES + 1), "too long"),
+        ] {
+            let server = Server::start(None, move |_| reply(status, body.clone())).await;
+            let url = format!("http://{}/canary", server.at).parse().unwrap();
+
+            let error = format!("{:#}", send(url, &report(false)).await.unwrap_err());
+            assert!(error.contains(cause) && !error.contains("canary"), "{error}");
+        }
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in ["", "example.org/canary", "ftp://example.org/canary", "http://example.org/canary\nmore"]
+        {
+            fs::write_volatile(file.path(), text.as_bytes(), 0o600).unwrap();
+            assert!(!format!("{:#}", read_url(file.path()).unwrap_err()).contains("canary"));
+        }
+    }
+
+    #[tokio::test]
+    async fn one_report_goes_out_each_minute_and_the_third_failure_is_a_finding() {
+        let server = Server::start(None, |_| reply(200, "OK")).await;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write_volatile(file.path(), format!("http://{}/uuid\n", server.at).as_bytes(), 0o600).unwrap();
+        let settings = Settings {
+            monitor_url_file: Some(file.path().to_owned()),
+            ..crate::config::testing::settings(&[])
+        };
+        let (mut monitor, wake) = (Monitor::default(), Arc::new(Notify::new()));
+
+        let mut has_fault_after = async |seconds: std::ops::Range<u64>| {
+            for second in seconds {
+                monitor.update(Duration::from_secs(second), &cluster(), &settings, &wake);
+                if monitor.job.runs() {
+                    wake.notified().await;
+                }
+            }
+            monitor.fault.is_some()
+        };
+
+        assert!(!has_fault_after(0..150).await);
+        assert_eq!(server.paths(), ["/uuid"; 3]);
+
+        fs::write_volatile(file.path(), b"", 0o600).unwrap();
+        assert!(!has_fault_after(150..250).await);
+        assert!(has_fault_after(250..300).await);
+    }
+}

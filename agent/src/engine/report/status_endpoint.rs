@@ -1,0 +1,159 @@
+//! Answers `GET /status` from the status file, so that a loop that hangs shows as an old status.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use hyper::header::AUTHORIZATION;
+use hyper::{Method, Request, Response, StatusCode};
+
+use crate::access::status::{MAX_STATUS_BYTES, PATH, SCHEME, pack};
+use crate::config::Settings;
+use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
+use crate::edge::{clock, fs};
+use crate::host::HELD_BY_K3S;
+use crate::identity::{GroupToken, StatusKey};
+use crate::report::file::status_path;
+use crate::types::{Secret, lock};
+
+pub(crate) struct StatusEndpoint {
+    path: PathBuf,
+    cluster: String,
+    token: Mutex<GroupToken>,
+}
+
+impl StatusEndpoint {
+    pub(crate) fn new(settings: &Settings) -> Arc<Self> {
+        Arc::new(Self {
+            path: status_path(&settings.run_dir),
+            cluster: settings.cluster.clone(),
+            token: Mutex::new(settings.token.clone()),
+        })
+    }
+
+    /// Follows a rotation.
+    pub(crate) fn use_token(&self, cluster_token: Secret) {
+        *lock(&self.token) = GroupToken::Cluster(cluster_token);
+    }
+
+    /// `None` if the request is for something else.
+    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+        if request.uri().path() != PATH || request.method() != Method::GET {
+            return None;
+        }
+
+        let (key, hint) = match &*lock(&self.token) {
+            GroupToken::Cluster(token) => (StatusKey::of_members(token), String::new()),
+            worker => (StatusKey::of_workers(&worker.worker_keys(&self.cluster)), self.cluster.clone()),
+        };
+        let question =
+            request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(SCHEME));
+        let Some(question) = question.filter(|question| key.verifies(question)) else {
+            return Some(response(StatusCode::UNAUTHORIZED, hint));
+        };
+
+        Some(match self.seal_status(&key, question) {
+            Some(sealed) => response(StatusCode::OK, sealed),
+            None => response(StatusCode::SERVICE_UNAVAILABLE, "there is no status yet\n"),
+        })
+    }
+
+    fn seal_status(&self, key: &StatusKey, question: &str) -> Option<Vec<u8>> {
+        let status = fs::text::read(&self.path, MAX_STATUS_BYTES).ok()??;
+        Some(key.seal(question, pack(clock::wall_seconds(), status.as_bytes()), clock::random().ok()?))
+    }
+
+    fn serve_alone(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
+        let handler: Handler = Arc::new(move |request| {
+            now(self
+                .answer(request)
+                .unwrap_or_else(|| response(StatusCode::NOT_FOUND, "there is only a status\n")))
+        });
+        HttpServer::start(listen, handler, AT_MOST)
+    }
+}
+
+/// Serves only the status, for an agent that cannot start its loop. It may have no address yet.
+pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
+    let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
+    let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+
+    let port = Some(settings.gossip_port).filter(|port| !HELD_BY_K3S.contains(port))?;
+    Some(StatusEndpoint::new(settings).serve_alone(SocketAddr::new(any, port)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::access::status::{MachineAddress, StatusError, fetch_status};
+    use crate::gossip::Role;
+    use crate::identity::{ClusterKeys, successor};
+    use crate::report::file::write_status;
+    use crate::report::testing::cluster;
+
+    struct Machine {
+        endpoint: Arc<StatusEndpoint>,
+        server: HttpServer,
+        _run_dir: tempfile::TempDir,
+    }
+
+    fn token(word: &str) -> Secret {
+        Secret::new(format!("{word}-horse-battery-staple"))
+    }
+
+    impl Machine {
+        fn start(token: GroupToken, role: Role) -> Self {
+            let run_dir = tempfile::tempdir().unwrap();
+            let path = status_path(run_dir.path());
+            let mut status = cluster();
+            status.node.role = role;
+            write_status(&path, &status);
+
+            let endpoint =
+                Arc::new(StatusEndpoint { path, cluster: "shop".to_owned(), token: Mutex::new(token) });
+            let server = Arc::clone(&endpoint).serve_alone((Ipv4Addr::LOCALHOST, 0).into());
+            Self { endpoint, server, _run_dir: run_dir }
+        }
+
+        async fn fetch_name(&self, token: &Secret) -> Result<String, StatusError> {
+            let address = MachineAddress::parse(&self.server.address().await.to_string(), None).unwrap();
+            Ok(fetch_status(&address, token, Duration::from_secs(60)).await?.node.name)
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_current_cluster_token_reads_the_status() {
+        let first = token("first");
+        let machine = Machine::start(GroupToken::Cluster(first.clone()), Role::Server);
+        let worker = Secret::new(ClusterKeys::derive("shop", &first).worker_token.expose().to_owned());
+
+        assert_eq!(machine.fetch_name(&first).await.unwrap(), "node1");
+        assert_eq!(machine.fetch_name(&worker).await, Err(StatusError::OtherToken));
+        assert_eq!(machine.endpoint.answer(&Request::get(PATH).body(()).unwrap()).unwrap().status(), 401);
+        assert!(machine.endpoint.answer(&Request::post(PATH).body(()).unwrap()).is_none());
+
+        let second = successor::next(&first, [7; 32]).unwrap();
+        machine.endpoint.use_token(second.clone());
+        assert_eq!(machine.fetch_name(&first).await, Err(StatusError::OtherToken));
+        assert_eq!(machine.fetch_name(&second).await.unwrap(), "node1");
+
+        fs::remove(&machine.endpoint.path).unwrap();
+        assert_eq!(machine.fetch_name(&second).await, Err(StatusError::NotOffered(503)));
+    }
+
+    #[tokio::test]
+    async fn a_worker_answers_the_cluster_token_but_not_as_a_server() {
+        let start = |role| {
+            Machine::start(
+                GroupToken::Worker(ClusterKeys::derive("shop", &token("first")).worker_token),
+                role,
+            )
+        };
+
+        assert_eq!(start(Role::Agent).fetch_name(&token("first")).await.unwrap(), "node1");
+        assert_eq!(start(Role::Agent).fetch_name(&token("other")).await, Err(StatusError::OtherToken));
+        assert_eq!(start(Role::Server).fetch_name(&token("first")).await, Err(StatusError::Unverified));
+    }
+}
