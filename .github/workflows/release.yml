@@ -58,10 +58,15 @@ jobs:
       - uses: actions/download-artifact@v7
         with:
           name: release
+      - uses: actions/download-artifact@v7
+        with:
+          pattern: client-*
+          merge-multiple: true
+          path: files
       - name: Make a draft release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          (cd files && sha256sum --check SHA256SUMS)
+          (cd files && sha256sum --check SHA256SUMS && sha256sum muster-client-* >>SHA256SUMS)
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Muster ${GITHUB_REF_NAME#v}" --notes-file notes.md files/*

@@ -5,7 +5,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-mod access;
 pub mod adopt;
 pub mod balance;
 pub mod cli;
@@ -18,15 +17,16 @@ mod formats;
 pub mod fuzz;
 #[cfg(test)]
 mod manual;
-pub mod report;
 mod revisions;
 
+use muster_client::access;
 pub use muster_core::{decide, founding, identity, order, profile, types};
 pub use muster_database::database;
 pub use muster_discovery::discovery;
 pub use muster_gossip as gossip;
 pub use muster_host::{host, image};
 pub use muster_k3s::{backup, config, k3s};
+pub use muster_report::report;
 pub use muster_sys::{edge, ledger};
 
 /// The commit that this program was built from, where that is known.

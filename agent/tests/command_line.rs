@@ -117,7 +117,7 @@ fn the_word_of_an_agent_that_has_ended_is_no_answer() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let line = format!("why --run-dir {}", directory.path().display());
     let (code, _, errors) = run(&mut muster(directory.path(), &line));
-    assert!(code == Some(1) && errors.contains("muster up"), "{errors}");
+    assert!(code == Some(1) && errors.contains("Muster is not running here"), "{errors}");
     for (age, wanted) in [(0, 0), (39, 1)] {
         let status = sample.replacen("1797535098", &(now - age).to_string(), 1);
         fs::write(directory.path().join("status.json"), status).unwrap();
@@ -137,4 +137,24 @@ fn a_directory_is_found_from_where_the_command_is_typed() {
     let (code, _, errors) = run(&mut muster(directory.path(), "config check --config-dir cnof"));
     assert_eq!(code, Some(1));
     assert!(errors.contains("there is no directory") && errors.contains("/cnof."), "{errors}");
+}
+
+#[test]
+fn a_token_from_a_pipe_is_used_and_an_empty_pipe_makes_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let token = run(&mut muster(directory.path(), "token new")).1;
+
+    for path in ["-", "/dev/stdin"] {
+        for input in [&*token, ""] {
+            let (reader, mut writer) = std::io::pipe().unwrap();
+            std::io::Write::write_all(&mut writer, input.as_bytes()).unwrap();
+            drop(writer);
+
+            let line = format!("user-data --token-file {path}");
+            let (code, output, errors) = run(muster(directory.path(), &line).stdin(reader));
+            assert_eq!(code, Some(i32::from(input.is_empty())), "{errors}");
+            assert_eq!(output.contains(token.trim()), !input.is_empty());
+        }
+    }
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }

@@ -4,8 +4,7 @@
 
 pub mod config;
 
-use muster_core::{decide, founding, gossip, identity, profile, types};
-use muster_database::database;
+use muster_core::{database, decide, founding, gossip, identity, profile, types};
 #[cfg(any(test, feature = "testing", fuzzing))]
 use muster_sys::fuzz;
 #[cfg(test)]

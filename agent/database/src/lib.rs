@@ -4,5 +4,6 @@
 
 pub mod database;
 
+use muster_config::config;
 use muster_core::{identity, types};
 use muster_sys::edge;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 pub use muster_config::config::*;
 
+pub use crate::database::database_address;
 use crate::decide::Fault;
 use crate::k3s::config::own;
 use crate::k3s::config::permanent::{self, Permanent};

@@ -13,8 +13,7 @@ use crate::types::lock;
 const PATH: &str = "/ready";
 /// The query that identifies the balancer of another Muster.
 pub const BY_MUSTER: &str = "by=muster";
-/// The query of a client that only checks, and sends no connections here.
-pub const LOOKS_ONLY: &str = "by=health";
+pub const LOOKS_ONLY: &str = muster_client::cli::status::cluster::LOOKS_ONLY;
 /// A balancer whose last check is this old no longer uses this server.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Muster's own balancer needs to move connections away: it checks every second.

@@ -1,14 +1,9 @@
-//! `muster config show`, `muster config check`, `muster token new` and `muster token worker`.
-
-use anyhow::{Context, bail};
+//! `muster config show` and `muster config check`.
 
 use super::{DONE, FAILED, Invocation, print_json};
 use crate::config::{Env, FoundingMode, Settings, load, load_without_token, table};
-use crate::edge::clock;
-use crate::engine::permission::today;
 use crate::gossip::WantedRole;
 use crate::host::{Obstacles, before_start};
-use crate::identity::Birth;
 use crate::k3s::config::own::with_users_keys;
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::unsettled::blocks_founding;
@@ -88,7 +83,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let here = settings.filter(|_| ctx.flags.config_dir.is_none());
     let unreadable: Vec<Why> = here.iter().flat_map(|here| unreadable::reasons(&Paths::of(here))).collect();
     // Another user may not read the files, and that is no fault of theirs.
-    let unreadable = if super::context::is_root() { unreadable } else { Vec::new() };
+    let unreadable = if super::is_root() { unreadable } else { Vec::new() };
     let conflicts = here.iter().filter_map(|here| check_floating_address(here, &Paths::of(here), None).err());
     let conflicts: Vec<String> = conflicts.map(|cause| cause.to_string()).collect();
     let unsettled = here.as_ref().and_then(unsettled);
@@ -199,34 +194,6 @@ fn misspelt_flags(paths: &Paths) -> Vec<String> {
         format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", path.display())
     };
     keys.iter().flat_map(crate::config::misspelt_k3s_keys).map(remark).collect()
-}
-
-/// Prints a token that can create a cluster for the given number of days.
-pub(super) fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
-    let bytes = clock::random().context("cannot generate a token")?;
-    let day = match today() {
-        Known::Yes(day) => day,
-        Known::Absent => bail!("this machine has no clock, and a token carries the day on which it was made"),
-        Known::Unknown(unread) => {
-            bail!("{}, and a token carries the day on which it was made: set the clock first", unread.cause)
-        }
-    };
-    print_token(ctx, Birth { day, founds_for }.token(bytes).expose())
-}
-
-/// Prints the worker token that follows from this machine's cluster token.
-pub(super) fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
-    let keys = ctx.settings()?.cluster_keys();
-    let keys = keys.context(
-        "this machine has a worker token itself, and prints no token. Run this on a machine with the cluster token, or copy the \
-         file of this one",
-    )?;
-    print_token(ctx, keys.worker_token.expose())
-}
-
-pub(super) fn print_token(ctx: &Invocation, token: &str) -> anyhow::Result<u8> {
-    ctx.print(&serde_json::json!({ "token": token }), || format!("{token}\n"))?;
-    Ok(DONE)
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //! the token.
 
 use std::fmt::Write;
-use std::io::IsTerminal;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -12,8 +11,9 @@ use zeroize::Zeroizing;
 
 use super::rollout::{ServingServer, refuse_old_machines};
 use super::user_data::cloud_config::wrap_invitation;
+pub(super) use super::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers, quoted};
 use super::{DONE, FAILED, Invocation, output};
-use crate::config::sources::revision::is_for_workers;
+use crate::cli::terminal::Terminal;
 use crate::config::{Env, ExplicitSetting, Flags, describes_one_machine, explicit_settings, plain_key};
 use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
@@ -22,8 +22,6 @@ use crate::k3s::config::config_file::digest_of;
 use crate::types::Secret;
 
 const SCRIPT: &str = include_str!("invite.sh");
-pub(super) const CONFIG_FILE: &str = "/etc/muster/muster.toml";
-pub(super) const TOKEN_FILE: &str = "/etc/muster/token";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct InviteArgs {
@@ -48,7 +46,7 @@ struct Invitation<'a> {
 pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     print_invitation(ctx, args).inspect_err(|_| {
         // A pipeline has the exit code of its last command, and an empty script succeeds.
-        if !args.cloud_init && !std::io::stdout().is_terminal() {
+        if !args.cloud_init && !Terminal::current().stdout {
             println!("echo 'muster: the server made no invitation. Nothing was changed' >&2; exit 1");
         }
     })
@@ -116,19 +114,6 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
     if worker { keep_for_workers(settings) } else { settings }
 }
 
-pub(super) fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetting> {
-    let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
-    settings.retain(|setting| is_for_workers(setting.key, all.iter().copied()));
-    for ExplicitSetting { value, masked, .. } in
-        settings.iter_mut().filter(|setting| setting.key == "k3s.server-config")
-    {
-        if let Json::Object(flags) = value {
-            flags.retain(|name, value| masked.get(name) == Some(&*value));
-        }
-    }
-    settings
-}
-
 fn without_own_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
     let is_own =
@@ -178,11 +163,6 @@ fn files(
     let text = toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
     files.push((CONFIG_FILE.into(), Zeroizing::new(format!("# Written by muster invite.\n{text}"))));
     Ok(files)
-}
-
-/// Quotes a word for the shell.
-pub(super) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 /// The files are passed as here-documents, so they appear on no command line.

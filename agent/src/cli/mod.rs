@@ -1,67 +1,53 @@
 //! The commands that operators and unit files run.
 
+// Exported macros of these names would replace those of the standard library in the whole crate.
 #[macro_use]
-mod output;
+#[path = "../../client/src/cli/macros.rs"]
+mod macros;
 
 mod address;
 mod adopt;
 mod args;
 mod backup;
 mod config;
-mod context;
 mod discover;
 mod drill;
 mod founding;
 mod host;
 mod image;
 mod invite;
-mod kubeconfig;
+mod local_k3s;
 mod order;
 mod pause;
 mod reboot;
 mod recover;
-mod remote;
+mod relay;
 mod remove;
 mod retry;
 mod revisions;
 mod rollout;
 mod secrets;
 mod service;
-mod status;
 mod support;
-mod terminal;
 mod token;
 mod uninstall;
 mod up;
 mod upgrade;
-mod user_data;
 mod watched;
-mod workstation;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, OutputKind, TokenCommand};
+use args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, TokenCommand};
 use clap::FromArgMatches;
-use context::{Invocation, is_root, require_root, required, unconfirmed};
+use muster_client::cli::context::{Invocation, is_root, require_root, required, unconfirmed};
+pub use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, PARKED, USAGE, WAITING};
+use muster_client::cli::{
+    exit_code, kubeconfig, output, print_json, record, remote, runtime, ssh, status, terminal, user_data,
+    wants_json, workstation,
+};
 
-use crate::config::{Env, with_texts};
-use crate::edge::task::Runtime;
-use crate::ledger::{self, Record};
-
-/// The command succeeded.
-pub const DONE: u8 = 0;
-/// The command failed. The message gives the cause and the fix.
-pub const FAILED: u8 = 1;
-/// The command line is wrong (clap's own code).
-pub const USAGE: u8 = 2;
-/// `why`, `up`, `health --ready`: the node waits for something, or is degraded.
-pub const WAITING: u8 = 3;
-/// `why`, `up`, `health`: the node is parked until a person acts or the named cause is gone.
-pub const PARKED: u8 = 4;
-/// `doctor`: the machine may be an agent, and is not configured as one.
-pub const AGENT_ONLY: u8 = 5;
-/// `doctor`: the machine may be neither server nor agent.
-pub const NEITHER: u8 = 6;
+use crate::config::{K3sOnDisk, with_texts};
 
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
@@ -78,10 +64,10 @@ pub fn command() -> clap::Command {
         args::help::grouped(with_texts(<Cli as clap::CommandFactory>::command()).mut_args(founders));
     let settings: Vec<clap::Arg> = command
         .get_arguments()
-        .filter(|arg| arg.is_global_set() && arg.get_long() != Some("output"))
+        .filter(|arg| arg.is_global_set() && !matches!(arg.get_long(), Some("output" | "ssh")))
         .cloned()
         .collect();
-    command.mut_subcommands(|inner| with_settings(remote::add_flag(inner), &settings))
+    command.mut_subcommands(|inner| with_settings(remote::add_flags(inner), &settings))
 }
 
 /// Every command takes the settings, and only muster up shows all: the help of the others would be three
@@ -104,57 +90,39 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
     ))
 }
 
-/// Parses this process's command line. Returns an exit code if it is wrong or only requests help.
-fn parsed() -> Result<Cli, ExitCode> {
-    let command = args::help::add_settings_topic(command());
-    let matches = command.try_get_matches().map_err(|error| match args::unknown::instead(&error) {
-        Some(instead) => {
-            eprintln!("muster: {instead}");
-            ExitCode::from(USAGE)
-        }
-        None => error.exit(),
-    })?;
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    Ok(Cli { kubeconfig: remote::read_flag(&matches), ..cli })
+fn parse(line: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
+    let matches = args::help::add_settings_topic(command()).try_get_matches_from(line)?;
+    Ok(Cli { kubeconfig: remote::read_flags(&matches), ..Cli::from_arg_matches(&matches)? })
 }
 
-/// Whether the output is meant for programs.
-fn wants_json(cli: &Cli) -> anyhow::Result<bool> {
-    if let Some(kind) = cli.output {
-        return Ok(kind == OutputKind::Json);
-    }
-    let format = Env::of_process().output();
-    match format.to_ascii_lowercase().as_str() {
-        "" | "table" => Ok(false),
-        "json" => Ok(true),
-        _ if cli.command.is_of_a_service() => Ok(false),
-        _ => {
-            anyhow::bail!(
-                "the environment variable MUSTER_OUTPUT is \"{format}\". Allowed are table and json"
-            )
-        }
-    }
+/// Prints the help that was asked for, or what is wrong with the command line.
+fn report_usage(error: &clap::Error) -> ExitCode {
+    let Some(instead) = args::unknown::instead(error) else { error.exit() };
+    eprintln!("muster: {instead}");
+    ExitCode::from(USAGE)
 }
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     crate::edge::secrecy::no_dumps();
-    let cli = match parsed() {
-        Ok(cli) => cli,
-        Err(code) => return code,
-    };
-    let json = match wants_json(&cli) {
+    ssh::run_if_asked()
+        .unwrap_or_else(|| parse(std::env::args_os()).map_or_else(|error| report_usage(&error), execute))
+}
+
+fn execute(cli: Cli) -> ExitCode {
+    let json = match wants_json(cli.output) {
         Ok(json) => json,
+        Err(_) if cli.command.is_of_a_service() => false,
         Err(error) => {
             eprintln!("muster: {error}");
             return ExitCode::from(USAGE);
         }
     };
-    let remote = match cli.kubeconfig.as_deref().map(remote::Remote::open).transpose() {
+    let remote = match cli.kubeconfig.as_ref().map(remote::Remote::open).transpose() {
         Ok(remote) => remote,
         Err(error) => return exit_code(Err(error), false),
     };
-    let ctx = &Invocation { flags: cli.settings, json, remote };
+    let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &K3sOnDisk };
     let only_shows = cli.command.only_shows();
     // ring is the one provider; reqwest takes the process's default. A second install is refused, and
     // harmless.
@@ -224,7 +192,7 @@ pub fn main() -> ExitCode {
         Command::Config(ConfigCommand::Show(detail)) => config::show(ctx, detail.is_verbose()),
         Command::Config(ConfigCommand::Cluster(command)) => revisions::run(ctx, command),
         Command::Config(ConfigCommand::Check) => config::check(ctx),
-        Command::Token(TokenCommand::New { founds_for }) => config::new_token(ctx, founds_for),
+        Command::Token(TokenCommand::New { founds_for }) => workstation::new_token(ctx, founds_for),
         Command::Token(TokenCommand::Worker) => workstation::print_worker_token(ctx),
         Command::Token(TokenCommand::Rotate(args)) => token::rotate(ctx, args),
         Command::Secrets(command) => secrets::secrets(ctx, command),
@@ -236,29 +204,17 @@ pub fn main() -> ExitCode {
             service::gate::gate(ctx, role, k3s_data_dir, watched)
         }
         Command::EndPods(work) => run_async(async { work.run_here().await.map(|()| DONE) }),
+        Command::Relay { connection } => return relay::relay(&connection),
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
         Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),
         Command::Completion { shell } => args::help::completion(shell),
         Command::Version => version(ctx),
     };
-    exit_code(code, only_shows)
-}
 
-/// Prints the error of a command, if it has one.
-fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
-    match result {
-        // Lost output fails a query. A change has been made regardless.
-        Ok(DONE) if only_shows && output::lost().is_some() => {
-            eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
-            ExitCode::from(FAILED)
-        }
-        Ok(code) => ExitCode::from(code),
-        Err(error) => {
-            terminal::screen::error(&format!("{error:#}"));
-            ExitCode::from(FAILED)
-        }
-    }
+    let code = exit_code(code, only_shows);
+    remote::explain_commands(ctx);
+    code
 }
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -275,24 +231,6 @@ fn version(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The ledger's record; an error where Muster has never run.
-fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
-    let record = ledger::peek(state_dir)?;
-    record.ok_or_else(|| anyhow::anyhow!("Muster has not run on this machine. To start it: muster up"))
-}
-
-/// A runtime for commands that wait for something.
-fn runtime() -> anyhow::Result<Runtime> {
-    use anyhow::Context;
-    Runtime::new().context("cannot start the asynchronous runtime")
-}
-
 fn run_async(command: impl Future<Output = anyhow::Result<u8>>) -> anyhow::Result<u8> {
     runtime()?.block_on(command)
-}
-
-/// Prints a value as JSON in one line.
-fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    output::say_json(&serde_json::to_string(value)?);
-    Ok(())
 }

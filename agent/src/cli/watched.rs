@@ -7,6 +7,7 @@ use anyhow::anyhow;
 use super::Invocation;
 use super::order::{Follow, follow_order};
 use crate::adopt::{service, sqlite};
+use crate::cli::local_k3s::LocalK3s;
 use crate::decide::admission;
 use crate::decide::adoption::AdoptRequest;
 use crate::edge::fs;

@@ -5,22 +5,18 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::config::flag_files::{named_by_flags, named_by_registries};
 use crate::config::revisions::Revision;
 use crate::config::sources::revision::{check_key, is_for_workers};
-use crate::config::{Loaded, argument_name, is_for_agents, plain_key};
+use crate::config::{Loaded, is_for_agents};
 use crate::edge::fs;
 use crate::gossip::WantedRole;
 use crate::k3s::Paths;
 use crate::k3s::config::cluster_files::REPLACED;
-use crate::k3s::config::config_file::{items, read_mapping};
+use crate::k3s::config::config_file::read_mapping;
 use crate::k3s::config::extra_files::text_for_k3s;
 use crate::k3s::config::file_kinds::{DROP_INS, FileKind, REGISTRIES, path_of};
 use crate::k3s::config::own;
-
-/// k3s's flags that name a file to read (`pkg/cli/cmds`), besides those that end in `-file` or `-config`.
-const FILE_FLAGS: [&str; 5] =
-    ["etcd-s3-endpoint-ca", "flannel-cni-conf", "flannel-conf", "private-registry", "resolv-conf"];
-const WRITTEN_FILES: [&str; 2] = ["lock-file", "log-file"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NamedFile {
@@ -70,36 +66,17 @@ impl Collector<'_> {
     }
 
     fn add_flags(&mut self, flags: &BTreeMap<String, Value>, reach_agents: bool) {
-        for (flag, value) in flags {
-            let flag = plain_key(flag);
-            for text in items(value).filter_map(Value::as_str) {
-                let (name, value) = match text.split_once('=') {
-                    Some((_, value)) if flag.ends_with("-arg") => (argument_name(text), value),
-                    _ => (flag.to_owned(), text),
-                };
-                if is_input(&name) {
-                    self.add_path(&name, Some(value), reach_agents && is_for_agents(flag));
-                }
-            }
+        for file in named_by_flags(flags) {
+            self.add_path(&file.setting, Some(file.path), reach_agents && is_for_agents(file.flag));
         }
     }
 
     fn add_registries(&mut self, text: &str) {
         let keys = read_mapping(text).unwrap_or_default();
-        let registries = keys.get("configs").and_then(Value::as_object).into_iter().flatten();
-
-        for (_, registry) in registries {
-            for key in ["ca_file", "cert_file", "key_file"] {
-                self.add_path(&format!("{key} in {REGISTRIES}"), registry["tls"][key].as_str(), true);
-            }
+        for (key, path) in keys.get("configs").into_iter().flat_map(named_by_registries) {
+            self.add_path(&format!("{key} in {REGISTRIES}"), Some(path), true);
         }
     }
-}
-
-fn is_input(name: &str) -> bool {
-    let names_file =
-        ["-file", "cafile", "certfile", "keyfile", "config"].iter().any(|end| name.ends_with(end));
-    names_file && !WRITTEN_FILES.contains(&name) || FILE_FLAGS.contains(&name)
 }
 
 /// The registries that k3s has with a revision.

@@ -12,7 +12,7 @@ from .signature import check_signature
 
 REGION = "eu-west-1"
 SECRET = "secret"
-SCRIPTS = Path(__file__).parents[3] / "agent/src/cli/user_data/scripts"
+SCRIPTS = Path(__file__).parents[3] / "agent/client/src/cli/user_data/scripts"
 METADATA = {
     "api/token": "session",
     "dynamic/instance-identity/document": {

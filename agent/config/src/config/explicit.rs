@@ -52,7 +52,7 @@ impl ExplicitSetting {
     pub fn file(&self) -> Option<&Path> {
         let names_file =
             self.key.ends_with("-file") || ["discovery.file", "k3s.checksums"].contains(&self.key);
-        self.value.as_str().map(Path::new).filter(|path| names_file && path.is_absolute())
+        self.value.as_str().map(Path::new).filter(|path| names_file && path.has_root())
     }
 
     /// The file that this setting names, if that holds a secret.

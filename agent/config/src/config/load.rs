@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::check::{self, Secrets};
@@ -22,6 +21,7 @@ use super::token::next_token_file;
 use super::token::token_file::{self, TokenUnread, around};
 use crate::decide::Fault;
 use crate::edge::fs;
+use crate::edge::os::MetadataExt;
 use crate::identity::GroupToken;
 use crate::identity::token::{self, K3sUser, TokenError};
 use crate::types::{Known, Secret, Why};
@@ -430,7 +430,7 @@ impl Tokens<'_> {
     /// recorded as a problem.
     fn named<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
         // The check of values reports a relative path.
-        let path = self.merged.text(key).map(Path::new).filter(|path| path.is_absolute())?;
+        let path = self.merged.text(key).map(Path::new).filter(|path| path.has_root())?;
         let place = self.merged.origin(key);
         let absent = ConfigError::TokenAbsent { key: key.name(), path: path.to_owned(), place };
         let token = self.read(path, format!("the token in {} ({})", path.display(), key.name()), parse);
@@ -439,7 +439,7 @@ impl Tokens<'_> {
 
     /// A cloud's API secret is read at each lookup and may appear later. Only its ownership is checked here.
     fn of_a_cloud(&mut self, key: Key) {
-        let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.is_absolute()) else {
+        let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
             return;
         };
         let beneath = self.places.beneath(path);

@@ -23,8 +23,8 @@
 
 mod changes;
 mod check;
-mod datastore;
 mod explicit;
+pub mod flag_files;
 pub mod for_older;
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub mod fuzz;
@@ -55,7 +55,6 @@ pub use check::k3s_keys::{
 pub use check::names::is_flag;
 pub use check::names::{k3s_version, node_name};
 pub use check::words::{is_variable, nearest_row};
-pub use datastore::database_address;
 pub use discovery::*;
 pub use explicit::{ExplicitSetting, explicit_settings_with};
 pub use k3s_changes::Procedure;
@@ -76,7 +75,7 @@ pub use show::key_of;
 pub use show::{ShownSetting, table};
 pub use sources::fingerprint::SourceStamps;
 pub use sources::flags::Flags;
-pub use sources::k3s_files::{DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile};
+pub use sources::k3s_files::{DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, items};
 pub use sources::kernel::{BootUrl, ToFetch};
 pub use sources::{Env, to_fetch};
 pub use token::token_file::{TokenText, read_token};

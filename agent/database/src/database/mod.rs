@@ -20,6 +20,7 @@ mod namespace;
 mod postgres;
 mod revision;
 mod session;
+mod settings;
 mod sql;
 mod tls;
 
@@ -29,3 +30,4 @@ pub use founder::{free, hold};
 pub use inspect::inspect;
 pub use muster_core::database::{DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys, authority};
 pub use revision::{is_restored, raise};
+pub use settings::database_address;

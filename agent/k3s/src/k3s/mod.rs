@@ -27,7 +27,6 @@ mod tests;
 pub mod config;
 pub mod data;
 pub mod etcd;
-pub mod kube;
 pub mod release;
 pub mod secrets;
 pub mod service;
@@ -44,6 +43,7 @@ pub use ca::{CaBundle, CaError};
 pub use config::config_file::parse_config;
 use muster_core::k3s::token;
 pub use muster_core::k3s::{ConfigFile, K3sRole, balancer, gate, lease, step, trouble};
+pub use muster_kube::kube;
 pub use token::{PasswordError, TokenFile, TokenForm, full_agent_token, full_server_token};
 
 /// The loopback address on which k3s's own ports answer: IPv6 if the first service network is IPv6
@@ -97,6 +97,12 @@ pub fn other_programs() -> Option<&'static str> {
 
 /// Where a package puts the program.
 pub const PACKAGED: &str = "/usr/bin/muster";
+
+impl kube::DataDirectory for Paths {
+    fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+}
 
 impl Paths {
     /// The usual places, with this data directory and this state directory.

@@ -10,6 +10,7 @@ use super::{FIRST_SERVER_LEASE, undo};
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{explain_silent_api, local_api, look, with_its_data};
 use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::terminal::screen::Detail;
 use crate::cli::{DONE, Invocation, required, runtime, up};
 use crate::config::{Env, Flags, TokenSource, load, load_without_token};

@@ -5,6 +5,7 @@ use anyhow::ensure;
 use crate::adopt::look::{look, with_its_data};
 use crate::adopt::risks::Assessment;
 use crate::adopt::{Found, Storage, only_on_servers, refusals, service, sqlite};
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, Invocation, PARKED, WAITING, runtime};
 use crate::edge::clock;

@@ -12,6 +12,7 @@ use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{local_api, with_its_data};
 use crate::adopt::originals::{BEFORE, Before, Originals};
 use crate::adopt::service;
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
 use crate::cli::{DONE, Invocation, required, runtime};

@@ -8,6 +8,7 @@ pub(super) mod unknown;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+pub(super) use muster_client::cli::OutputKind;
 
 use super::address::AddressCommand;
 use super::backup::BackupCommand;
@@ -42,20 +43,14 @@ pub(super) struct Cli {
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
     #[arg(long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
-    /// The flag that `remote::add_flag` gives to some commands.
+    /// Run the command on this machine, through ssh, such as ubuntu@10.0.0.11. Files in the command are those of this computer.
+    #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
+    pub(super) _ssh: Option<String>,
+    /// The flags that `remote::add_flags` gives to some commands.
     #[arg(skip)]
-    pub(super) kubeconfig: Option<PathBuf>,
+    pub(super) kubeconfig: Option<super::remote::Target>,
     #[command(subcommand)]
     pub(super) command: Command,
-}
-
-/// How to print.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum OutputKind {
-    /// For people.
-    Table,
-    /// For programs.
-    Json,
 }
 
 #[derive(Subcommand)]
@@ -337,6 +332,12 @@ pub(super) enum Command {
     /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
     #[command(hide = true)]
     Clock,
+    /// Receive one command from a workstation, and run it: --ssh starts this.
+    #[command(hide = true)]
+    Relay {
+        /// The variable SSH_CONNECTION.
+        connection: String,
+    },
     /// End all pods of a stopped k3s: the service calls this outside its sandbox, before a repair.
     #[command(hide = true)]
     EndPods(crate::k3s::service::end_pods::EndPods),
@@ -491,7 +492,7 @@ impl Command {
     /// Whether a service runs this command. A wrongly set variable must not stop it, because nobody would
     /// read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
-        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock | Self::EndPods(_))
+        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock | Self::EndPods(_) | Self::Relay { .. })
     }
 
     /// Whether the command changes k3s or the membership, which Muster does only where it runs k3s itself.
@@ -562,6 +563,17 @@ mod tests {
         let cli = Cli::try_parse_from(["muster", "token", "new"]).unwrap();
         let Command::Token(TokenCommand::New { founds_for }) = cli.command else { panic!("another command") };
         assert_eq!(founds_for, crate::identity::birth::FOUNDS_FOR);
+    }
+
+    #[test]
+    fn a_command_that_acts_on_this_machine_refuses_a_kubeconfig() {
+        let parse = |name| crate::cli::command().try_get_matches_from(["muster", name, "--kubeconfig", "a"]);
+
+        assert_eq!(
+            crate::cli::remote::read_flags(&parse("status").unwrap()).unwrap().file,
+            PathBuf::from("a")
+        );
+        assert!(parse("leave").is_err() && parse("uninstall").is_err() && parse("health").is_err());
     }
 
     /// clap finds clashing names only when it runs.

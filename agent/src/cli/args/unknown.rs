@@ -73,6 +73,12 @@ pub(crate) fn instead(error: &Error) -> Option<String> {
         }
         ErrorKind::UnknownArgument => {
             let flag = named(ContextKind::InvalidArg)?;
+            if flag == "--kubeconfig" {
+                return Some(
+                    "this command does not take --kubeconfig. From a workstation, use --ssh USER@MACHINE"
+                        .to_owned(),
+                );
+            }
             let key = key_of_flag(flag)?;
             Some(format!("there is no flag {flag}. Set {key} in /etc/muster/muster.toml"))
         }
@@ -109,6 +115,7 @@ mod tests {
         assert_eq!(suggestion("muster statsu"), None);
         let zone = "there is no flag --zone. Set zone in /etc/muster/muster.toml";
         assert_eq!(suggestion("muster up --zone a").as_deref(), Some(zone));
+        assert!(suggestion("muster backup list --kubeconfig a").unwrap().contains("--ssh"));
         assert_eq!(suggestion("muster status --nothing"), None);
         let known: Vec<String> =
             crate::cli::command().get_subcommands().map(|c| c.get_name().to_owned()).collect();

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, bail};
 
 use super::RecoverArgs;
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::order::{Follow, follow_order};
 use crate::cli::{FAILED, Invocation, runtime};
 use crate::edge::http::Http;

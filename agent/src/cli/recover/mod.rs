@@ -16,6 +16,7 @@ use super::backup;
 use super::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow};
 use super::rollout::ask_agent;
 use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
+use crate::cli::local_k3s::LocalK3s;
 use crate::decide::admission::Operation;
 use crate::decide::heal::quorum::majority;
 use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
@@ -412,7 +413,12 @@ mod tests {
         });
         later.peers.push(serde_json::from_value(node2).unwrap());
         write_status(&status_path(run_dir.path()), &later);
-        let found = heard(&Invocation::local(flags, false), alone, "node2").unwrap();
+        let found = heard(
+            &Invocation { flags, json: false, remote: None, k3s_files: &crate::config::K3sOnDisk },
+            alone,
+            "node2",
+        )
+        .unwrap();
         assert_eq!(found.map(|peer| peer.name).as_deref(), Some("node2"));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::uninstall::installed::VOLUMES;
 use crate::cli::{DONE, FAILED, Invocation, record, runtime, unconfirmed};

@@ -7,13 +7,13 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
 
 use super::wipe_check::WipeCheck;
+use crate::cli::terminal::Terminal;
 use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
 use crate::config::sources::revision;
 use crate::config::{FoundingMode, Settings};
@@ -168,7 +168,7 @@ pub(crate) async fn stop_installed<'a>(
 
 fn show(moves: &[Rename]) {
     println!("Moved aside:");
-    if std::io::stdout().is_terminal() {
+    if Terminal::current().stdout {
         for (from, to) in moves.iter().map(without_common_ending).collect::<BTreeSet<_>>() {
             paragraph!("  from {} to {}", from.display(), to.display());
         }

@@ -21,13 +21,21 @@ use crate::revisions::preview::{find_value, read_placed};
 #[derive(Debug, Default, clap::Args)]
 pub(in crate::cli) struct PutArgs {
     /// A text file of at most 1 MiB. Its place or its content decides where it goes.
-    file: PathBuf,
+    pub(in crate::cli) file: PathBuf,
     /// What the file is, where that is unclear.
     #[arg(long = "as", value_name = "KIND")]
     kind: Option<FileKind>,
     /// Its name in the cluster, if that is not the file's own.
     #[arg(long)]
     name: Option<String>,
+}
+
+impl PutArgs {
+    /// The file's full path where the user has it. With `--ssh`, `file` is only a copy.
+    fn origin(&self) -> std::io::Result<PathBuf> {
+        let path = std::path::absolute(&self.file)?.display().to_string();
+        Ok(crate::cli::output::with_users_names(path).into())
+    }
 }
 
 pub(super) struct Draft<'a> {
@@ -119,7 +127,7 @@ impl Draft<'_> {
         check_content(&name, &text, &self.revision)?;
 
         let is_manifest = FileKind::of(&name) == Some(FileKind::Manifest);
-        let source = std::path::absolute(&put.file)?.display().to_string();
+        let source = put.origin()?.display().to_string();
         if is_manifest && put.name.is_none() && !self.may_be_update(&name, &source) {
             let old = read_placed(paths, &self.revision, &name).unwrap_or_default();
             let old = list_objects(&old).unwrap_or_default();
@@ -148,9 +156,11 @@ impl Draft<'_> {
 
     fn choose_name(&self, put: &PutArgs, text: &str) -> anyhow::Result<String> {
         let paths = self.checker.paths;
-        let file = std::path::absolute(&put.file)?;
-        let file_name =
-            put.name.clone().unwrap_or_else(|| file.file_name().unwrap_or_default().to_string_lossy().into());
+        let file = put.origin()?;
+        let file_name = put
+            .name
+            .clone()
+            .unwrap_or_else(|| put.file.file_name().unwrap_or_default().to_string_lossy().into());
 
         let kind = match put.kind.or_else(|| self.find_kind_by_place(&file)) {
             Some(kind) => kind,
@@ -267,6 +277,20 @@ mod tests {
             draft.remove_entry("shop/app.yaml").unwrap();
         });
         assert_eq!(Vec::from_iter(revision.files.keys()), ["manifests/blog.yaml"]);
+    }
+
+    #[test]
+    fn a_file_from_a_workstation_is_placed_by_its_own_path() {
+        let server = Server::with_settings("");
+        server.write("copy", "text");
+        let file = server.paths.root.join("copy");
+        let origin = server.paths.root.join("etc/kubernetes/policy");
+        crate::cli::output::rename_file(&file, origin.display().to_string());
+
+        let put = PutArgs { file, kind: Some(FileKind::ServerFile), name: None };
+        edit(&server, |draft| {
+            assert_eq!(draft.choose_name(&put, "text").unwrap(), "server-files/etc/kubernetes/policy");
+        });
     }
 
     #[test]

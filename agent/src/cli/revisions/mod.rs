@@ -92,7 +92,7 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
 /// Makes `muster up --servers` on a server of a running cluster a change of the whole cluster.
 pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
-    let ctx = &Invocation::local(Flags { servers: None, ..ctx.flags.clone() }, false);
+    let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
     let Ok(now) = ctx.load() else { return Ok(()) };
     let is_set = now.revision.values.contains_key("servers");
     let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");

@@ -6,6 +6,7 @@ use anyhow::Context;
 use super::change::{ChangeArgs, add_unchanged, print_effects, require_server};
 use super::progress::roll_out;
 use super::state::{find_highest_number, read_overview, read_stored};
+use crate::cli::local_k3s::LocalK3s;
 use crate::cli::order::reserve_stdout;
 use crate::cli::status::current;
 use crate::cli::terminal::screen;

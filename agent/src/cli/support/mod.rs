@@ -36,7 +36,7 @@ const JOURNAL_LINES: usize = 3_000;
 pub(super) struct SupportArgs {
     /// Where to write the archive. Without this: muster-support-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]
-    to: Option<PathBuf>,
+    pub(super) to: Option<PathBuf>,
     /// Leave the journals out. Programs can write anything there, including secrets that Muster cannot recognise.
     #[arg(long)]
     no_journals: bool,
@@ -44,7 +44,7 @@ pub(super) struct SupportArgs {
 
 pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8> {
     require_root("muster support must read this machine's secrets in order to mask them")?;
-    let name = format!("muster-support-{}", clock::utc(clock::wall_seconds()).replace([':', '-'], ""));
+    let name = name_archive();
     let to = std::path::absolute(args.to.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
     if !fs::known_there(&to).is_absent() {
         bail!("{} exists already. Name another file with --to", to.display());
@@ -74,6 +74,10 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
     }
     println!("Read it before you share it.");
     Ok(DONE)
+}
+
+pub(super) fn name_archive() -> String {
+    format!("{}{}", super::ssh::SUPPORT_ARCHIVE, clock::utc(clock::wall_seconds()).replace([':', '-'], ""))
 }
 
 async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {

@@ -2,15 +2,15 @@
 
 pub(super) mod passwords;
 
-use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 
-use super::config::print_token;
 use super::rollout::{ServingServer, ask_agent, refuse_old_machines};
+use super::workstation::print_token;
 use super::{DONE, FAILED, Invocation, backup, output};
+use crate::cli::terminal::Terminal;
 use crate::config::token::next_token_file;
 use crate::config::{NextToken, Stage};
 use crate::decide::admission::Operation;
@@ -140,7 +140,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
     let changed =
-        has_passwords && passwords::follow(&server, &settings, args.wait || io::stderr().is_terminal())?;
+        has_passwords && passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)?;
     if args.passwords && !has_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }

@@ -21,7 +21,7 @@ use crate::report::Status;
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
 const LEAVE_UNIT: &str = include_str!("../../../../images/systemd/muster-leave.service");
-pub(super) const METADATA_UNIT: &str = include_str!("../../../../images/systemd/muster-metadata.service");
+pub(super) const METADATA_UNIT: &str = super::user_data::new_machine::METADATA_UNIT;
 const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";

@@ -1,13 +1,15 @@
 //! The only source of time and randomness.
 
-pub use muster_gossip::system::{random, since_boot, wall_milliseconds};
+#[cfg(target_os = "linux")]
 use nix::time::{ClockId, clock_gettime};
 use time::OffsetDateTime;
+
+pub use super::os::{random, since_boot, wall_milliseconds};
 
 /// Seconds of the wall clock since 1970. For people, and for the check that k3s can start. Never use it to
 /// decide about membership.
 pub fn wall_seconds() -> i64 {
-    clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec())
+    wall_milliseconds().div_euclid(1_000)
 }
 
 /// The wall clock as Kubernetes writes it in a Lease: UTC, to the microsecond. It is never compared with
@@ -44,6 +46,7 @@ pub fn boot_id() -> crate::types::Known<String> {
 }
 
 /// For how many seconds a process has run, rounded up.
+#[cfg(target_os = "linux")]
 pub fn process_seconds(pid: u32) -> Option<i64> {
     const TICKS_PER_SECOND: i64 = 100;
     let stat =
@@ -68,6 +71,7 @@ pub struct Discipline {
 ///
 /// # Errors
 /// When the system call is refused, as some sandboxes do.
+#[cfg(target_os = "linux")]
 pub fn discipline() -> std::io::Result<Discipline> {
     // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only
     // writes to it.

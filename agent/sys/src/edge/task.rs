@@ -2,7 +2,7 @@
 
 use std::pin::{Pin, pin};
 
-pub use muster_gossip::system::spawn;
+pub use super::os::spawn;
 
 /// A task that ends with its owner.
 #[derive(Debug)]

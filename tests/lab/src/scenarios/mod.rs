@@ -59,6 +59,7 @@ mod revisions_carry;
 mod revisions_undo;
 mod routine;
 pub mod runner;
+mod ssh;
 mod stores;
 mod surroundings;
 mod terraform;
@@ -270,6 +271,7 @@ const FILES: &[&[Scenario]] = &[
     unit::SCENARIOS,
     divide::SCENARIOS,
     unattended::SCENARIOS,
+    ssh::SCENARIOS,
     terraform::SCENARIOS,
     first_boot::SCENARIOS,
     golden::SCENARIOS,

@@ -199,6 +199,10 @@ fn check_refusals(ctx: &mut Context, user: &Workstation<'_>, mirror: &Mirror) ->
     user.expect_failure(ctx, &format!("{KUBECONFIG} --token-file worker"), 1, "worker token")?;
     user.expect_failure(ctx, &format!("{KUBECONFIG} --token-file other"), 1, "does not know this token")?;
 
+    for command in ["status", "why", "backup list"] {
+        user.expect_failure(ctx, &format!("muster {command}"), 1, "add --ssh")?;
+    }
+
     let other_program = format!("--from {}/muster --sha256 {}", mirror.shelf.url, "0".repeat(64));
     user.expect_failure(
         ctx,

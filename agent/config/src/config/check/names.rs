@@ -275,7 +275,7 @@ pub fn k3s_version(text: &str) -> anyhow::Result<String> {
 /// A path that does not depend on where the program was started.
 pub fn absolute(text: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(text);
-    ensure!(path.is_absolute(), "it needs a full path, which begins with /");
+    ensure!(path.has_root(), "it needs a full path, which begins with /");
     // Paths are written into units, where a line break would begin another setting.
     ensure!(
         !text.contains(char::is_control),

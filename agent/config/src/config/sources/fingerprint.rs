@@ -1,8 +1,9 @@
 //! Records the state of the sources when they were read, to detect changes.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use crate::edge::os::MetadataExt;
 
 /// The metadata of one path. Times are wall-clock seconds and nanoseconds, compared only for equality.
 #[derive(Debug, Clone, PartialEq, Eq)]

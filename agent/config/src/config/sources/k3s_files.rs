@@ -85,3 +85,8 @@ impl OperatorsFile {
         exact.or_else(|| self.text.lines().position(sets)).unwrap_or(0) + 1
     }
 }
+
+/// The items of a list. Any other value counts as a list of one.
+pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
+}

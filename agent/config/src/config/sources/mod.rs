@@ -14,16 +14,14 @@ pub(super) mod trust;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-
-use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::keys::{Key, Value, ValueKind};
 use super::merge::{Merged, SetBy};
 use super::problem::ConfigError;
 use super::revisions::Revision;
 use crate::edge::fs::{self, text};
+use crate::edge::os::{self, MetadataExt};
 use crate::types::{Known, Secret};
 use fingerprint::{SourceStamps, is_drop_in};
 use flags::Flags;
@@ -243,8 +241,7 @@ impl Places {
             };
             // A container's configuration is often a volume that everybody could write to, and that is
             // mounted read-only.
-            let fixed = statvfs(&beneath).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY));
-            if fixed {
+            if os::is_read_only(&beneath) {
                 continue;
             }
             if let Some(loose) = self.trusted.fault(&at, false) {

@@ -183,9 +183,7 @@ pub(super) fn lay(places: &Places, env: &Env, values: &mut SourceValues, watched
         (Some(proposed), _) => proposed.clone(),
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),
         // A user who cannot look into the state directory changes nothing.
-        (_, Known::Unknown(unread))
-            if nix::unistd::geteuid().is_root() || !fs::known_there(&path).is_unknown() =>
-        {
+        (_, Known::Unknown(unread)) if crate::edge::os::is_root() || !fs::known_there(&path).is_unknown() => {
             watched.watch(&path);
             return problems.push(unreadable(&path, format!("{}; {}", unread.cause, FILE.advice)));
         }

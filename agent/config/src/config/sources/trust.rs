@@ -7,10 +7,10 @@
 
 use std::fmt;
 use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::edge::fs;
+use crate::edge::os::{self, MetadataExt};
 
 /// The kernel's mapping of a container's user ids.
 const MAP: &str = "/proc/self/uid_map";
@@ -97,17 +97,12 @@ impl fmt::Display for Loose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Loose::Owner(id) => {
-                let user = nix::unistd::User::from_uid((*id).into()).ok().flatten();
-                let user = user.map_or_else(|| id.to_string(), |user| user.name);
+                let user = os::user_name(*id).unwrap_or_else(|| id.to_string());
                 write!(f, "belongs to user {user}, who can change it")
             }
             Loose::Group(id) => {
-                let group = nix::unistd::Group::from_gid((*id).into()).ok().flatten();
-                write!(
-                    f,
-                    "can be changed by group {}",
-                    group.map_or_else(|| id.to_string(), |group| group.name)
-                )
+                let group = os::group_name(*id).unwrap_or_else(|| id.to_string());
+                write!(f, "can be changed by group {group}")
             }
             Loose::Writable => f.write_str("can be changed by every user"),
             Loose::Readable => f.write_str("can be read by every user"),

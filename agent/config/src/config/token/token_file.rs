@@ -3,13 +3,13 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use zeroize::Zeroizing;
 
 use crate::config::sources::trust::{Loose, Trusted};
 use crate::edge::fs::{self, text};
+use crate::edge::os::{self, MetadataExt, OpenOptionsExt};
 use crate::identity::token;
 use crate::types::Secret;
 
@@ -45,7 +45,7 @@ pub fn read_token(path: &Path) -> TokenText {
 /// descriptor. Also returns who else can change it.
 pub fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), TokenUnread> {
     // Without O_NONBLOCK a pipe in the place of the file would hold the agent forever.
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let file = opened.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => TokenUnread::Absent,
         _ => TokenUnread::Failed(error),
@@ -177,12 +177,12 @@ pub fn keep(path: &Path, token: &Secret) -> io::Result<()> {
         .map_err(|error| io::Error::new(error.io().kind(), error.io().to_string()))?;
     // `tempfile` makes its files with mode 0600.
     let mut file = tempfile::Builder::new().prefix(".muster-").tempfile_in(directory)?;
-    file.as_file().set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    os::set_mode(file.as_file(), 0o600)?;
     file.write_all(token.expose().as_bytes())?;
     file.write_all(b"\n")?;
     file.as_file().sync_all()?;
     match file.persist_noclobber(path) {
-        Ok(_) => std::fs::File::open(directory)?.sync_all(),
+        Ok(_) => os::sync_directory(directory),
         // Another local process was faster, so use its token.
         Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error.error),

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::extra_files::text_for_k3s;
 use super::yaml::{self, YamlError};
+pub use crate::config::items;
 use crate::config::{deciding_argument, plain_key};
 use crate::k3s::Paths;
 use crate::types::{Datastore, lock};
@@ -104,11 +105,6 @@ fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
         }
     };
     keys.insert(key.to_owned(), value);
-}
-
-/// The items of a list. Any other value counts as a list of one.
-pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
 }
 
 fn scalar(value: &Value) -> String {

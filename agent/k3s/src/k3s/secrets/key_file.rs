@@ -18,7 +18,7 @@ use crate::k3s::Paths;
 use crate::types::{KeyState, Known};
 
 /// The annotation with a server's [`KeyState`].
-pub const ANNOTATION: &str = "k3s.io/encryption-config-hash";
+pub const ANNOTATION: &str = crate::k3s::kube::ENCRYPTION_HASH;
 /// k3s's flag.
 pub const FLAG: &str = "secrets-encryption";
 /// Secrets are read and written unencrypted. k3s compares the hash of these bytes between servers.

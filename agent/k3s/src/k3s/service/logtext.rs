@@ -6,6 +6,7 @@
 //! wins.
 
 use super::proxy::PROXIED;
+pub use crate::k3s::kube::quotes::unquote;
 use crate::k3s::trouble::logged;
 use crate::types::{Rule, Why};
 
@@ -188,18 +189,6 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
     let row = row.or_else(|| HAZARDS.last().filter(|_| ends(line)));
     // A server also logs the refusals that it sends to other machines.
     row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
-}
-
-/// Removes the quotes around a message, and the escapes that each of k3s's layers has added.
-pub fn unquote(message: &str) -> String {
-    let inner = message.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-    let is_one_text = |inner: &&str| !inner.replace("\\\"", "").contains('"');
-    let mut text = inner.filter(is_one_text).unwrap_or(message).to_owned();
-
-    while text.contains(r"\\") {
-        text = text.replace(r"\\", r"\");
-    }
-    text.replace("\\\"", "\"").replace(r"\n", " ").replace(r"\t", " ")
 }
 
 /// The line for display: truncated, without tokens and without the logger's prefix.

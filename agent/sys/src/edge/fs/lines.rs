@@ -1,13 +1,13 @@
 //! A file of lines with one writer, which knows its length. It removes a line that was not written
 //! completely, and a power cut damages only the end.
 
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, OpenOptions};
 use std::io::Read;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::FsError;
 use crate::edge::fs;
+use crate::edge::os::{self, FileExt, MetadataExt, OpenOptionsExt};
 
 /// The open file. Not opened with `O_APPEND`: Linux would then ignore the position of a write, and an
 /// incomplete line could not be removed.
@@ -31,7 +31,7 @@ impl LineFile {
         let file = file.map_err(fail("open"))?;
         if fresh {
             // The mode of a new file passes through the umask.
-            file.set_permissions(Permissions::from_mode(mode)).map_err(fail("set the mode of"))?;
+            os::set_mode(&file, mode).map_err(fail("set the mode of"))?;
             fs::sync_directory(fs::directory_of(path)).map_err(fail("sync the directory of"))?;
         }
         let length = file.metadata().map_err(fail("look at"))?.len();

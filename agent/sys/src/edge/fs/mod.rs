@@ -4,15 +4,16 @@
 #![expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 
 pub mod lines;
+#[cfg(target_os = "linux")]
 pub mod mounts;
 pub mod state;
 pub mod text;
 
-use std::fs::{File, OpenOptions, Permissions, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use super::os::{self, DirBuilderExt, MetadataExt, OpenOptionsExt, sync_directory};
 use crate::types::{Known, Unread, try_yes};
 
 /// A file operation that failed. Each variant documents the state that the file is left in.
@@ -53,7 +54,7 @@ impl From<Unread> for FsError {
 
 /// Adds advice for an ordinary user who lacks a permission. Many callers keep only the error's text.
 fn add_advice(error: std::io::Error) -> std::io::Error {
-    advise_user(error, nix::unistd::geteuid().is_root())
+    advise_user(error, os::is_root())
 }
 
 fn advise_user(error: std::io::Error, is_root: bool) -> std::io::Error {
@@ -79,9 +80,9 @@ pub fn directory_of(path: &Path) -> &Path {
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FsError> {
     let fail = FsError::reading(path);
     // Opening a named pipe would wait for a writer.
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let Some(mut file) = if_found(opened).map_err(fail)? else { return Ok(None) };
-    if std::os::unix::fs::FileTypeExt::is_fifo(&file.metadata().map_err(fail)?.file_type()) {
+    if os::is_pipe(&file.metadata().map_err(fail)?) {
         return Err(fail(std::io::Error::other("it is not a regular file")));
     }
     let mut bytes = Vec::new();
@@ -236,18 +237,16 @@ fn replace(
     let directory = directory_of(path);
     let mut temporary = tempfile::Builder::new()
         .prefix(TEMPORARY)
-        .permissions(Permissions::from_mode(0o600))
         .tempfile_in(directory)
         .map_err(fail("making a temporary file beside it"))?;
     if let Some((uid, gid)) = owner {
         let made = temporary.as_file().metadata().map_err(fail("looking at the temporary file"))?;
         if (made.uid(), made.gid()) != (uid, gid) {
-            std::os::unix::fs::fchown(temporary.as_file(), Some(uid), Some(gid))
-                .map_err(fail("setting its owner"))?;
+            os::set_owner(temporary.as_file(), (uid, gid)).map_err(fail("setting its owner"))?;
         }
     }
     // After the owner: changing an owner clears the set-id bits.
-    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    os::set_mode(temporary.as_file(), mode).map_err(fail("setting its mode"))?;
     temporary.write_all(content).map_err(fail("writing its content"))?;
     if durability == Durability::Synced {
         temporary.as_file().sync_all().map_err(fail("syncing it"))?;
@@ -339,7 +338,7 @@ pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
         .prefix(TEMPORARY)
         .tempfile_in(directory)
         .map_err(fail("making a temporary file beside it"))?;
-    temporary.as_file().set_permissions(Permissions::from_mode(mode)).map_err(fail("setting its mode"))?;
+    os::set_mode(temporary.as_file(), mode).map_err(fail("setting its mode"))?;
     std::io::copy(&mut source, temporary.as_file_mut()).map_err(fail("copying its content"))?;
     temporary.as_file().sync_all().map_err(fail("syncing it"))?;
     temporary.persist(to).map_err(|error| fail("renaming it into place")(error.error))?;
@@ -348,6 +347,7 @@ pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
 }
 
 /// Makes a symbolic link, unless the path exists.
+#[cfg(unix)]
 pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
     match std::os::unix::fs::symlink(target, link) {
         Ok(()) => Ok(true),
@@ -387,6 +387,7 @@ pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u
 
 /// The space that a directory takes on the disk, without following links. Entries that cannot be read, or that
 /// `counts` refuses, are left out with everything in them.
+#[cfg(unix)]
 pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> bool) -> u64 {
     let (mut bytes, mut open) = (0, vec![path.to_owned()]);
     while let Some(path) = open.pop() {
@@ -402,6 +403,7 @@ pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> boo
 }
 
 /// Replaces a file or link with a symbolic link, atomically and synced.
+#[cfg(unix)]
 pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
     let fail = |doing| move |source| FsError::Write { path: link.to_owned(), doing, source };
     let directory = directory_of(link);
@@ -441,7 +443,7 @@ pub fn append_synced(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError
     let mut file = open_append(path, mode)?;
     if fresh {
         // The umask changes the mode of a new file, so it is set again.
-        file.set_permissions(Permissions::from_mode(mode)).map_err(fail("set the mode of"))?;
+        os::set_mode(&file, mode).map_err(fail("set the mode of"))?;
     }
     file.write_all(bytes).map_err(fail("append to"))?;
     file.sync_data().map_err(fail("sync"))?;
@@ -459,12 +461,10 @@ pub fn append_volatile(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsErr
     open_append(path, mode)?.write_all(bytes).map_err(FsError::changing(path, "append to"))
 }
 
-fn sync_directory(path: &Path) -> std::io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     /// Clippy cannot tell a fresh read from a fact that a rule has looked at.

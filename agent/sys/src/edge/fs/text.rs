@@ -6,8 +6,9 @@
 
 use std::fs::{Metadata, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
+
+use crate::edge::os::{self, OpenOptionsExt};
 
 /// The longest file that a person writes, in bytes. A longer one is a mistake.
 pub const MOST: usize = 1 << 20;
@@ -126,14 +127,13 @@ pub fn read_beginning(path: &Path, most: usize) -> Result<Option<(String, bool)>
 
 fn start(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<(Vec<u8>, bool)>> {
     // Without O_NONBLOCK a pipe in the place of the file would block the reader.
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let Some(file) = super::if_found(opened)? else { return Ok(None) };
     let at = file.metadata()?;
-    let is_null = at.file_type().is_char_device() && at.rdev() == libc::makedev(1, 3);
     if at.is_dir() {
         return Err(Error::from_raw_os_error(libc::EISDIR));
     }
-    if !at.is_file() && !is_null {
+    if !at.is_file() && !os::is_null(&at) {
         return Err(Error::other("it is not a regular file"));
     }
     if !may(&at) {

@@ -6,9 +6,11 @@
 //! both, so that a tick needs no new TLS handshake. If certificates on disk change, the next request gets a
 //! new client.
 
+#[cfg(target_os = "linux")]
 pub mod aws;
 pub mod challenge;
 pub mod serve;
+mod server_name;
 pub mod web;
 
 use std::collections::HashMap;
@@ -33,6 +35,8 @@ pub enum Trust {
     Anyone,
     /// A server whose certificate was signed by one of these CAs (PEM) and names the requested address.
     Only(Vec<u8>),
+    /// Like `Only`, but the certificate has this name, whatever address is requested.
+    Named { authorities: Vec<u8>, name: String },
 }
 
 /// A client certificate with its key, PEM, in one text. Not printed.
@@ -276,6 +280,10 @@ impl Http {
             plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
+            Trust::Named { authorities, name } => {
+                let tls = server_name::configure(authorities, name, request.credentials);
+                builder.tls_backend_preconfigured(tls.map_err(|error| prepare(error.to_string()))?)
+            }
             Trust::Only(pem) => {
                 builder.tls_certs_only(authorities(pem).map_err(|error| prepare(error.to_string()))?)
             }
@@ -357,6 +365,10 @@ fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
     match request.trust {
         Trust::Anyone => context.update(b"anyone"),
+        Trust::Named { authorities, name } => {
+            context.update(format!("named {} {name} {} ", name.len(), authorities.len()).as_bytes());
+            context.update(authorities);
+        }
         Trust::Only(pem) => {
             context.update(b"only");
             context.update(&pem.len().to_be_bytes());

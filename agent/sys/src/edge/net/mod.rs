@@ -1,6 +1,19 @@
 //! Network interfaces, routes and sockets of this machine.
 
+#[cfg(target_os = "linux")]
 pub mod link;
+#[cfg(target_os = "linux")]
 pub mod netif;
+#[cfg(target_os = "linux")]
 pub mod path;
+#[cfg(target_os = "linux")]
 pub mod sockets;
+
+use std::net::IpAddr;
+
+pub fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}

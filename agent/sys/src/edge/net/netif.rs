@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::Context;
 use ipnet::IpNet;
 
+pub use super::is_private;
 use super::link::{LinkKind, kind_of};
 use crate::edge::fs;
 use routes::{RouteTable, default_interface};
@@ -283,13 +284,6 @@ fn has_public_neighbour(address: &Address, all: &[Address]) -> bool {
 
 fn has_no_network(address: &Address) -> bool {
     address.prefix == if address.ip.is_ipv4() { 32 } else { 128 }
-}
-
-pub fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private(),
-        IpAddr::V6(ip) => ip.is_unique_local(),
-    }
 }
 
 fn is_usable(ip: IpAddr) -> bool {

@@ -143,7 +143,7 @@ async fn run_shell(script: String) -> Option<String> {
 
 /// Downloads the program and the token on a machine that has only curl.
 async fn boot(cloud: &str, program: &str, secret: &str, server: &Server) -> Option<String> {
-    let scripts = repository().join("agent/src/cli/user_data/scripts");
+    let scripts = repository().join("agent/client/src/cli/user_data/scripts");
     let read = |name: &str| std::fs::read_to_string(scripts.join(format!("{name}.sh"))).unwrap();
     let functions = read("functions").replace("/var/lib/cloud/muster/*.env", "/dev/null");
     let of_cloud = read(cloud).replace("https://", "http://");

@@ -1,0 +1,70 @@
+//! How the cluster token gets a kubeconfig through port 6443 alone.
+//!
+//! k3s serves the directory `server/static` to anyone. Each server links two sealed files into it, whose
+//! names and keys are derived from the token:
+//!
+//! ```text
+//! workstation                                        server
+//!   | GET /static/muster/NAME1, unverified        -->  |
+//!   | <--  the servers' CA, sealed                     |
+//!   | GET /static/muster/NAME2, verified by it    -->  |
+//!   | <--  the clients' CA and its key, sealed         |
+//! ```
+//!
+//! k3s's `server-bootstrap` would need the server password, which TLS alone cannot protect: the servers' CA
+//! also signs a certificate for each agent's kubelet. And it is off with an external database.
+
+pub mod fetch;
+pub mod offer;
+pub mod status;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use anyhow::Context;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroize;
+
+use crate::edge::fs;
+
+/// The directory in `server/static`.
+const DIRECTORY: &str = "muster";
+/// The directory's index page once both files are there. The number is that of the format.
+const COMPLETE: &[u8] = b"muster access 1\n";
+
+/// What a kubeconfig is made from. Certificates and key are PEM.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authority {
+    pub cluster: String,
+    pub server_ca: String,
+    pub client_ca: String,
+    pub client_ca_key: String,
+    /// Why backups do not reach the store. The first kubeconfig may be all that anybody looks at.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_failure: Option<String>,
+}
+
+impl Authority {
+    /// Reads a server's files.
+    pub fn read(cluster: &str, k3s_data_dir: &Path) -> anyhow::Result<Self> {
+        let read = |name: &str| {
+            let path = k3s_data_dir.join("server/tls").join(name);
+            fs::read_text(&path)?.with_context(|| format!("{} is not there", path.display()))
+        };
+
+        Ok(Self {
+            cluster: cluster.to_owned(),
+            client_ca: read("client-ca.crt")?,
+            client_ca_key: read("client-ca.key")?,
+            server_ca: read("server-ca.crt")?,
+            store_failure: None,
+        })
+    }
+}
+
+impl Drop for Authority {
+    fn drop(&mut self) {
+        self.client_ca_key.zeroize();
+    }
+}

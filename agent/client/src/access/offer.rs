@@ -1,0 +1,126 @@
+//! A server's side: keeps the sealed files in the run directory, so that no disk, backup or image has them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use zeroize::Zeroizing;
+
+use super::{Authority, COMPLETE, DIRECTORY};
+use crate::edge::{clock, fs};
+use crate::identity::access::{AccessFile, AccessKey};
+use crate::types::Secret;
+
+/// How often the files are written again. The CAs may have changed.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Without this file, k3s would list the directory's names.
+const INDEX: &str = "index.html";
+
+/// The files are withdrawn when this is dropped: a stopped agent would miss a change of the token.
+pub struct Offer {
+    cluster: String,
+    k3s_data_dir: PathBuf,
+    directory: PathBuf,
+    token: Option<Secret>,
+    store_failure: Option<String>,
+    refresh_at: Duration,
+    is_failing: bool,
+}
+
+impl Offer {
+    pub fn new(cluster: &str, k3s_data_dir: &Path, run_dir: &Path) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            k3s_data_dir: k3s_data_dir.to_owned(),
+            directory: run_dir.join("access"),
+            token: None,
+            store_failure: None,
+            refresh_at: Duration::ZERO,
+            is_failing: false,
+        }
+    }
+
+    /// The next update passes it on.
+    pub fn note_store_failure(&mut self, cause: Option<&str>) {
+        if self.store_failure.as_deref() != cause {
+            self.store_failure = cause.map(str::to_owned);
+            self.refresh_at = Duration::ZERO;
+        }
+    }
+
+    /// Offers the files to this token alone, or to nobody.
+    pub fn update(&mut self, now: Duration, token: Option<Secret>) {
+        if token == self.token && now < self.refresh_at {
+            return;
+        }
+
+        let result = match &token {
+            Some(token) => self.write_files(&AccessKey::derive(token)),
+            None => self.withdraw_except(&[]),
+        };
+        if let Err(error) = &result
+            && !self.is_failing
+        {
+            tracing::warn!("this server cannot answer muster kubeconfig --token-file: {error:#}");
+        }
+
+        self.token = token;
+        self.is_failing = result.is_err();
+        self.refresh_at = now + if self.is_failing { RETRY_DELAY } else { REFRESH_INTERVAL };
+    }
+
+    fn write_files(&self, key: &AccessKey) -> anyhow::Result<()> {
+        // An old token loses its files even if the new ones cannot be written.
+        self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
+        let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
+        authority.store_failure.clone_from(&self.store_failure);
+
+        let index = self.directory.join(INDEX);
+        fs::create_directory(&self.directory, 0o700)?;
+        if fs::read(&index)?.is_none() {
+            fs::write_volatile(&index, b"", 0o600)?;
+        }
+
+        self.write_sealed(key, AccessFile::ClientCa, &Zeroizing::new(serde_json::to_vec(&authority)?))?;
+        self.write_sealed(key, AccessFile::ServerCa, authority.server_ca.as_bytes())?;
+        fs::write_volatile(&index, COMPLETE, 0o600)?;
+
+        let served = self.k3s_data_dir.join("server/static");
+        let link = served.join(DIRECTORY);
+        let target = fs::known_link(&link).assume_absent("the link is then made again");
+        if target.as_ref() != Some(&self.directory) {
+            fs::create_directory(&served, 0o700)?;
+            fs::link_atomic(&self.directory, &link)?;
+        }
+        Ok(())
+    }
+
+    fn write_sealed(&self, key: &AccessKey, file: AccessFile, content: &[u8]) -> anyhow::Result<()> {
+        let sealed = key.seal(file, content, clock::random()?);
+        let path = self.directory.join(key.file_name(file).expose());
+        fs::write_volatile(&path, &sealed, 0o600).map_err(|error| self.hide_name(&error))
+    }
+
+    fn withdraw_except(&self, kept: &[Secret]) -> anyhow::Result<()> {
+        let mut names = fs::known_names(&self.directory).into_result()?.unwrap_or_default();
+        names.retain(|name| name != INDEX && kept.iter().all(|kept| kept.expose() != name));
+        if names.is_empty() {
+            return Ok(());
+        }
+
+        for name in names {
+            fs::remove(&self.directory.join(name)).map_err(|error| self.hide_name(&error))?;
+        }
+        Ok(fs::write_volatile(&self.directory.join(INDEX), b"", 0o600)?)
+    }
+
+    fn hide_name(&self, error: &fs::FsError) -> anyhow::Error {
+        anyhow::anyhow!("cannot change a file in {}: {}", self.directory.display(), error.io().kind())
+    }
+}
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        self.update(Duration::ZERO, None);
+    }
+}

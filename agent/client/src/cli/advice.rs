@@ -1,0 +1,64 @@
+//! Advice that depends on the computer on which it is read.
+
+use std::path::Path;
+
+use super::terminal::Terminal;
+use crate::edge::fs;
+
+/// Commands that messages recommend, and that need a machine of the cluster.
+const RECOMMENDED: &str = "backup config discarded doctor fold founding health leave log pause reboot recover remove reset resume \
+                           retry secrets status uninstall up upgrade why";
+
+pub const NOT_RUNNING: &str = "Muster is not running here. To start it: muster up";
+pub const ON_WORKSTATION: &str =
+    "Muster is not running here. To run this command on a machine of the cluster, add --ssh USER@MACHINE";
+
+/// Whether Muster has neither run nor been configured on this computer, and the user sits at it.
+pub fn is_workstation() -> bool {
+    !cfg!(target_os = "linux") || !Terminal::is_remote() && has_no_traces(Path::new("/"))
+}
+
+/// A package leaves only empty directories.
+fn has_no_traces(root: &Path) -> bool {
+    let is_empty = |directory: &&str| {
+        let names = fs::known_names(&root.join(directory));
+        names.is_absent() || names.yes().is_some_and(|names| names.iter().all(|name| name == "conf.d"))
+    };
+    ["etc/muster", "etc/muster/conf.d", "var/lib/muster"].iter().all(is_empty)
+}
+
+pub fn not_running() -> &'static str {
+    if is_workstation() { ON_WORKSTATION } else { NOT_RUNNING }
+}
+
+pub(super) fn recommends_command(text: &str) -> bool {
+    text.split("muster ").skip(1).any(|rest| {
+        let word = rest.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
+        RECOMMENDED.split(' ').any(|command| command == word)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_computer_with_settings_or_state_is_no_workstation() {
+        for trace in ["etc/muster/token", "etc/muster/conf.d/50-up.toml", "var/lib/muster/ledger.json"] {
+            let root = tempfile::tempdir().unwrap();
+            for directory in ["etc/muster/conf.d", "var/lib/muster"] {
+                assert!(has_no_traces(root.path()));
+                std::fs::create_dir_all(root.path().join(directory)).unwrap();
+            }
+
+            std::fs::write(root.path().join(trace), "").unwrap();
+            assert!(!has_no_traces(root.path()), "{trace}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_cluster_is_no_command() {
+        assert!(recommends_command("To end the pause: muster resume."));
+        assert!(!recommends_command("Cluster muster is healthy") && !recommends_command("muster: stopped"));
+    }
+}

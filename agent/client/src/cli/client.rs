@@ -1,0 +1,67 @@
+//! The program for workstations that cannot run the agent.
+
+use std::process::ExitCode;
+
+use clap::FromArgMatches;
+use clap::error::ErrorKind;
+
+use super::args::{self, Cli, Command, TokenCommand};
+use super::remote::{self, Remote};
+use super::{
+    DONE, Invocation, USAGE, exit_code, kubeconfig, ssh, status, user_data, wants_json, workstation,
+};
+use crate::config::NoK3sFiles;
+
+pub fn main() -> ExitCode {
+    if let Some(code) = ssh::run_if_asked() {
+        return code;
+    }
+
+    let matches = match args::command().try_get_matches() {
+        Ok(matches) => matches,
+        Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
+            eprintln!(
+                "muster: that command does not run on this computer. To run it on a machine of the cluster, add --ssh USER@MACHINE"
+            );
+            return ExitCode::from(USAGE);
+        }
+        Err(error) => error.exit(),
+    };
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+
+    match wants_json(cli.output) {
+        Ok(json) => exit_code(run(cli, json, remote::read_flags(&matches)), true),
+        Err(error) => {
+            eprintln!("muster: {error}");
+            ExitCode::from(USAGE)
+        }
+    }
+}
+
+fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Result<u8> {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let remote = kubeconfig.as_ref().map(Remote::open).transpose()?;
+    let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &NoK3sFiles };
+
+    let code = match cli.command {
+        Command::UserData(args) => {
+            args.require_checksum().and_then(|()| user_data::print_user_data(ctx, &args))
+        }
+        Command::Kubeconfig(args) => kubeconfig::kubeconfig(ctx, &args),
+        Command::Token(TokenCommand::New { founds_for }) => workstation::new_token(ctx, founds_for),
+        Command::Token(TokenCommand::Worker) => workstation::print_worker_token(ctx),
+        Command::Status(args) => status::status(ctx, args),
+        Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
+        Command::Why { explain: Some(None), .. } => status::explain::all(json),
+        Command::Why { explain: None, server } => status::why(ctx, &server),
+        Command::Health { .. } => status::cluster::cluster(ctx),
+        Command::Log(args) => status::log::log(ctx, &args),
+        Command::Version => {
+            let version = env!("CARGO_PKG_VERSION");
+            ctx.print(&serde_json::json!({ "version": version }), || format!("muster {version}\n"))
+                .map(|()| DONE)
+        }
+    };
+    remote::explain_commands(ctx);
+    code
+}

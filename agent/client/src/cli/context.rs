@@ -1,0 +1,108 @@
+//! The context of a command: its options, and the settings, ledger and status of this machine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{anyhow, ensure};
+
+use super::remote::Remote;
+use super::{FAILED, advice, print_json, record, status};
+use crate::config::{Env, Flags, K3sFiles, Loaded, Settings, load_with};
+use crate::ledger::Record;
+use crate::report::Status;
+use crate::types::Known;
+
+/// One run of a command. Nothing is cached, because the agent and the command itself change the files.
+pub struct Invocation {
+    pub flags: Flags,
+    /// Whether the output is meant for programs.
+    pub json: bool,
+    /// The cluster of `--kubeconfig`. The status and the API are then those of that cluster.
+    pub remote: Option<Remote>,
+    pub k3s_files: &'static dyn K3sFiles,
+}
+
+impl Invocation {
+    /// Another command on this machine.
+    pub fn local(&self, flags: Flags, json: bool) -> Self {
+        Self { flags, json, remote: None, k3s_files: self.k3s_files }
+    }
+
+    /// The whole configuration, or its problems as one error.
+    pub fn load(&self) -> anyhow::Result<Loaded> {
+        Ok(load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags)?)
+    }
+
+    pub fn settings(&self) -> anyhow::Result<Settings> {
+        Ok(self.load()?.settings)
+    }
+
+    /// The same, for commands that need a machine on which Muster has run: elsewhere they say that first.
+    pub fn settings_here(&self) -> anyhow::Result<Settings> {
+        self.settings().or_else(|error| self.record().and(Err(error)))
+    }
+
+    /// The state directory, even if the rest of the configuration is invalid: what is on disk must stay readable.
+    pub fn state_dir(&self) -> PathBuf {
+        let shown = match load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags) {
+            Ok(loaded) => return loaded.settings.state_dir,
+            Err(errors) => errors.shown,
+        };
+        let row = shown.iter().find(|row| row.key == "state-dir").and_then(|row| row.value.as_str());
+        PathBuf::from(row.unwrap_or("/var/lib/muster"))
+    }
+
+    /// The directory of the status. If the configuration cannot be read, the status is in the usual one, with the reason.
+    pub fn run_dir(&self) -> PathBuf {
+        let given = self.flags.run_dir.clone().map(PathBuf::from);
+        given.or_else(|| Some(self.settings().ok()?.run_dir)).unwrap_or_else(|| "/run/muster".into())
+    }
+
+    pub fn status_path(&self) -> PathBuf {
+        crate::report::file::status_path(&self.run_dir())
+    }
+
+    pub fn status(&self) -> anyhow::Result<Status> {
+        match &self.remote {
+            Some(remote) => remote.read_status(),
+            None => status::read_at(&self.status_path()),
+        }
+    }
+
+    pub fn record(&self) -> anyhow::Result<Record> {
+        record(&self.state_dir())
+    }
+
+    /// Prints a value as JSON for programs, or its text for people.
+    pub fn print(&self, value: &impl serde::Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+        if self.json {
+            return print_json(value);
+        }
+        print!("{}", text());
+        Ok(())
+    }
+}
+
+pub fn is_root() -> bool {
+    crate::edge::os::is_root()
+}
+
+pub fn require_root(reason: &str) -> anyhow::Result<()> {
+    let elsewhere = if advice::is_workstation() {
+        ", or on a machine of the cluster with --ssh USER@MACHINE"
+    } else {
+        ""
+    };
+    ensure!(is_root(), "{reason}. Run it as root{elsewhere}");
+    Ok(())
+}
+
+/// A fact without which a command cannot begin.
+pub fn required<T>(fact: Known<T>, absent: &str) -> anyhow::Result<T> {
+    fact.required(absent).map_err(|cause| anyhow!("{cause}. Nothing was changed"))
+}
+
+/// Ends a command that lacks `--yes`, and returns its exit code.
+pub fn unconfirmed() -> u8 {
+    println!("Nothing was done. To do it, add --yes.");
+    FAILED
+}

@@ -1,0 +1,440 @@
+//! `muster kubeconfig`: expiring credentials for one user.
+//!
+//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no
+//! API is called, so it works while the API is down. A workstation fetches that CA with the token.
+
+mod by_token;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
+};
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use x509_parser::pem::Pem;
+
+use muster_core::status::headline::find_store_failure;
+
+use super::status::by_token::ReasonPrinter;
+use super::{DONE, Invocation, WAITING, output, runtime, workstation};
+use crate::access::Authority;
+use crate::access::fetch::fetch_authority;
+use crate::edge::net::is_private;
+use crate::edge::{clock, fs};
+use crate::identity::access::AccessKey;
+use crate::types::{server_url, url_host};
+
+/// The group that Kubernetes lets do everything.
+const MASTERS: &str = "system:masters";
+const DAY: i64 = 86_400;
+/// Clocks of other machines may be behind.
+const BACKDATE: i64 = 3_600;
+const WHERE_IT_WORKS: &str = "Run this command on a server of the cluster, as root. Anywhere else, add --server URL and --token-file FILE";
+const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
+
+#[derive(Args)]
+pub struct KubeconfigArgs {
+    /// User name in the certificate. Without it: an administrator with all rights.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// A group of that user. Rights come from your own role bindings.
+    #[arg(long, value_name = "GROUP", requires = "user")]
+    group: Option<String>,
+    /// For how many days it is valid. It cannot be revoked earlier.
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=3650))]
+    days: u16,
+    /// The API's address. Without it: the first of api.addresses that the API's certificate names, else this server.
+    #[arg(long, value_name = "URL")]
+    server: Option<String>,
+    /// With --server and --token-file: how long to wait for a cluster that is still forming.
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    wait: u32,
+    /// While it waits, show what these machines wait for. It asks the one at --server, too.
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', requires = "server")]
+    ask: Vec<String>,
+}
+
+pub fn kubeconfig(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
+    if let (Some(server), Some(token_file)) = (&args.server, &ctx.flags.token_file)
+        && (workstation::is_stream(Path::new(token_file)) || !is_own_token_of_server(ctx))
+    {
+        return sign_by_token(ctx, args, server, Path::new(token_file));
+    }
+    sign_on_server(ctx, args)
+}
+
+/// Whether `--token-file` only repeats the token of this server, which then needs no network.
+fn is_own_token_of_server(ctx: &Invocation) -> bool {
+    let Ok(given) = ctx.settings() else { return false };
+    if Authority::read(&given.cluster, &given.k3s.data_dir).is_err() {
+        return false;
+    }
+
+    let flags = crate::config::Flags { token_file: None, ..ctx.flags.clone() };
+    match ctx.local(flags, ctx.json).settings() {
+        Ok(own) => own.token == given.token,
+        // The service gets its token by the same flag.
+        Err(_) => ctx.record().is_ok(),
+    }
+}
+
+fn sign_by_token(
+    ctx: &Invocation,
+    args: &KubeconfigArgs,
+    server: &str,
+    token_file: &Path,
+) -> anyhow::Result<u8> {
+    let server = by_token::parse_server(server)?;
+    let token = workstation::read_cluster_token(token_file)?;
+    let key = AccessKey::derive(&token);
+
+    let patience = Duration::from_secs(args.wait.into());
+    let mut reasons = ReasonPrinter::new(args.ask.iter().chain([&server]), token.clone(), &ctx.flags)?;
+    let fetch = async || {
+        let fetched = fetch_authority(&server, &key).await;
+        if fetched.is_err() {
+            reasons.print_news().await;
+        }
+        fetched
+    };
+    let waiting = by_token::wait_for_authority(&server, patience, workstation::expired_on(&token), fetch);
+    let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
+
+    if let Some(wanted) = &ctx.flags.cluster {
+        ensure!(
+            *wanted == authority.cluster,
+            "{server} belongs to the cluster {}, not {wanted}",
+            authority.cluster
+        );
+    }
+    output::hide_from_other_users();
+    print_kubeconfig(args, &server, &authority)
+}
+
+fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
+    let settings = match ctx.settings() {
+        Err(_) if fs::known_there(&ctx.state_dir()).is_absent() => {
+            bail!("Muster has not run here. {WHERE_IT_WORKS}")
+        }
+        settings => settings?,
+    };
+    let tls = settings.k3s.data_dir.join("server/tls");
+    let own = ctx.status().ok().and_then(|status| status.node.address).map(server_url);
+    let serving = fs::known_text(&tls.join("dynamic-cert.json"));
+    let serving = serving
+        .assume_absent("it only helps to choose an address")
+        .and_then(|text| serving_certificate(&text));
+    let is_named = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
+    let configured = &settings.api_addresses;
+    let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_named));
+    let server =
+        server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
+    if !is_named(server) {
+        eprintln!(
+            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {NAMED_LATER}"
+        );
+    } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
+        eprintln!(
+            "muster: the API's certificate does not name {first} yet, so this file uses {server}. {NAMED_LATER}"
+        );
+    } else if args.server.is_none() && configured.is_empty() && url_host(server).parse().is_ok_and(is_private)
+    {
+        eprintln!(
+            "muster: this file uses {server}, a private address. From other networks, set api.addresses first"
+        );
+    }
+    let mut authority = Authority::read(&settings.cluster, &settings.k3s.data_dir)
+        .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
+    authority.store_failure =
+        ctx.status().ok().as_ref().and_then(find_store_failure).map(|why| why.detail.to_string());
+    print_kubeconfig(args, server, &authority)
+}
+
+fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
+    if let Some(cause) = &authority.store_failure {
+        let advice = "To see what is missing, run this on a server: muster backup check";
+        eprintln!("muster: backups do not reach the store; {}. {advice}", crate::types::brief(cause));
+    }
+
+    let (user, group) = match &args.user {
+        Some(user) => (user.as_str(), args.group.as_deref()),
+        None => ("muster-admin", Some(MASTERS)),
+    };
+    let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
+    print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
+    if args.user.is_some() && group.is_none() {
+        eprintln!(
+            "muster: {user} may do nothing until you give it rights, such as: \
+             kubectl create clusterrolebinding {user} --clusterrole=view --user={user}"
+        );
+    }
+    Ok(DONE)
+}
+
+/// The first address that works with the API's certificate, or else the first one.
+fn address<'a>(
+    configured: &'a [String],
+    own: Option<&'a String>,
+    is_named: impl Fn(&str) -> bool,
+) -> Option<&'a String> {
+    let all = || configured.iter().chain(own);
+    all().find(|url| is_named(url)).or_else(|| all().next())
+}
+
+/// The DER of the certificate that k3s shows on port 6443. k3s keeps it as a Secret in a JSON file.
+fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
+    let secret: serde_json::Value = serde_json::from_str(secret).ok()?;
+    let chain = STANDARD.decode(secret["data"]["tls.crt"].as_str()?).ok()?;
+    Some(Pem::iter_from_buffer(&chain).next()?.ok()?.contents)
+}
+
+/// Whether a client accepts this certificate for the host of a URL. Input that cannot be parsed counts as
+/// accepted.
+fn names(certificate: &[u8], url: &str) -> bool {
+    let der = CertificateDer::from(certificate);
+    match (ParsedCertificate::try_from(&der), ServerName::try_from(url_host(url))) {
+        (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
+        _ => true,
+    }
+}
+
+/// A certificate with its chain, and its key, both PEM.
+struct UserCertificate {
+    certificate: String,
+    key: String,
+}
+
+impl Authority {
+    /// Signs a client certificate for a new key.
+    fn sign(&self, user: &str, group: Option<&str>, now: i64, days: i64) -> anyhow::Result<UserCertificate> {
+        for name in group.into_iter().chain([user]) {
+            ensure!(
+                !name.is_empty() && !name.chars().any(char::is_control),
+                "{name:?} cannot be the name of a user or group"
+            );
+        }
+        let own = pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&own.contents)
+            .map_err(|error| anyhow::anyhow!("the client CA's certificate cannot be read: {error}"))?;
+        let key = pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
+        let key = KeyPair::try_from(pkcs8(&key, parsed.public_key().raw)?)
+            .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
+        let issuer = Issuer::from_ca_cert_der(&own.contents.as_slice().into(), key)
+            .context("the client CA's certificate cannot be used")?;
+        // A certificate must not outlive its issuer.
+        let end = (now + days * DAY).min(parsed.validity().not_after.timestamp());
+        ensure!(end > now, "the client CA has expired; renew it with k3s certificate rotate-ca");
+        let mut wanted = CertificateParams::default();
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        wanted.not_before = epoch + time::Duration::seconds(now - BACKDATE);
+        wanted.not_after = epoch + time::Duration::seconds(end);
+        wanted.distinguished_name = DistinguishedName::new();
+        if let Some(group) = group {
+            wanted.distinguished_name.push(DnType::OrganizationName, group);
+        }
+        wanted.distinguished_name.push(DnType::CommonName, user);
+        wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        wanted.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate().context("no key can be made")?;
+        let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
+        // After `k3s certificate rotate-ca` the servers may know only the root above this CA.
+        Ok(UserCertificate { certificate: signed.pem() + &self.client_ca, key: key.serialize_pem() })
+    }
+}
+
+/// The first block of a PEM file that is not a parameter block: OpenSSL puts a key's curve in front of the
+/// key.
+fn pem(text: &str) -> anyhow::Result<Pem> {
+    for block in Pem::iter_from_buffer(text.as_bytes()) {
+        let block = block.map_err(|_| anyhow::anyhow!("it is not PEM"))?;
+        if block.label != "EC PARAMETERS" {
+            return Ok(block);
+        }
+    }
+    bail!("it is empty")
+}
+
+/// A private key in the form that ring reads. k3s writes `EC PRIVATE KEY`, which does not name its kind; the
+/// certificate's public key does.
+fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
+    if key.label == "PRIVATE KEY" {
+        return Ok(key.contents.clone());
+    }
+    ensure!(key.label.ends_with("PRIVATE KEY"), "the client CA's key is not a private key");
+    // SEQUENCE { algorithm SEQUENCE { ... }, BIT STRING }: the algorithm is copied unchanged.
+    let (start, _) = content(public)?;
+    let (head, length) = content(&public[start..])?;
+    let algorithm = public.get(start..start + head + length).context("the public key is cut short")?;
+    let inner = [&[0x02, 0x01, 0x00], algorithm, &wrapped(0x04, &key.contents)].concat();
+    Ok(wrapped(0x30, &inner))
+}
+
+/// Where the content of a DER value starts, and how long it is.
+fn content(der: &[u8]) -> anyhow::Result<(usize, usize)> {
+    let first = usize::from(*der.get(1).context("a DER value is cut short")?);
+    if first < 0x80 {
+        return Ok((2, first));
+    }
+    let count = first - 0x80;
+    let bytes = der.get(2..2 + count).filter(|bytes| (1..=3).contains(&bytes.len()));
+    let bytes = bytes.context("a DER value has no length")?;
+    Ok((2 + count, bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))))
+}
+
+fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
+    let length = content.len().to_be_bytes();
+    let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
+    let mut der = vec![tag];
+    match content.len() {
+        0..0x80 => der.push(content.len() as u8),
+        _ => {
+            der.push(0x80 | length.len() as u8);
+            der.extend(length);
+        }
+    }
+    der.extend(content);
+    der
+}
+
+/// Renders the file with JSON strings, which YAML reads literally. The user's entry names the cluster, so that the
+/// files of several clusters can be merged.
+fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &UserCertificate) -> String {
+    let text = |value: &str| serde_json::Value::from(value).to_string();
+    let data = |pem: &str| STANDARD.encode(pem);
+    format!(
+        "apiVersion: v1\nkind: Config\ncurrent-context: {cluster}\n\
+         clusters:\n- name: {cluster}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n\
+         contexts:\n- name: {cluster}\n  context:\n    cluster: {cluster}\n    user: {user}\n\
+         users:\n- name: {user}\n  user:\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n",
+        cluster = text(cluster),
+        user = text(&format!("{user}@{cluster}")),
+        server = text(server),
+        ca = data(ca),
+        certificate = data(&client.certificate),
+        key = data(&client.key),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, IsCa};
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000;
+
+    /// A CA as k3s makes it, its key as k3s writes it or as PKCS #8.
+    fn authority(days: i64, sec1: bool) -> Authority {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
+        params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + time::Duration::seconds(NOW + days * DAY);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, "k3s-client-ca@1");
+        let certificate = params.self_signed(&key).unwrap().pem();
+        let pkcs8 = key.serialized_der();
+        let key = if sec1 {
+            // The inner key is the last value of the outer one.
+            let at = pkcs8.windows(2).position(|two| two == [0x04, 0x6d]).unwrap() + 2;
+            format!(
+                "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n\
+                 -----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n",
+                STANDARD.encode(&pkcs8[at..])
+            )
+        } else {
+            key.serialize_pem()
+        };
+        Authority {
+            cluster: "lab".to_owned(),
+            server_ca: String::new(),
+            client_ca: certificate,
+            client_ca_key: key,
+            store_failure: None,
+        }
+    }
+
+    #[test]
+    fn the_certificate_names_user_and_group_is_signed_by_the_cluster_and_ends() {
+        for (sec1, ca_days, days, wanted) in [(true, 3650, 30, 30), (false, 3650, 1, 1), (true, 10, 30, 10)] {
+            let authority = authority(ca_days, sec1);
+            let client = authority.sign("jane", Some("ops"), NOW, days).unwrap();
+            let own = pem(&client.certificate).unwrap();
+            let ca = pem(&authority.client_ca).unwrap();
+            let (_, own) = x509_parser::parse_x509_certificate(&own.contents).unwrap();
+            let (_, ca) = x509_parser::parse_x509_certificate(&ca.contents).unwrap();
+            own.verify_signature(Some(ca.public_key())).unwrap();
+            assert_eq!(own.subject().to_string(), "O=ops, CN=jane");
+            assert_eq!(own.validity().not_after.timestamp(), NOW + wanted * DAY);
+            assert!(client.key.starts_with("-----BEGIN PRIVATE KEY-----"));
+        }
+    }
+
+    #[test]
+    fn what_cannot_sign_is_refused_and_no_key_is_shown() {
+        let good = authority(10, true);
+        assert!(good.sign("jane", None, NOW + 11 * DAY, 30).is_err(), "the CA ended");
+        assert!(good.sign("", None, NOW, 30).is_err());
+        assert!(good.sign("a\nb", None, NOW, 30).is_err());
+        for key in
+            ["", "nonsense", "-----BEGIN EC PRIVATE KEY-----\ncanary==\n-----END EC PRIVATE KEY-----\n"]
+        {
+            let mut bad = authority(10, true);
+            bad.client_ca_key = key.to_owned();
+            let error = format!("{:?}", bad.sign("jane", None, NOW, 30).err().unwrap());
+            assert!(!error.contains("canary"), "{error}");
+        }
+    }
+
+    #[test]
+    fn names_stay_text_in_the_file() {
+        let client = UserCertificate { certificate: "c".to_owned(), key: "k".to_owned() };
+        let text = render("no", "a: b #\"c", "https://[fd00::1]:6443", "ca", &client);
+        let read: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
+        assert_eq!(read["current-context"], "no");
+        assert_eq!(read["users"][0]["name"], "a: b #\"c@no");
+        assert_eq!(read["contexts"][0]["context"]["user"], "a: b #\"c@no");
+        assert_eq!(read["clusters"][0]["cluster"]["server"], "https://[fd00::1]:6443");
+        assert_eq!(read["users"][0]["user"]["client-key-data"], STANDARD.encode("k"));
+    }
+
+    #[test]
+    fn der_lengths_of_every_size() {
+        for length in [0, 1, 0x7f, 0x80, 0xff, 0x100, 0x1_0000] {
+            let der = wrapped(0x04, &vec![7; length]);
+            let (start, found) = content(&der).unwrap();
+            assert_eq!((start + found, found), (der.len(), length));
+        }
+        assert!(content(&[0x30]).is_err() && content(&[0x30, 0x85, 1, 1, 1, 1, 1]).is_err());
+    }
+
+    #[test]
+    fn the_certificate_carries_its_chain() {
+        let authority = authority(10, true);
+        let client = authority.sign("jane", None, NOW, 1).unwrap();
+        let chain: Vec<_> = Pem::iter_from_buffer(client.certificate.as_bytes()).flatten().collect();
+        assert_eq!(chain.len(), 2);
+        assert_eq!(chain[1].contents, pem(&authority.client_ca).unwrap().contents);
+    }
+
+    #[test]
+    fn an_address_that_the_apis_certificate_lacks_is_passed_over() {
+        let sans = ["10.0.0.1", "fd00::9", "api.example"].map(str::to_owned);
+        let made = CertificateParams::new(sans).unwrap().self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let secret = serde_json::json!({ "data": { "tls.crt": STANDARD.encode(made.pem()) } });
+        let serving = serving_certificate(&secret.to_string()).unwrap();
+        let [own, floating, v6, name] =
+            ["10.0.0.1", "10.0.0.100", "[fd00::9]", "api.example"].map(|host| format!("https://{host}:6443"));
+        for (second, wanted) in [(&floating, &own), (&v6, &v6), (&name, &name)] {
+            let configured = [floating.clone(), second.clone()];
+            assert_eq!(address(&configured, Some(&own), |url| names(&serving, url)), Some(wanted));
+        }
+    }
+}

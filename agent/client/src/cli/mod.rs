@@ -1,0 +1,103 @@
+//! The commands that need no Linux, and what all commands share.
+
+#[macro_use]
+mod macros;
+
+pub mod advice;
+mod args;
+pub mod client;
+pub mod context;
+pub mod kubeconfig;
+pub mod output;
+pub mod remote;
+pub mod ssh;
+pub mod status;
+pub mod terminal;
+pub mod user_data;
+pub mod workstation;
+
+use std::process::ExitCode;
+
+use context::Invocation;
+
+use crate::config::Env;
+use crate::edge::task::Runtime;
+use crate::ledger::{self, Record};
+
+/// The command succeeded.
+pub const DONE: u8 = 0;
+/// The command failed. The message gives the cause and the fix.
+pub const FAILED: u8 = 1;
+/// The command line is wrong (clap's own code).
+pub const USAGE: u8 = 2;
+/// `why`, `up`, `health --ready`: the node waits for something, or is degraded.
+pub const WAITING: u8 = 3;
+/// `why`, `up`, `health`: the node is parked until a person acts or the named cause is gone.
+pub const PARKED: u8 = 4;
+/// `doctor`: the machine may be an agent, and is not configured as one.
+pub const AGENT_ONLY: u8 = 5;
+/// `doctor`: the machine may be neither server nor agent.
+pub const NEITHER: u8 = 6;
+
+/// How to print.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum OutputKind {
+    /// For people.
+    Table,
+    /// For programs.
+    Json,
+}
+
+/// Whether the output is meant for programs.
+pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
+    if let Some(kind) = flag {
+        return Ok(kind == OutputKind::Json);
+    }
+    let format = Env::of_process().output();
+    match format.to_ascii_lowercase().as_str() {
+        "" | "table" => Ok(false),
+        "json" => Ok(true),
+        _ => anyhow::bail!(
+            "the environment variable MUSTER_OUTPUT is \"{format}\". Allowed are table and json"
+        ),
+    }
+}
+
+/// Prints the error of a command, if it has one.
+pub fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
+    match result {
+        // Lost output fails a query. A change has been made regardless.
+        Ok(DONE) if only_shows && output::lost().is_some() => {
+            eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
+            ExitCode::from(FAILED)
+        }
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            terminal::screen::error(&format!("{error:#}"));
+            ExitCode::from(FAILED)
+        }
+    }
+}
+
+/// The ledger's record; an error where Muster has never run.
+pub fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
+    let record = ledger::peek(state_dir)?;
+    record.ok_or_else(|| match advice::is_workstation() {
+        true => anyhow::anyhow!(
+            "Muster has not run on this machine. To reach a machine of the cluster, add --ssh USER@MACHINE"
+        ),
+        false => anyhow::anyhow!("Muster has not run on this machine. To start it: muster up"),
+    })
+}
+
+/// A runtime for commands that wait for something.
+pub fn runtime() -> anyhow::Result<Runtime> {
+    use anyhow::Context;
+    Runtime::new().context("cannot start the asynchronous runtime")
+}
+
+/// Prints a value as JSON in one line.
+pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    output::say_json(&serde_json::to_string(value)?);
+    Ok(())
+}

@@ -1,0 +1,209 @@
+//! Commands with `--kubeconfig`. They use only the Kubernetes API, and read what one server publishes there.
+
+mod config_file;
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+
+use self::config_file::Kubeconfig;
+use super::status::freshness::{age, is_old};
+use super::{Invocation, output, runtime};
+use crate::edge::clock;
+use crate::edge::http::{Http, HttpError, MutualTls, Trust};
+use crate::edge::task::Runtime;
+use crate::kube::reports::{PublishedReport, ReportKind};
+use crate::kube::{KubeApi, KubeError};
+use crate::report::{Status, span};
+use crate::types::{Phase, lock};
+
+const FLAG: &str = "kubeconfig";
+const CONTEXT_FLAG: &str = "context";
+const COMMANDS: [&str; 5] = ["status", "health", "log", "remove", "reboot"];
+/// Commands that follow their work ask for the status several times a second.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
+/// How long to wait for a new cluster's first report.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+/// A smaller difference between this clock and the API's may be the time of the request.
+const MIN_CLOCK_OFFSET: i64 = 5;
+
+/// The values of `--kubeconfig` and `--context`.
+#[derive(Debug, Clone)]
+pub struct Target {
+    pub file: PathBuf,
+    context: Option<String>,
+}
+
+/// Adds `--kubeconfig` and `--context` if the command works with them.
+pub fn add_flags(command: clap::Command) -> clap::Command {
+    if !COMMANDS.contains(&command.get_name()) {
+        return command;
+    }
+
+    let flag = clap::Arg::new(FLAG).long(FLAG).value_name("FILE").value_parser(clap::value_parser!(PathBuf));
+    let flag = if command.get_name() == "health" {
+        let local = ["ready", "wait"]
+            .into_iter()
+            .filter(|id| command.get_arguments().any(|arg| arg.get_id().as_str() == *id));
+        flag.requires("all").conflicts_with_all(local)
+    } else {
+        flag
+    };
+    let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME").requires(FLAG);
+
+    command
+        .arg(flag.help("Use the cluster of this kubeconfig, from any machine and without root"))
+        .arg(context.help("Use this context of the kubeconfig, and not its current one"))
+}
+
+pub fn read_flags(matches: &clap::ArgMatches) -> Option<Target> {
+    let (_, arguments) = matches.subcommand().filter(|(name, _)| COMMANDS.contains(name))?;
+    Some(Target {
+        file: arguments.get_one(FLAG).cloned()?,
+        context: arguments.get_one(CONTEXT_FLAG).cloned(),
+    })
+}
+
+/// Messages name commands as they are typed on a machine.
+pub fn explain_commands(ctx: &Invocation) {
+    if ctx.remote.is_some() && !ctx.json && output::has_recommended_command() {
+        eprintln!(
+            "From here, add --ssh USER@MACHINE to a muster command. status, health --all and log also take --kubeconfig."
+        );
+    }
+}
+
+pub struct Remote {
+    config: Kubeconfig,
+    http: Http,
+    runtime: Runtime,
+    cached: Mutex<Option<CachedStatus>>,
+}
+
+struct CachedStatus {
+    at: Duration,
+    status: Status,
+}
+
+impl Remote {
+    pub fn open(target: &Target) -> anyhow::Result<Self> {
+        let config = Kubeconfig::read(&target.file, target.context.as_deref())?;
+        Ok(Self { config, http: Http::new(), runtime: runtime()?, cached: Mutex::default() })
+    }
+
+    pub fn api<'a>(&self, http: &'a Http) -> KubeApi<'a> {
+        let authorities = self.config.server_ca.clone().into_bytes();
+        let trust = match self.config.server_name.clone() {
+            Some(name) => Trust::Named { authorities, name },
+            None => Trust::Only(authorities),
+        };
+
+        let tls = MutualTls { trust, certificate: self.config.certificate.clone() };
+        KubeApi::at_url(http, &self.config.server, tls)
+    }
+
+    pub fn sleep(&self, duration: Duration) {
+        self.runtime.block_on(async { tokio::time::sleep(duration).await });
+    }
+
+    /// The last published status, however old. Its time is converted to this machine's clock.
+    pub fn read_status(&self) -> anyhow::Result<Status> {
+        if let Some(cached) = &*lock(&self.cached)
+            && clock::since_boot() < cached.at + CACHE_LIFETIME
+        {
+            return Ok(cached.status.clone());
+        }
+
+        let report = self.read_report(ReportKind::Status)?;
+        let status = parse_status(&report, clock::wall_seconds())?;
+        *lock(&self.cached) = Some(CachedStatus { at: clock::since_boot(), status: status.clone() });
+        Ok(status)
+    }
+
+    /// A status on which an order may be based: a fresh one, from a server that serves.
+    pub fn read_status_for_order(&self) -> anyhow::Result<Status> {
+        let status = self.read_status()?;
+        ensure!(!is_old(&status), "{} Nothing was changed", describe_staleness(&status));
+        ensure!(
+            status.phase == Phase::Serving,
+            "{} reports for the cluster, and is {}. Nothing was changed. See: muster status",
+            status.node.name,
+            status.phase
+        );
+        Ok(status)
+    }
+
+    pub fn read_report(&self, kind: ReportKind) -> anyhow::Result<PublishedReport> {
+        let read = || {
+            self.runtime
+                .block_on(self.api(&self.http).read_report(kind))
+                .map_err(|error| add_advice(error, &self.config))
+        };
+        if let Some(report) = read()? {
+            return Ok(report);
+        }
+
+        eprintln!("Waiting for a server to publish its status.");
+        let deadline = clock::since_boot() + FIRST_REPORT_TIMEOUT;
+        while clock::since_boot() < deadline {
+            self.sleep(CACHE_LIFETIME);
+            if let Some(report) = read()? {
+                return Ok(report);
+            }
+        }
+        bail!(
+            "the API at {} answers, but no server has published a status. That needs Muster 0.4.0 or later on a server",
+            self.config.server
+        )
+    }
+}
+
+fn parse_status(report: &PublishedReport, now_unix: i64) -> anyhow::Result<Status> {
+    let mut status: Status = serde_json::from_slice(&report.content).with_context(|| {
+        format!("the status of {} cannot be read. Use the Muster version that runs there", report.server)
+    })?;
+
+    let clock_offset = now_unix - report.read_unix.unwrap_or(now_unix);
+    if clock_offset.abs() >= MIN_CLOCK_OFFSET {
+        status.written_unix = status.written_unix.saturating_add(clock_offset);
+    }
+    Ok(status)
+}
+
+pub fn describe_staleness(status: &Status) -> String {
+    format!(
+        "This answer is stale: {} published it {} ago. Muster does not run on the servers, or cannot write to the API.",
+        status.node.name,
+        span(age(status).unsigned_abs())
+    )
+}
+
+fn add_advice(error: anyhow::Error, config: &Kubeconfig) -> anyhow::Error {
+    let advice = match error.downcast_ref() {
+        Some(KubeError::Status { status: 401, .. } | KubeError::Http(HttpError::Tls { .. })) => {
+            "The kubeconfig has expired, or belongs to another cluster. To get a new one: muster kubeconfig --server URL --token-file FILE"
+        }
+        Some(KubeError::Status { status: 403, .. }) => "docs/security.md lists the permissions that you need",
+        Some(_) => "The cluster's state is unknown. On its machines, muster status works without the API",
+        None => return error,
+    };
+    anyhow!("{}{error:#}. {advice}", config.choice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::testing::cluster;
+
+    #[test]
+    fn the_age_of_a_status_does_not_depend_on_the_clock_of_the_workstation() {
+        let content = serde_json::to_vec(&Status { written_unix: 10_000, ..cluster() }).unwrap();
+        let report = PublishedReport { server: "node1".to_owned(), content, read_unix: Some(10_090) };
+
+        for now in [10_090, 10_000, 3_000, 50_000] {
+            assert_eq!(now - parse_status(&report, now).unwrap().written_unix, 90);
+        }
+    }
+}

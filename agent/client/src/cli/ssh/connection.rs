@@ -1,0 +1,92 @@
+//! Starts `muster relay` on a machine, through the system's ssh.
+
+use std::io::BufReader;
+use std::net::IpAddr;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+
+use anyhow::{Context, bail};
+
+use super::protocol::await_greeting;
+
+/// Every login shell reads this in the same way. Without a terminal there, a lost connection sends no signal, so
+/// a change runs to its end. sudo cannot ask for a password then.
+const START_RELAY: &str = r#"sh -c 'PATH=$PATH:/usr/local/bin:/opt/bin; m=$(command -v muster) || exit 127; [ "$(id -u)" != 0 ] && sudo -n "$m" version >/dev/null 2>&1 && exec sudo -n "$m" relay "$SSH_CONNECTION"; exec "$m" relay "$SSH_CONNECTION"'"#;
+
+/// ssh's own exit code. Muster never uses it.
+pub(super) const SSH_FAILED: i32 = 255;
+const NOT_INSTALLED: i32 = 127;
+const UNKNOWN_COMMAND: i32 = 2;
+
+/// A server that is reached through the destination, with the destination's user and keys.
+#[derive(Clone, Copy)]
+pub(super) struct Hop {
+    pub(super) address: IpAddr,
+    pub(super) port: Option<u16>,
+}
+
+pub(super) struct Connection {
+    pub(super) ssh: Ssh,
+    pub(super) input: ChildStdin,
+    pub(super) output: BufReader<ChildStdout>,
+}
+
+/// The process ends when this is dropped.
+pub(super) struct Ssh(Child);
+
+impl Ssh {
+    pub(super) fn wait(&mut self) -> anyhow::Result<i32> {
+        Ok(self.0.wait()?.code().unwrap_or(SSH_FAILED))
+    }
+}
+
+impl Drop for Ssh {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Connection {
+    #[expect(clippy::disallowed_methods, reason = "it runs for as long as the user's command")]
+    pub(super) fn open(destination: &str, hop: Option<Hop>) -> anyhow::Result<Self> {
+        let mut command = Command::new("ssh");
+        command.args(list_options(destination, hop)).args(["--", destination, START_RELAY]);
+        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut ssh = Ssh(started.context("cannot start ssh. Install OpenSSH's client")?);
+
+        let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
+        let mut output = BufReader::new(output);
+        if await_greeting(&mut output)? {
+            return Ok(Self { ssh, input, output });
+        }
+
+        let machine = hop.map_or_else(|| destination.to_owned(), |hop| hop.address.to_string());
+        match ssh.wait()? {
+            SSH_FAILED => bail!("ssh cannot log in to {machine}. Nothing was changed"),
+            NOT_INSTALLED => {
+                bail!("Muster is not installed on {machine}. If the machine is new, read its console")
+            }
+            UNKNOWN_COMMAND => {
+                bail!("--ssh needs a Muster newer than 0.4.0 on {machine}. Log in there to upgrade it")
+            }
+            code => bail!(
+                "the login to {machine} has ended with code {code} before Muster started. Nothing was changed"
+            ),
+        }
+    }
+}
+
+fn list_options(destination: &str, hop: Option<Hop>) -> Vec<String> {
+    let mut options =
+        ["RequestTTY=no", "RemoteCommand=none", "ServerAliveInterval=15"].map(str::to_owned).to_vec();
+    if let Some(Hop { address, port }) = hop {
+        // A shared connection would lead to the destination itself.
+        options.extend([
+            format!("HostName={address}"),
+            format!("ProxyJump={destination}"),
+            "ControlPath=none".to_owned(),
+        ]);
+        options.extend(port.map(|port| format!("Port={port}")));
+    }
+    options.into_iter().flat_map(|option| ["-o".to_owned(), option]).collect()
+}

@@ -1,0 +1,155 @@
+//! Carries a command's input files to the machine, and its result to the workstation. A file that has not
+//! arrived completely is never used.
+
+use std::fs::File;
+use std::io::{self, BufRead, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+
+use super::protocol::{Reply, Upload, receive, send};
+use crate::edge::{fs, os};
+
+/// More than any program or setting has.
+const MAX_INPUT_BYTES: u64 = 1 << 30;
+
+pub(super) fn send_input(stream: &mut impl Write, typed: &Path) -> anyhow::Result<()> {
+    let mut content = Vec::new();
+    let read = File::open(typed).and_then(|file| file.take(MAX_INPUT_BYTES + 1).read_to_end(&mut content));
+    let bytes = read.with_context(|| format!("cannot read {}", typed.display()))? as u64;
+    ensure!(bytes <= MAX_INPUT_BYTES, "{} is larger than 1 GiB", typed.display());
+
+    let path = std::path::absolute(typed)?.display().to_string();
+    let name = typed.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    send(stream, &Upload { path, name, bytes })?;
+    stream.write_all(&content)?;
+    Ok(stream.flush()?)
+}
+
+/// Returns where the file is here, and where it is on the workstation. It may be a program.
+pub fn receive_input(stream: &mut impl BufRead, directory: &Path) -> anyhow::Result<(PathBuf, String)> {
+    let upload: Upload = receive(stream)?;
+    let path = join_name(directory, &upload.name)?;
+
+    fs::create_directory(directory, 0o700)?;
+    os::set_mode(&receive_file(stream, &path, upload.bytes)?, 0o700)?;
+    Ok((path, upload.path))
+}
+
+/// Sends a file, or a directory with everything in it.
+pub fn send_result(stream: &mut impl Write, result: &Path) -> anyhow::Result<()> {
+    let mut open = vec![(result.to_owned(), Vec::new())];
+
+    while let Some((here, path)) = open.pop() {
+        let metadata = fs::known_entry(&here).required("the result is missing")?;
+        if metadata.is_dir() {
+            for name in fs::known_names(&here).required("the result is missing")? {
+                open.push((here.join(&name), [path.clone(), vec![name]].concat()));
+            }
+            send(stream, &Reply::Entry { path, bytes: None })?;
+        } else {
+            send(stream, &Reply::Entry { path, bytes: Some(metadata.len()) })?;
+            io::copy(&mut File::open(&here)?, stream)?;
+        }
+    }
+    Ok(())
+}
+
+/// Saves the result if the command has made one, and returns the command's output.
+pub(super) fn receive_result(stream: &mut impl BufRead, to: &Path) -> anyhow::Result<String> {
+    ensure!(fs::known_there(to).is_absent(), "{} exists already. Give another name with --to", to.display());
+    let to = std::path::absolute(to)?;
+    let staging = tempfile::Builder::new().prefix(".muster-").tempdir_in(fs::directory_of(&to));
+    let staging = staging.with_context(|| format!("cannot create {}", to.display()))?;
+    let result = staging.path().join("result");
+
+    loop {
+        match receive(stream)? {
+            Reply::Entry { path, bytes } => {
+                let place = path.iter().try_fold(result.clone(), |place, name| join_name(&place, name))?;
+                match bytes {
+                    Some(bytes) => receive_file(stream, &place, bytes)?.sync_all()?,
+                    None => fs::create_directory(&place, 0o700)?,
+                }
+            }
+            Reply::End { output } => {
+                if !fs::known_there(&result).is_absent() {
+                    fs::rename(&result, &to)?;
+                }
+                return Ok(output);
+            }
+            _ => bail!("the machine has sent something else than the result"),
+        }
+    }
+}
+
+fn receive_file(stream: &mut impl BufRead, path: &Path, bytes: u64) -> anyhow::Result<File> {
+    let mut file = fs::create_new(path)?;
+    let copied = io::copy(&mut stream.take(bytes), &mut file).context("cannot save a file")?;
+    ensure!(copied == bytes, "the connection has ended in the middle of a file");
+    Ok(file)
+}
+
+/// Refuses a name that leads out of the directory.
+fn join_name(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    // The directory of a registry has a port in its name.
+    let name = if cfg!(windows) { name.replace(':', "_") } else { name.to_owned() };
+    let parts: Vec<Component<'_>> = Path::new(&name).components().collect();
+    ensure!(matches!(parts[..], [Component::Normal(_)]), "{name:?} is not the name of a file");
+    Ok(directory.join(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent_backup() -> Vec<u8> {
+        let machine = tempfile::tempdir().unwrap();
+        std::fs::create_dir(machine.path().join("etc")).unwrap();
+        std::fs::write(machine.path().join("snapshot"), b"\0\n\xff").unwrap();
+        std::fs::write(machine.path().join("etc/config.yaml"), "debug: true").unwrap();
+
+        let mut stream = Vec::new();
+        send_result(&mut stream, machine.path()).unwrap();
+        send(&mut stream, &Reply::End { output: "done".to_owned() }).unwrap();
+        stream
+    }
+
+    #[test]
+    fn a_result_arrives_whole_or_not_at_all_and_replaces_nothing() {
+        let stream = sent_backup();
+        let workstation = tempfile::tempdir().unwrap();
+        let to = workstation.path().join("backup");
+
+        for length in 0..stream.len() {
+            assert!(receive_result(&mut &stream[..length], &to).is_err());
+            assert_eq!(std::fs::read_dir(workstation.path()).unwrap().count(), 0);
+        }
+
+        assert_eq!(receive_result(&mut &stream[..], &to).unwrap(), "done");
+        assert_eq!(std::fs::read(to.join("snapshot")).unwrap(), b"\0\n\xff");
+        assert_eq!(std::fs::read(to.join("etc/config.yaml")).unwrap(), b"debug: true");
+        assert!(receive_result(&mut &stream[..], &to).unwrap_err().to_string().contains("exists already"));
+    }
+
+    #[test]
+    fn an_input_keeps_its_name_and_must_be_complete() {
+        let directory = tempfile::tempdir().unwrap();
+        let typed = directory.path().join("my job.yaml");
+        std::fs::write(&typed, "kind: Job").unwrap();
+        let mut stream = Vec::new();
+        send_input(&mut stream, &typed).unwrap();
+
+        let (path, origin) = receive_input(&mut &stream[..], &directory.path().join("1")).unwrap();
+        assert_eq!((&path, Path::new(&origin)), (&directory.path().join("1/my job.yaml"), &*typed));
+        assert_eq!(std::fs::read(path).unwrap(), b"kind: Job");
+        assert!(receive_input(&mut &stream[..stream.len() - 1], &directory.path().join("2")).is_err());
+    }
+
+    #[test]
+    fn a_name_stays_in_its_directory() {
+        for name in ["", ".", "..", "../a", "/a", "a/b"] {
+            assert!(join_name(Path::new("result"), name).is_err(), "{name}");
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! `--ssh DESTINATION`: runs a command on a machine. That machine parses it, so the versions may differ.
+
+mod connection;
+pub mod files;
+pub mod protocol;
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, Write};
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow, bail, ensure};
+
+use self::connection::{Connection, Hop, SSH_FAILED};
+use self::protocol::{Reply, Request, receive, send};
+use super::terminal::Terminal;
+use super::{FAILED, USAGE, exit_code, output};
+use crate::config::Env;
+
+const FLAG: &str = "--ssh";
+/// How the name of a result begins if the user has given none.
+pub const SUPPORT_ARCHIVE: &str = "muster-support-";
+
+/// Runs this process's command on another machine, if it has `--ssh`.
+pub fn run_if_asked() -> Option<ExitCode> {
+    let (destination, arguments) = match take_destination(std::env::args_os().skip(1).collect()) {
+        Ok(found) => found?,
+        Err(error) => {
+            eprintln!("muster: {error}");
+            return Some(ExitCode::from(USAGE));
+        }
+    };
+
+    // On Windows, this turns on the escapes with which the machine redraws its progress.
+    console::Term::stderr().features().colors_supported();
+
+    let prefers_json = Env::of_process().output().eq_ignore_ascii_case("json");
+    let request =
+        Request { arguments, destination, terminal: Terminal::current(), prefers_json, was_passed_on: false };
+    let code = Connection::open(&request.destination, None).and_then(|connection| run(connection, request));
+    Some(exit_code(code, false))
+}
+
+/// Separates the flag's value from the other arguments.
+fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<String>)>> {
+    let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some(FLAG);
+    let flags = all.iter().take_while(|word| *word != "--").enumerate().filter(|(_, word)| is_flag(word));
+    let at = match flags.map(|(at, _)| at).collect::<Vec<_>>()[..] {
+        [] => return Ok(None),
+        [at] => at,
+        _ => bail!("give --ssh only once"),
+    };
+
+    let texts: Result<Vec<String>, _> = all.into_iter().map(OsString::into_string).collect();
+    let mut arguments = texts.ok().context("with --ssh, every argument must be UTF-8")?;
+    let destination = match arguments.remove(at).split_once('=') {
+        Some((_, value)) => value.to_owned(),
+        None if at < arguments.len() => arguments.remove(at),
+        None => String::new(),
+    };
+
+    // ssh gives the name of a jump host to a shell.
+    let is_plain = destination.chars().all(|c| c.is_alphanumeric() || "@.:/_-+[]".contains(c));
+    ensure!(
+        is_plain && !destination.is_empty() && !destination.starts_with('-'),
+        "--ssh needs a destination, such as ubuntu@10.0.0.11, ssh://root@node1:2222, or a Host from ~/.ssh/config"
+    );
+    Ok(Some((destination, arguments)))
+}
+
+fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
+    send(&mut connection.input, &request)?;
+
+    loop {
+        match receive(&mut connection.output).context("the command has not started")? {
+            Reply::PassOn { servers, port } if !request.was_passed_on => {
+                drop(connection);
+                return pass_on(request, &servers, port);
+            }
+            Reply::NeedFile { typed } if request.arguments.contains(&typed) => {
+                files::send_input(&mut connection.input, Path::new(&typed)).context("nothing was changed")?;
+            }
+            Reply::Start { only_shows, prints_secret } => {
+                if prints_secret {
+                    output::hide_from_other_users();
+                }
+                return follow(connection, &request, only_shows);
+            }
+            Reply::StartForResult { to } if is_wanted_result(&request.arguments, &to) => {
+                let text = files::receive_result(&mut connection.output, Path::new(&to));
+                print!("{}", text.context("nothing was saved")?);
+                return convert_code(connection.ssh.wait()?, &request, true);
+            }
+            _ => bail!("{} asks for something that this command does not need", request.destination),
+        }
+    }
+}
+
+fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::Result<u8> {
+    for &address in servers {
+        eprintln!("{} is not a server, so this runs on {address}.", request.destination);
+        match Connection::open(&request.destination, Some(Hop { address, port })) {
+            Ok(connection) => return run(connection, Request { was_passed_on: true, ..request }),
+            Err(error) => eprintln!("muster: {error:#}"),
+        }
+    }
+    bail!(
+        "no server was reached through {}. Nothing was changed. Name a server with --ssh",
+        request.destination
+    )
+}
+
+/// A machine chooses no place on the workstation.
+fn is_wanted_result(arguments: &[String], to: &str) -> bool {
+    let is_typed = arguments.windows(2).any(|pair| pair[0] == "--to" && pair[1] == to)
+        || arguments.contains(&format!("--to={to}"));
+    is_typed || to.starts_with(SUPPORT_ARCHIVE) && !to.contains(['/', '\\', ':'])
+}
+
+/// Shows the output of a command that has started, and gives it the user's answers.
+fn follow(connection: Connection, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
+    let Connection { mut ssh, mut input, mut output } = connection;
+    // Only a person is asked, so the input of a script stays unread.
+    if request.terminal.stdin {
+        std::thread::spawn(move || copy_promptly(&mut io::stdin().lock(), &mut input));
+    } else {
+        drop(input);
+    }
+
+    if let Err(error) = copy_promptly(&mut output, &mut io::stdout()) {
+        if only_shows && error.kind() == io::ErrorKind::BrokenPipe {
+            return Ok(FAILED);
+        }
+        if !only_shows {
+            io::copy(&mut output, &mut io::sink())?;
+            ssh.wait()?;
+        }
+        let done = if only_shows { "" } else { ". The command has run to its end" };
+        bail!("cannot write the output: {error}{done}");
+    }
+    convert_code(ssh.wait()?, request, only_shows)
+}
+
+/// A question has no line end.
+fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()> {
+    loop {
+        let bytes = from.fill_buf()?;
+        let length = bytes.len();
+        if length == 0 {
+            return Ok(());
+        }
+
+        to.write_all(bytes)?;
+        to.flush()?;
+        from.consume(length);
+    }
+}
+
+fn convert_code(code: i32, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
+    let destination = &request.destination;
+    let lost = || match only_shows {
+        true => anyhow!("the connection to {destination} was lost"),
+        false => anyhow!(
+            "the connection to {destination} was lost. A change that has begun continues there. To see it: muster status --ssh {destination}"
+        ),
+    };
+    u8::try_from(code).ok().filter(|_| code != SSH_FAILED).ok_or_else(lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take(line: &str) -> anyhow::Result<Option<String>> {
+        let found = take_destination(line.split(' ').map(OsString::from).collect())?;
+        Ok(found.map(|(destination, arguments)| format!("{destination}: {}", arguments.join(" "))))
+    }
+
+    #[test]
+    fn the_flag_may_be_anywhere_before_two_dashes() {
+        for line in ["--ssh me@a backup now", "backup --ssh=me@a now", "backup now --ssh me@a"] {
+            assert_eq!(take(line).unwrap().unwrap(), "me@a: backup now");
+        }
+        for line in ["user-data --ssh-key id.pub", "config set key -- --ssh"] {
+            assert_eq!(take(line).unwrap(), None);
+        }
+        for line in ["why --ssh", "why --ssh=", "why --ssh -v", "why --ssh a;b", "why --ssh a --ssh b"] {
+            assert!(take(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_result_goes_only_where_the_user_has_said() {
+        let arguments = ["backup", "get", "latest", "--to", "../copy"].map(str::to_owned);
+
+        assert!(is_wanted_result(&arguments, "../copy") && is_wanted_result(&[], "muster-support-1.tar.gz"));
+        for to in ["latest", ".profile", "muster-support-1/../.profile"] {
+            assert!(!is_wanted_result(&arguments, to), "{to}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The messages between a workstation and `muster relay`: lines of JSON on the standard streams of ssh.
+//!
+//! ```text
+//! machine      greeting
+//! workstation  Request
+//! machine      PassOn, and the end; or NeedFile for each input, which an Upload and its bytes answer
+//! machine      Start, and then the command's own output
+//!              or StartForResult, an Entry and its bytes for each part of the result, and End
+//! ```
+//!
+//! Standard error and the exit code are those of ssh.
+
+use std::io::{BufRead, Read, Write};
+use std::net::IpAddr;
+
+use anyhow::{Context, ensure};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::terminal::Terminal;
+
+/// The number is that of the protocol.
+pub const GREETING: &str = "muster relay 1";
+const MAX_LINE_BYTES: u64 = 4 << 20;
+
+#[derive(Serialize, Deserialize)]
+pub struct Request {
+    /// As the user has typed them. No shell reads them.
+    pub arguments: Vec<String>,
+    pub destination: String,
+    pub terminal: Terminal,
+    /// Whether `MUSTER_OUTPUT` asks for JSON.
+    pub prefers_json: bool,
+    pub was_passed_on: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reply {
+    /// The command needs a server. `port` is that of sshd on this machine.
+    PassOn {
+        servers: Vec<IpAddr>,
+        port: Option<u16>,
+    },
+    NeedFile {
+        typed: String,
+    },
+    Start {
+        only_shows: bool,
+        prints_secret: bool,
+    },
+    /// The command writes the file or directory `to`.
+    StartForResult {
+        to: String,
+    },
+    /// A file of this length, or else a directory. `path` is relative to the result.
+    Entry {
+        path: Vec<String>,
+        bytes: Option<u64>,
+    },
+    End {
+        output: String,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Upload {
+    /// Its full path on the workstation.
+    pub path: String,
+    pub name: String,
+    pub bytes: u64,
+}
+
+pub fn send(stream: &mut impl Write, message: &impl Serialize) -> anyhow::Result<()> {
+    writeln!(stream, "{}", serde_json::to_string(message)?)?;
+    Ok(stream.flush()?)
+}
+
+pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result<T> {
+    let line = read_line(stream)?;
+    ensure!(line.ends_with(b"\n"), "the connection has ended");
+    serde_json::from_slice(&line)
+        .ok()
+        .context("the other side is not understood. Use the same Muster version on both")
+}
+
+/// Skips what the login shell prints. False if the stream ends first.
+pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<bool> {
+    loop {
+        let line = read_line(stream)?;
+        if line.is_empty() || line.trim_ascii_end().ends_with(GREETING.as_bytes()) {
+            return Ok(!line.is_empty());
+        }
+    }
+}
+
+fn read_line(stream: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    stream.take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
+    Ok(line)
+}

@@ -1,0 +1,142 @@
+//! `--server ADDRESS --token-file FILE`: reads the status from one machine's Muster, without the API.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use tokio::task::JoinSet;
+
+use crate::access::status::{MachineAddress, StatusError, fetch_status};
+use crate::cli::{runtime, workstation};
+use crate::config::Flags;
+use crate::report::Status;
+use crate::report::status::console::{describe_reason, open_reasons};
+use crate::types::Secret;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// A firewall that drops the question must not slow down a command that waits for something else.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A parked agent closes its port while it tries to start.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1_500)];
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct ServerArg {
+    /// Ask the machine at this address, with the cluster token in --token-file. It works without the API.
+    #[arg(long, value_name = "ADDRESS")]
+    server: Option<String>,
+}
+
+impl ServerArg {
+    /// `None` without the flag.
+    pub fn open(&self, flags: &Flags) -> anyhow::Result<Option<AskedMachine>> {
+        let Some(server) = &self.server else { return Ok(None) };
+        let token_file =
+            flags.token_file.as_deref().context("--server needs the cluster token: --token-file FILE")?;
+
+        let address = parse_address(server, flags)?;
+        Ok(Some(AskedMachine { address, token: workstation::read_cluster_token(Path::new(token_file))? }))
+    }
+}
+
+fn parse_address(text: &str, flags: &Flags) -> anyhow::Result<MachineAddress> {
+    let port = flags.gossip_port.map(u16::try_from).transpose().context("--gossip-port is too large")?;
+    MachineAddress::parse(text, port)
+}
+
+pub struct AskedMachine {
+    address: MachineAddress,
+    token: Secret,
+}
+
+impl AskedMachine {
+    pub fn read_status(&self) -> anyhow::Result<Status> {
+        let fetched = runtime()?.block_on(async {
+            let mut delays = RETRY_DELAYS.into_iter();
+            loop {
+                match (fetch_status(&self.address, &self.token, TIMEOUT).await, delays.next()) {
+                    (Err(StatusError::Refused), Some(delay)) => tokio::time::sleep(delay).await,
+                    (fetched, _) => return fetched,
+                }
+            }
+        });
+        fetched.map_err(|error| anyhow!("{}: {error}. {}", self.address, advise(&error)))
+    }
+}
+
+fn advise(error: &StatusError) -> &'static str {
+    match error {
+        StatusError::Refused => {
+            "Muster does not run there, or has refused its settings. The machine's console has the cause"
+        }
+        StatusError::Unreachable(_) => {
+            "Use a machine's own address, not the floating address or a balancer, and open that TCP port for this \
+             computer. The machine's console has its reason, too"
+        }
+        StatusError::NotOffered(_) => "Muster has just started there, or is version 0.4.0 or older",
+        StatusError::OtherToken => "It belongs to another cluster, or the token was rotated",
+        StatusError::Unverified => "Check the address, and that no proxy is in between",
+        StatusError::Unreadable => "Use the Muster version that runs there. If you do, its /run may be full",
+    }
+}
+
+/// Prints what machines wait for, each reason once, for a command that waits for their cluster.
+pub struct ReasonPrinter {
+    machines: Vec<MachineAddress>,
+    token: Secret,
+    /// Machines, with the rules that were printed for each.
+    printed: BTreeSet<(String, String)>,
+}
+
+impl ReasonPrinter {
+    pub fn new<'a>(
+        machines: impl Iterator<Item = &'a String>,
+        token: Secret,
+        flags: &Flags,
+    ) -> anyhow::Result<Self> {
+        let machines = machines.map(|text| parse_address(text, flags)).collect::<anyhow::Result<_>>()?;
+        Ok(Self { machines, token, printed: BTreeSet::new() })
+    }
+
+    /// A machine that does not answer is skipped: it may still be booting.
+    pub async fn print_news(&mut self) {
+        let mut questions = JoinSet::new();
+        for machine in self.machines.clone() {
+            let token = self.token.clone();
+            questions.spawn(async move { fetch_status(&machine, &token, SHORT_TIMEOUT).await });
+        }
+
+        while let Some(answer) = questions.join_next().await {
+            if let Ok(Ok(status)) = answer {
+                self.list_news(&status).iter().for_each(|line| eprintln!("{line}"));
+            }
+        }
+    }
+
+    fn list_news(&mut self, status: &Status) -> Vec<String> {
+        let machine = format!("{} {:?}", status.node.name, status.node.address);
+        let mut reasons = open_reasons(status);
+        reasons.retain(|why| self.printed.insert((machine.clone(), why.rule.to_string())));
+        reasons.iter().flat_map(|why| describe_reason(status, why)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::status::stuck;
+    use crate::types::{Rule, Why};
+
+    #[test]
+    fn each_reason_of_each_machine_is_printed_once() {
+        let mut printer =
+            ReasonPrinter::new([].iter(), Secret::new(String::new()), &Flags::default()).unwrap();
+        let mut status = stuck("lab", "node1", vec![Why::new(Rule::DuplicateName, "taken", "rename it")], 0);
+
+        assert_eq!(printer.list_news(&status), ["node1: duplicate-name: taken", "  next: rename it"]);
+        assert!(printer.list_news(&status).is_empty());
+
+        status.node.address = Some([10, 0, 0, 2].into());
+        assert_eq!(printer.list_news(&status).len(), 2);
+    }
+}

@@ -1,0 +1,135 @@
+//! `muster health --all`: lists every problem of the cluster, with its duration and its fix.
+//!
+//! It reads the agent's last status and probes each server's readiness, so it works while the API is down.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use crate::cli::remote::Remote;
+use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
+use crate::edge::clock;
+use crate::edge::http::{Http, HttpRequest};
+use crate::gossip::Role;
+use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
+use crate::report::{Status, StatusPeer, headline, span};
+
+/// The query of a client that only checks, and sends no connections here.
+pub const LOOKS_ONLY: &str = "by=health";
+/// How long a server may take to answer.
+const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The health of the cluster, as seen from this machine.
+pub struct ClusterHealth {
+    pub status: Status,
+    /// Whether the agent has written no status for a long time.
+    pub old: bool,
+    pub found: Vec<Finding>,
+    /// Live servers that do not confirm that their API accepts requests.
+    pub unsure: Vec<String>,
+}
+
+/// Looks for everything that is wrong.
+pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
+    let status = ctx.status()?;
+    let now_unix = clock::wall_seconds();
+    let old = now_unix.saturating_sub(status.written_unix).abs() > status::OLD;
+    // A user who may not read the settings does not know the port, but still gets the other findings.
+    let takes_requests = match ctx.load() {
+        Ok(loaded) if !old => asked(&status, loaded.settings.gossip_port).await,
+        _ => BTreeMap::new(),
+    };
+    let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    let unsure = servers.map(|peer| peer.name.clone());
+    let unsure = unsure.filter(|name| takes_requests.get(name) != Some(&true)).collect();
+    let found = findings(&status, &FindingContext { now_unix, takes_requests });
+    Ok(ClusterHealth { status, old, found, unsure })
+}
+
+/// A workstation reaches only the API, so it relies on what the servers report.
+fn check_remotely(remote: &Remote) -> anyhow::Result<ClusterHealth> {
+    let status = remote.read_status()?;
+    let found =
+        findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
+    Ok(ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() })
+}
+
+pub fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
+    let ClusterHealth { status, old, found, .. } = match &ctx.remote {
+        Some(remote) => check_remotely(remote)?,
+        None => runtime()?.block_on(check_cluster(ctx))?,
+    };
+    let now_unix = clock::wall_seconds();
+    let code = if old { FAILED } else { code(&found) };
+    if ctx.json {
+        let line = headline(&status);
+        print_json(&serde_json::json!({
+            "healthy": code == DONE, "code": code, "line": line, "age_seconds": now_unix - status.written_unix, "findings": found,
+            "stale": old
+        }))?;
+    } else {
+        match status::stale_warning(ctx, &status) {
+            Some(warning) => paragraph!("{warning}\n"),
+            None => paragraph!("{}", headline(&status)),
+        }
+        print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
+        print!("{}", status::name_reporter(ctx, &status));
+    }
+    Ok(code)
+}
+
+fn code(found: &[Finding]) -> u8 {
+    match found.iter().map(|finding| finding.fixed_by).min() {
+        None | Some(FixedBy::Nobody) => DONE,
+        Some(FixedBy::Muster) => WAITING,
+        Some(FixedBy::You) => PARKED,
+    }
+}
+
+fn text(found: &[Finding]) -> String {
+    let well = code(found) == DONE;
+    let mut text = if well { "Nothing is wrong.\n".to_owned() } else { String::new() };
+    for Finding { why, since_seconds, fixed_by } in found {
+        let since = since_seconds.filter(|seconds| *seconds > 0);
+        let since = since.map_or_else(String::new, |seconds| format!(" (for {})", span(seconds)));
+        let who = match fixed_by {
+            FixedBy::You => "what to do",
+            FixedBy::Muster => "by itself",
+            FixedBy::Nobody => "good to know",
+        };
+        let _ = writeln!(text, "  {}: {}{since}\n      {who}: {}", why.rule, why.detail, why.next);
+    }
+    text
+}
+
+/// Probes every live server. Those without a clear answer are left out: version 0.1.0 has no readiness page.
+async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
+    let is_asked = |one: &StatusPeer| one.live && one.role == Role::Server && !one.address.is_unspecified();
+    let http = Arc::new(Http::new());
+    let mut looks = JoinSet::new();
+    for StatusPeer { name, address, .. } in status.machines().into_iter().filter(is_asked) {
+        let http = Arc::clone(&http);
+        looks.spawn(async move { (name, takes_requests(&http, address, port).await) });
+    }
+    let mut answers = BTreeMap::new();
+    while let Some(looked) = looks.join_next().await {
+        if let Ok((name, Some(takes))) = looked {
+            answers.insert(name, takes);
+        }
+    }
+    answers
+}
+
+async fn takes_requests(http: &Http, address: IpAddr, port: u16) -> Option<bool> {
+    let url = format!("http://{}/ready?{LOOKS_ONLY}", SocketAddr::new(address, port));
+    let ask = HttpRequest::anonymous(&url, SERVER_TIMEOUT, 1_024);
+    match http.get(&ask).await.ok()?.status {
+        200 => Some(true),
+        503 => Some(false),
+        _ => None,
+    }
+}

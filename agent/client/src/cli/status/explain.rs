@@ -1,0 +1,116 @@
+//! `muster why --explain`: explains a rule, or lists the rules that need a person.
+
+use std::path::Path;
+
+use anyhow::bail;
+
+use crate::cli::terminal::screen::fitted;
+use crate::cli::{DONE, print_json};
+use crate::edge::fs;
+use crate::types::{Rule, SECTIONS, plain, plain_with_places};
+
+/// The page that has these texts.
+const PAGE: &str = "troubleshooting.md";
+/// The label for the text of a host row that has no line of its own on that page.
+const ROW: &str = "why Muster looks at it";
+/// Where packages and the archive put the manual.
+const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
+
+/// Replaces page names with their local paths, if the manual is installed.
+pub fn on_this_machine(text: &str) -> String {
+    match MANUALS
+        .iter()
+        .find(|at| fs::known_there(&Path::new(at).join("docs")).assume_absent("it is only a hint").is_some())
+    {
+        Some(at) => text.replace("docs/", &format!("{at}/docs/")),
+        None => text.to_owned(),
+    }
+}
+
+/// Lists every rule that needs a person.
+pub fn all(json: bool) -> anyhow::Result<u8> {
+    let mut found = Vec::new();
+    for section in SECTIONS {
+        let rules = section.rules.iter().filter_map(|rule| Some((rule, rule.advice()?))).collect::<Vec<_>>();
+        if !json && !rules.is_empty() {
+            println!("{}\n", section.title.to_uppercase());
+        }
+        for (rule, advice) in rules {
+            let happened = plain(rule.texts().first().copied().unwrap_or_default());
+            let advice = on_this_machine(&plain_with_places(advice, PAGE));
+            if json {
+                found
+                    .push(serde_json::json!({ "rule": rule.name(), "happened": happened, "advice": advice }));
+            } else {
+                println!("{}", fitted(&format!("{rule}\n  {happened}\n  -> {advice}\n")));
+            }
+        }
+    }
+    if json {
+        print_json(&found)?;
+    }
+    Ok(DONE)
+}
+
+pub fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
+    // Accept the name as it is copied from the output.
+    let name = rule.trim().trim_end_matches(':').to_ascii_lowercase();
+    let name = name.as_str();
+    let Some(sections) = sections(name) else {
+        bail!("Muster has no rule \"{name}\". The nearest one is {}", nearest(name));
+    };
+    if json {
+        let sections: serde_json::Map<_, _> = sections
+            .into_iter()
+            .map(|(about, text)| (about.to_lowercase().replace(' ', "_"), text.into()))
+            .collect();
+        print_json(&serde_json::json!({ "rule": name, "said": sections }))?;
+    } else {
+        println!("{name}");
+        for (about, text) in sections {
+            print!("{}", fitted(&format!("  {about}: {}\n", on_this_machine(&text))));
+        }
+    }
+    Ok(DONE)
+}
+
+/// The texts about a rule, each with its label.
+fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
+    if let Some((rule, section)) = Rule::named(name) {
+        let texts = rule
+            .texts()
+            .iter()
+            .map(|text| if text.is_empty() { "nothing".to_owned() } else { plain_with_places(text, PAGE) });
+        return Some(section.columns.iter().copied().zip(texts).collect());
+    }
+    let row = crate::profile::row(name.strip_prefix("host.")?)?;
+    Some(vec![(ROW, plain(row.reason))])
+}
+
+fn nearest(name: &str) -> &'static str {
+    let near = |other: &&str| (strsim::normalized_damerau_levenshtein(other, name) * 1000.0) as u32;
+    SECTIONS.iter().flat_map(|section| section.rules).map(|rule| rule.name()).max_by_key(near).unwrap_or("")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rule_is_explained_without_the_page() {
+        let sections = sections("founder-silent").unwrap();
+        let about: Vec<&str> = sections.iter().map(|(about, _)| *about).collect();
+        assert_eq!(about, ["what happened", "what Muster does", "what you do"]);
+        assert_eq!(sections[1].1, "waits");
+        assert!(
+            super::sections("etcd-full").unwrap()[2].1.contains("docs/troubleshooting.md#a-full-database")
+        );
+        assert!(
+            super::sections("host.swap").unwrap()[0].1.contains("swap"),
+            "a row without a line of its own"
+        );
+        assert!(super::sections("host.port.6444").unwrap().len() == 3);
+        assert_eq!(super::sections("host.no-such-row").or_else(|| super::sections("founder-silence")), None);
+        assert_eq!(nearest("founder-silence"), "founder-silent");
+    }
+}

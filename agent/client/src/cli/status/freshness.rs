@@ -1,0 +1,21 @@
+//! Whether a status still describes the present.
+
+use crate::edge::clock;
+use crate::report::Status;
+
+/// A status older than this is reported as stale: the agent writes every few seconds.
+pub const OLD: i64 = 30;
+
+pub fn age(status: &Status) -> i64 {
+    clock::wall_seconds().saturating_sub(status.written_unix)
+}
+
+/// Whether Muster has ended or hung since it wrote this status.
+pub fn is_old(status: &Status) -> bool {
+    age(status) > OLD
+}
+
+/// The status, unless the service has stopped writing it.
+pub fn current(status: &Status) -> Option<&Status> {
+    (!is_old(status)).then_some(status)
+}

@@ -1,0 +1,89 @@
+//! `muster log --kubeconfig`: the end of one server's log, as it has published it.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+
+use super::{LogArgs, print_entries, select, utc};
+use crate::cli::remote::{Remote, describe_staleness};
+use crate::cli::terminal::screen::without_counters;
+use crate::cli::{DONE, Invocation, output, status};
+use crate::kube::reports::{PublishedReport, ReportKind};
+use crate::report::decisions::chain::{ChainFile, Entry, read};
+use crate::report::decisions::files;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> anyhow::Result<u8> {
+    ensure!(!args.verify, "--verify needs the whole log. Run it on the machine, without --kubeconfig");
+
+    let log = remote.read_report(ReportKind::Log)?;
+    let (shown, _) = select(None, as_chain(&log), 0, |entry| args.selects(entry, ctx.json));
+    print_entries(args, ctx.json, &log.server, shown);
+
+    if let Some(first) = parse_entries(&log).next()
+        && first.n > 1
+        && args.since.is_none_or(|since| since < first.unix_ms)
+    {
+        eprintln!("Entries before {} are only on {}.", utc(first.unix_ms), log.server);
+    }
+
+    if args.follow {
+        follow_log(ctx, args, remote, log);
+    } else if let Err(warning) = check_freshness(remote) {
+        eprintln!("{warning:#}");
+    }
+    Ok(DONE)
+}
+
+/// Keeps following through an outage of the API, and when another server takes over.
+fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: PublishedReport) {
+    let mut last_warning = String::new();
+
+    while output::lost().is_none() {
+        remote.sleep(POLL_INTERVAL);
+        let log = match check_freshness(remote).and_then(|()| remote.read_report(ReportKind::Log)) {
+            Ok(log) => log,
+            Err(error) => {
+                let warning = without_counters(&error.to_string());
+                if warning != last_warning {
+                    eprintln!("{error:#}");
+                }
+                last_warning = warning;
+                continue;
+            }
+        };
+        last_warning.clear();
+
+        let is_same_server = log.server == printed.server;
+        if !is_same_server {
+            eprintln!("The following entries are from {}.", log.server);
+        }
+
+        // Each server numbers its own entries.
+        let last = parse_entries(&printed).next_back();
+        let is_new = |entry: &Entry| {
+            last.as_ref()
+                .is_none_or(|last| entry.unix_ms > last.unix_ms || is_same_server && entry.n > last.n)
+        };
+        let (shown, _) =
+            select(None, as_chain(&log), 0, |entry| is_new(entry) && args.selects(entry, ctx.json));
+        shown.iter().for_each(|one| one.print(args.form(ctx.json)));
+        printed = log;
+    }
+}
+
+/// A quiet log has no age of its own. It is published together with the status.
+fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
+    let status = remote.read_status()?;
+    ensure!(!status::is_old(&status), describe_staleness(&status));
+    Ok(())
+}
+
+fn as_chain(log: &PublishedReport) -> ChainFile<'_> {
+    ChainFile { name: files::NEWER, bytes: &log.content }
+}
+
+fn parse_entries(log: &PublishedReport) -> impl DoubleEndedIterator<Item = Entry> {
+    log.content.split(|byte| *byte == b'\n').filter_map(|line| Some(read(line).ok()?.0))
+}

@@ -1,0 +1,322 @@
+//! `muster status` and `muster why`: show the agent's last status. The submodules have
+//! `muster why --explain`, `muster health`, `muster log` and `muster metrics`.
+
+pub mod by_token;
+pub mod cluster;
+pub mod explain;
+pub mod freshness;
+pub mod health;
+pub mod log;
+pub mod metrics;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use console::Term;
+
+use self::by_token::ServerArg;
+pub use self::freshness::{OLD, age, current, is_old};
+use super::remote::describe_staleness;
+use super::terminal::screen::{self, Detail, Screen, without_counters};
+use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
+use crate::edge::fs;
+use crate::report::status::StatusSummary;
+use crate::report::{Status, headline, history, span, status_table, summary, why_text, wrap};
+use crate::types::{Phase, Why};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct StatusArgs {
+    /// Show the status again whenever it changes, until Ctrl-C.
+    #[arg(short, long)]
+    watch: bool,
+    #[command(flatten)]
+    detail: Detail,
+    #[command(flatten)]
+    server: ServerArg,
+}
+
+/// The warning above a status that is too old.
+fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
+    is_old(status).then(|| match ctx.remote {
+        None => silent(status, age(status)),
+        Some(_) => format!("{}\nThis is what it said then:", describe_staleness(status)),
+    })
+}
+
+/// Says which machine "here" is in a status from elsewhere.
+fn name_reporter(ctx: &Invocation, status: &Status) -> String {
+    if ctx.remote.is_none() {
+        return String::new();
+    }
+    format!("\nAs seen by {}, {} ago.\n", status.node.name, span(age(status).max(0).unsigned_abs()))
+}
+
+pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
+    let path = ctx.status_path();
+    let machine = args.server.open(&ctx.flags)?;
+    let shown = || {
+        let status = match (&machine, &ctx.remote) {
+            (None, None) => read_at(&path)?,
+            (None, Some(remote)) => remote.read_status()?,
+            (Some(machine), None) => machine.read_status()?,
+            (Some(_), Some(_)) => anyhow::bail!("give either --server or --kubeconfig"),
+        };
+        if !ctx.json {
+            return Ok(text(ctx, &status, args.detail.is_verbose()) + &name_reporter(ctx, &status));
+        }
+
+        let mut json = serde_json::to_string(&status)?;
+        if ctx.remote.is_some() || machine.is_some() {
+            let mut object: serde_json::Value = serde_json::from_str(&json)?;
+            object["stale"] = is_old(&status).into();
+            json = object.to_string();
+        }
+        Ok(json + "\n")
+    };
+    if args.watch {
+        return watch(ctx.json, shown);
+    }
+    print!("{}", shown()?);
+    Ok(DONE)
+}
+
+fn text(ctx: &Invocation, status: &Status, verbose: bool) -> String {
+    let text = match stale_warning(ctx, status) {
+        None if verbose => format!("{}\n\n{}", headline(status), status_table(status)),
+        Some(warning) if verbose => format!("{warning}\n\n{}", status_table(status)),
+        None => summary(status, screen::width()),
+        Some(warning) => {
+            format!("{}\n{}", wrap(&warning, "", "", screen::width()), summary(status, screen::width()))
+        }
+    };
+    let events = if verbose { history::section(status, screen::width()) } else { String::new() };
+    screen::fitted(&explain::on_this_machine(&(text + &events)))
+}
+
+/// Redraws a terminal. On other outputs it prints each status that has changed.
+fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Result<u8> {
+    let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
+    let (runtime, mut last) = (runtime()?, String::new());
+    while super::output::lost().is_none() {
+        // Muster may be restarting. A program gets only statuses.
+        let text = shown().unwrap_or_else(|error| if json { last.clone() } else { format!("{error:#}\n") });
+        match &mut screen {
+            Some(screen) => screen.draw(&text),
+            None if json && text != last => print!("{text}"),
+            None if without_counters(&text) != without_counters(&last) => println!("{text}"),
+            None => {}
+        }
+        last = text;
+        runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
+    }
+    Ok(DONE)
+}
+
+pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
+    let status = match server.open(&ctx.flags)? {
+        Some(machine) => machine.read_status()?,
+        None => ctx.status()?,
+    };
+    if ctx.json {
+        let Status { phase, why, host, notes, .. } = &status;
+        print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;
+    } else {
+        warn_if_old(&status);
+        println!("{}: {}", status.node.name, status.phase);
+        print!("{}", screen::fitted(&explain::on_this_machine(&why_text(&status))));
+    }
+    // An old status says nothing of now: the agent has ended since, or hangs.
+    let old = age(&status).abs() > OLD;
+    Ok(if old { FAILED } else { code(status.phase) })
+}
+
+/// The exit code for a node's phase.
+pub fn code(phase: Phase) -> u8 {
+    match phase {
+        Phase::Serving => DONE,
+        Phase::Parked => PARKED,
+        _ => WAITING,
+    }
+}
+
+pub fn read_at(path: &Path) -> anyhow::Result<Status> {
+    let text = fs::read_text(path)?.with_context(super::advice::not_running)?;
+    serde_json::from_str(&text).with_context(|| match StatusSummary::read(&text) {
+        Some(summary) if summary.short => format!(
+            "{}: {}. The status is incomplete, because there is no space in {}: free some",
+            summary.name,
+            summary.phase_name,
+            path.parent().unwrap_or(Path::new("/")).display()
+        ),
+        Some(summary) => format!(
+            "{}: {}. The service runs Muster {}. This program is {}, and cannot read the rest of {}: use the version of the service, or restart it",
+            summary.name,
+            summary.phase_name,
+            summary.version,
+            env!("CARGO_PKG_VERSION"),
+            path.display()
+        ),
+        None => format!("{} is not a status", path.display()),
+    })
+}
+
+/// A running agent's warnings about this machine, and the number of voters that it knows.
+pub fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
+    let Some(status) = ctx.status().ok().filter(|status| !is_old(status)) else { return (Vec::new(), None) };
+    (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
+}
+
+/// The current or wanted k3s release, from the agent's last status.
+pub fn k3s_release(ctx: &Invocation) -> Option<String> {
+    ctx.status().ok().map(|status| status.k3s.version).filter(|version| !version.is_empty())
+}
+
+/// Warns if the agent has written no status for a long time. Returns whether it warned.
+pub fn warn_if_old(status: &Status) -> bool {
+    let age = age(status);
+    if age > OLD {
+        paragraph!("{}\n", silent(status, age));
+    }
+    age > OLD
+}
+
+fn silent(status: &Status, age: i64) -> String {
+    format!(
+        "Muster on {} does not run, or hangs: it last wrote its status {} ago. Look at: systemctl status muster\n\
+         This is what it said then:",
+        status.node.name,
+        span(age.unsigned_abs())
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node as `muster status` lists it: name, role and reported phase.
+    fn peer(name: &str, role: &str, phase: &str, silent: Option<u64>) -> serde_json::Value {
+        let number = name.trim_start_matches("node");
+        serde_json::json!({
+            "id": format!("{number}{number}{number}"), "name": name, "address": format!("10.0.0.{number}"),
+            "role": role, "phase": phase, "voter": (role == "server").then_some(phase == "serving"),
+            "ready": phase == "serving", "live": silent.is_none(), "silent_seconds": silent, "why": "",
+            "k3s_version": "v1.36.3+k3s1", "version": "0.2.0",
+        })
+    }
+
+    fn status(role: &str, phase: &str, peers: Vec<serde_json::Value>) -> Status {
+        let mut value =
+            serde_json::to_value(crate::report::status::stuck("muster", "node3", Vec::new(), 0)).unwrap();
+        let serves = phase == "serving";
+        value["node"]["address"] = "10.0.0.3".into();
+        value["node"]["role"] = role.into();
+        value["version"] = "0.2.0".into();
+        value["commit"] = serde_json::Value::Null;
+        value["k3s"]["version"] = "v1.36.3+k3s1".into();
+        value["phase"] = phase.into();
+        value["since_seconds"] = 754.2.into();
+        value["wanted"] = serde_json::json!({ "servers": 3, "heals": true, "grace_seconds": 300, "spares": 1, "backup_seconds": 3_600 });
+        value["k3s"]["ready"] = serves.into();
+        if role == "server" {
+            value["k3s"]["voter"] = serves.into();
+            value["k3s"]["voters"] =
+                serde_json::json!({ "node1": "10.0.0.1", "node2": "10.0.0.2", "node3": "10.0.0.3" });
+        }
+        value["peers"] = peers.into();
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn whole() -> Vec<serde_json::Value> {
+        let server = |name| peer(name, "server", "serving", None);
+        let agent = |name| peer(name, "agent", "serving", None);
+        vec![server("node1"), server("node2"), agent("node4"), agent("node5")]
+    }
+
+    fn cases() -> Vec<(&'static str, String)> {
+        let show = |status: &Status| {
+            format!("{}--- verbose\n{}\n\n{}", summary(status, 79), headline(status), status_table(status))
+        };
+        let why = |rule: &'static str, detail: &'static str, next: &'static str| {
+            vec![Why::named(rule, detail, next)]
+        };
+        let mut silent = whole();
+        silent[0] = peer("node1", "server", "serving", Some(55));
+        let mut no_spare = status("server", "serving", silent.clone());
+        no_spare.wanted.spares = 0;
+        let mut late = silent.clone();
+        late[0]["silent_seconds"] = 302.into();
+        let mut agent = status("agent", "serving", whole());
+        agent.node.name = "node6".to_owned();
+        agent.peers.push(serde_json::from_value(peer("node3", "server", "serving", None)).unwrap());
+        let mut no_quorum = status("server", "degraded", {
+            let mut peers = whole();
+            peers[0] = peer("node1", "server", "serving", Some(55));
+            peers[1] = peer("node2", "server", "serving", Some(70));
+            peers
+        });
+        no_quorum.why = why(
+            "quorum-lost",
+            "1 of 3 servers alive, 2 needed; missing: node1 at 10.0.0.1, silent for 55 s; node2 at 10.0.0.2, \
+             silent for 70 s",
+            "start 1 of them",
+        );
+        let mut forming = status("undecided", "seeking", vec![peer("node1", "undecided", "seeking", None)]);
+        forming.why = why("waiting-for-founders", "2 of 3 machines that found together are up", "start them");
+        (forming.k3s.ready, forming.peers[0].ready) = (None, None);
+        let mut alone = status("server", "serving", Vec::new());
+        alone.wanted.servers = 1;
+        alone.k3s.voters.retain(|name, _| name == "node3");
+        let mut slow = status("agent", "serving", vec![peer("node1", "server", "degraded", None)]);
+        (slow.wanted.servers, slow.peers[0].ready) = (1, Some(true));
+        let mut worker = whole();
+        worker[3] = peer("node5", "agent", "serving", Some(240));
+        let mut parked = crate::report::status::stuck(
+            "muster",
+            "node3",
+            why(
+                "configuration-refused",
+                "/etc/muster/muster.toml:2: servers must be a number, such as 3",
+                "correct it",
+            ),
+            0,
+        );
+        (parked.version, parked.commit) = ("0.2.0".to_owned(), Some("372f1c9".to_owned()));
+        let healthy = status("server", "serving", whole());
+        vec![
+            ("healthy", show(&healthy)),
+            ("seen by an agent", show(&agent)),
+            ("one server is silent", show(&status("server", "serving", silent))),
+            ("the same, and nobody can take over", show(&no_spare)),
+            ("the same, after the grace", show(&status("server", "serving", late))),
+            ("an agent is silent", show(&status("server", "serving", worker))),
+            ("no quorum", show(&no_quorum)),
+            ("still forming", show(&forming)),
+            ("parked", show(&parked)),
+            ("one machine", show(&alone)),
+            ("the only server does not vote for a moment, seen by an agent", show(&slow)),
+            ("the agent hangs", format!("{}\n", silent_line(&healthy))),
+            ("the agent is not running", format!("muster: {}\n", crate::cli::advice::NOT_RUNNING)),
+        ]
+    }
+
+    fn silent_line(status: &Status) -> String {
+        super::silent(status, 95)
+    }
+
+    #[test]
+    fn the_first_line_answers_whether_the_cluster_is_well() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/status.txt");
+        let text: String = cases().iter().map(|(name, shown)| format!("=== {name}\n{shown}\n")).collect();
+        if std::env::var_os("MUSTER_BLESS").is_some() {
+            fs::write_volatile(&path, text.as_bytes(), 0o644).unwrap();
+        }
+        let kept = fs::read_text(&path).unwrap().unwrap_or_default();
+        assert!(
+            text == kept,
+            "testdata/status.txt has another text; run with MUSTER_BLESS=1 and read it:\n{text}"
+        );
+    }
+}

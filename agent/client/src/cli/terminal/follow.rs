@@ -1,0 +1,165 @@
+//! Shows the steps of an order while a command follows it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use console::Term;
+
+use super::screen::{self, Screen, without_counters};
+use crate::cli::terminal::Terminal;
+use crate::cli::{FAILED, PARKED};
+use crate::order::{Stage, Step};
+use crate::report::{span, wrap};
+use crate::types::brief;
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The most steps that are shown at once.
+const MOST_STEPS: usize = 12;
+
+/// Whether a command stays until its work has ended.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct Wait {
+    /// Show the progress, and exit with the result. This is the default on a terminal. Ctrl-C stops only the watching.
+    #[arg(long)]
+    wait: bool,
+    /// Return as soon as the work is requested, also on a terminal.
+    #[arg(long, conflicts_with = "wait")]
+    no_wait: bool,
+}
+
+impl Wait {
+    pub const ALWAYS: Self = Self { wait: true, no_wait: false };
+
+    pub fn is_wanted(self) -> bool {
+        self.wait || !self.no_wait && Terminal::current().stdout
+    }
+}
+
+pub enum Display {
+    Redrawn(Screen),
+    Lines(LineLog),
+    /// The command prints its own lines.
+    Hidden,
+}
+
+impl Display {
+    #[expect(clippy::new_without_default, reason = "it depends on the terminal")]
+    pub fn new() -> Self {
+        Screen::of(Term::buffered_stderr()).map_or_else(|| Self::Lines(LineLog::default()), Self::Redrawn)
+    }
+
+    /// `exit_code` is set for the last picture.
+    pub fn show(&mut self, steps: &[Step], note: Option<&str>, elapsed: Duration, exit_code: Option<u8>) {
+        let note = if exit_code.is_none() { note } else { None };
+        match self {
+            Self::Redrawn(screen) => screen.draw(&picture(steps, note, elapsed, exit_code, screen::width())),
+            Self::Hidden => {}
+            Self::Lines(log) => {
+                for line in log.news(steps, note) {
+                    eprintln!("{:4} s  {line}", elapsed.as_secs());
+                }
+            }
+        }
+    }
+}
+
+/// Renders the progress for a terminal.
+fn picture(
+    steps: &[Step],
+    note: Option<&str>,
+    elapsed: Duration,
+    exit_code: Option<u8>,
+    width: usize,
+) -> String {
+    let spinner = ["|", "/", "-", "\\"][(elapsed.as_millis() / POLL_INTERVAL.as_millis() % 4) as usize];
+    let many = steps.len() > MOST_STEPS;
+    let shown = steps.iter().filter(|step| !many || step.stage != Stage::Done).take(MOST_STEPS);
+    let mut text = String::new();
+    for step in shown {
+        let sign = match step.stage {
+            Stage::Pending => " ",
+            Stage::Running if matches!(exit_code, Some(FAILED | PARKED)) => "!",
+            Stage::Running if exit_code.is_some() => " ",
+            Stage::Running => spinner,
+            Stage::Done => "x",
+        };
+        text.push_str(&wrap(&step_line(step), &format!("[{sign}] "), "    ", width));
+    }
+    if many {
+        let done = steps.iter().filter(|step| step.stage == Stage::Done).count();
+        text.push_str(&format!("{done} of {} are done\n", steps.len()));
+    }
+    if exit_code.is_none() {
+        text.extend(note.map(|note| wrap(note, "    ", "    ", width)));
+        text.push_str(&format!("{}. Ctrl-C stops only the watching.\n", span(elapsed.as_secs())));
+    }
+    text
+}
+
+fn step_line(step: &Step) -> String {
+    if step.note.is_empty() { step.name.clone() } else { format!("{}: {}", step.name, brief(&step.note)) }
+}
+
+/// The lines already printed to an output that cannot be redrawn.
+#[derive(Default)]
+pub struct LineLog {
+    steps: BTreeMap<String, String>,
+    note: Option<String>,
+}
+
+impl LineLog {
+    /// The lines that were not printed before.
+    fn news(&mut self, steps: &[Step], note: Option<&str>) -> Vec<String> {
+        let mut lines = Vec::new();
+        for step in steps.iter().filter(|step| step.stage != Stage::Pending) {
+            let note = without_counters(&step.note);
+            let before = self.steps.insert(step.name.clone(), note.clone());
+            if before.is_none_or(|before| before != note && !note.is_empty()) {
+                lines.push(step_line(step));
+            }
+        }
+        let before = std::mem::replace(&mut self.note, note.map(without_counters));
+        if before != self.note {
+            lines.extend(note.map(str::to_owned));
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::DONE;
+
+    fn at(current: usize, note: &str) -> Vec<Step> {
+        Step::sequence(&["Prepare", "Download", "Start"], current, note)
+    }
+
+    #[test]
+    fn a_log_has_each_step_once_and_no_line_for_a_counter() {
+        let mut log = LineLog::default();
+        assert_eq!(log.news(&at(1, "3 MiB"), Some("9 s")), ["Prepare", "Download: 3 MiB", "9 s"]);
+        assert_eq!(log.news(&at(1, "40 MiB"), Some("8 s")), [""; 0]);
+        assert_eq!(log.news(&at(3, ""), None), ["Start"]);
+    }
+
+    #[test]
+    fn a_terminal_shows_every_step_and_at_the_end_no_clock() {
+        let running = picture(&at(1, "3 MiB"), None, Duration::from_secs(2), None, 79);
+        assert_eq!(
+            running,
+            "[x] Prepare\n[|] Download: 3 MiB\n[ ] Start\n2 s. Ctrl-C stops only the watching.\n"
+        );
+        assert_eq!(
+            picture(&at(3, ""), None, Duration::ZERO, Some(DONE), 79),
+            "[x] Prepare\n[x] Download\n[x] Start\n"
+        );
+    }
+
+    #[test]
+    fn only_a_failure_marks_the_unfinished_steps() {
+        let last = |code| picture(&at(1, ""), None, Duration::ZERO, Some(code), 79);
+        assert_eq!(last(DONE), "[x] Prepare\n[ ] Download\n[ ] Start\n");
+        assert_eq!(last(FAILED), "[x] Prepare\n[!] Download\n[ ] Start\n");
+    }
+}

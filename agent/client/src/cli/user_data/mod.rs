@@ -1,0 +1,283 @@
+//! `muster user-data`: one checked file with which any number of machines create a cluster and join it.
+
+mod cloud;
+pub mod cloud_config;
+#[cfg(test)]
+mod examples;
+mod first_boot;
+mod floating_address;
+mod k3s_files;
+pub mod new_machine;
+mod program;
+mod settings;
+mod ssh_keys;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use zeroize::Zeroizing;
+
+use self::cloud::Cloud;
+use self::first_boot::{FirstBoot, TokenDelivery};
+use self::program::Download;
+use self::settings::{MachineSettings, build_settings};
+use super::workstation::{generate_token, read_token_file};
+use super::{DONE, Invocation, output};
+use crate::config::token::token_file;
+use crate::config::{Flags, FoundingMode, Settings};
+use crate::edge::date::today;
+use crate::gossip::WantedRole;
+use crate::identity::{ClusterKeys, GroupToken};
+use crate::types::{Secret, Sha256, server_url};
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct UserDataArgs {
+    /// Where the machines download Muster: the program or its archive. Leave it out if the image has Muster.
+    #[arg(long, value_name = "URL")]
+    from: Option<String>,
+    /// The checksum of that file. Without it: that of this program.
+    #[arg(long, value_name = "SUM", requires = "from", value_parser = parse_sha256)]
+    sha256: Option<Sha256>,
+    /// A free address in the machines' network, at which the API will answer.
+    #[arg(long, value_name = "ADDRESS")]
+    floating_address: Option<IpAddr>,
+    /// The name or address of your load balancer for the API.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    api_name: Vec<String>,
+    /// More settings, written as in muster.toml. The files that they name are included.
+    #[arg(long, value_name = "FILE")]
+    settings: Option<PathBuf>,
+    /// A public key with which you can log in to the machines, as the image's usual user. Commands with --ssh need it.
+    #[arg(long, value_name = "FILE")]
+    ssh_key: Vec<PathBuf>,
+    /// Include a text file, such as registries.yaml. Without PATH, it goes where a flag of k3s names it, or else to /etc/rancher/k3s.
+    #[arg(long, value_name = "[PATH=]FILE")]
+    file: Vec<String>,
+    /// Write the file for workers. They get only the worker token, and never become servers.
+    #[arg(long)]
+    worker: bool,
+    /// Let a machine leave the cluster when it is powered off. A server first waits for its successor. Always on with --cloud aws, gcp or azure.
+    #[arg(long)]
+    leave_on_poweroff: bool,
+    /// Find the other machines through this cloud, and keep to its size limit.
+    #[arg(long, value_enum, ignore_case = true)]
+    cloud: Option<Cloud>,
+    /// Leave the token out: the machines read it from this secret of AWS, Google or Azure.
+    #[arg(long, value_name = "NAME", requires = "cloud")]
+    secret: Option<String>,
+}
+
+impl UserDataArgs {
+    /// For a program that is not the one of the machines.
+    pub(super) fn require_checksum(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.from.is_none() || self.sha256.is_some(),
+            "--from needs --sha256 on this computer. Take the checksum of the Linux program from its release"
+        );
+        Ok(())
+    }
+}
+
+fn parse_sha256(text: &str) -> Result<Sha256, &'static str> {
+    Sha256::parse(text).ok_or("a SHA-256 has 64 hexadecimal digits")
+}
+
+struct UserData {
+    text: Zeroizing<String>,
+    /// What the user should know and do next.
+    notes: Vec<String>,
+}
+
+pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
+    let UserData { text, notes } = make_user_data(args, &ctx.flags)?;
+
+    output::hide_from_other_users();
+    print!("{}", *text);
+    if let Some(cause) = output::lost() {
+        bail!("cannot write the user-data: {cause}");
+    }
+
+    notes.iter().for_each(|note| eprintln!("{note}"));
+    Ok(DONE)
+}
+
+/// A new token is saved last, so that a refused command leaves nothing behind.
+fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData> {
+    let token_path = flags.token_file.as_deref().context(
+        "name the file for the cluster token: --token-file token. Muster creates it if it is missing",
+    )?;
+    let saved_token = read_token_file(Path::new(token_path))?;
+    let token = match saved_token.clone() {
+        Some(GroupToken::Worker(_)) if !args.worker => {
+            bail!("{token_path} has a worker token. Add --worker, or name the cluster token")
+        }
+        Some(token) => token,
+        None => GroupToken::Cluster(generate_token()?),
+    };
+
+    let MachineSettings { loaded, files, warnings } = build_settings(args, flags, &token)?;
+    let settings = &loaded.settings;
+    let may_create = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
+    ensure!(
+        may_create || saved_token.is_some(),
+        "there is no file {token_path}. These machines only join a cluster, so they need its token"
+    );
+
+    let mut notes: Vec<String> = loaded.notes.iter().map(|note| format!("Warning: {note}")).collect();
+    notes.extend(floating_address::check(settings)?);
+    notes.extend(warnings);
+    notes.extend(args.from.as_deref().and_then(program::doubt_url));
+    notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NONE_GIVEN.to_owned()));
+    notes.extend(describe_needs(args, settings, token_path)?);
+    if may_create {
+        notes.push(describe_boot(settings)?);
+        notes.push(describe_next_command(args, settings, token_path));
+    }
+
+    let download = |url: &String| Download::new(url, args.sha256.as_ref(), args.cloud);
+    let first_boot = FirstBoot {
+        comment: "Made by muster user-data. Keep it secret.".to_owned(),
+        cloud: args.cloud,
+        leaves_on_poweroff: args.leave_on_poweroff,
+        token: choose_delivery(args, &token, &settings.cluster),
+        files,
+        program: args.from.as_ref().map(download).transpose()?,
+        arm64_program: None,
+    };
+    let mut text = first_boot.render();
+    cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key)?);
+    check_size(text.len(), args.cloud)?;
+
+    if let (None, Some(new)) = (saved_token, token.cluster()) {
+        save_token(Path::new(token_path), new)?;
+        notes.insert(
+            0,
+            format!(
+                "Saved a new cluster token in {token_path}. Keep it: it opens the cluster and its backups."
+            ),
+        );
+    }
+    Ok(UserData { text, notes })
+}
+
+fn choose_delivery(args: &UserDataArgs, token: &GroupToken, cluster: &str) -> TokenDelivery {
+    if let Some(secret) = &args.secret {
+        return TokenDelivery::Stored(secret.clone());
+    }
+
+    let worker_token = match token {
+        GroupToken::Cluster(token) if !args.worker => return TokenDelivery::Inline(token.clone()),
+        GroupToken::Cluster(token) => ClusterKeys::derive(cluster, token).worker_token,
+        GroupToken::Worker(token) => token.clone(),
+    };
+    TokenDelivery::Inline(Secret::new(worker_token.expose().to_owned()))
+}
+
+fn check_size(bytes: usize, cloud: Option<Cloud>) -> anyhow::Result<()> {
+    let Some(cloud) = cloud else { return Ok(()) };
+    ensure!(
+        bytes <= cloud.max_user_data_bytes(),
+        "the user-data has {bytes} bytes, and {} accepts {}. Leave out large settings and files, and add them later with muster config",
+        cloud.title(),
+        cloud.max_user_data_bytes()
+    );
+    Ok(())
+}
+
+fn save_token(path: &Path, token: &Secret) -> anyhow::Result<()> {
+    let shown = path.display();
+    token_file::keep(&std::path::absolute(path)?, token).with_context(|| format!("cannot write {shown}"))?;
+
+    let saved = read_token_file(path)?;
+    ensure!(
+        saved.as_ref().and_then(GroupToken::cluster) == Some(token),
+        "another program has written {shown} meanwhile. Run this command again"
+    );
+    Ok(())
+}
+
+/// What must be there before the machines boot.
+fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) -> anyhow::Result<Vec<String>> {
+    let cluster = &settings.cluster;
+    let mut needs = Vec::new();
+
+    if args.from.is_none() {
+        needs.push("The image must contain Muster. For a plain image, add --from URL.".to_owned());
+    }
+    if args.from.as_ref().is_some_and(|url| !names_version(url)) {
+        needs.push(
+            "Never replace the file at --from: machines with this user-data install no other. Put each version at its own URL."
+                .to_owned(),
+        );
+    }
+    if args.cloud.is_some_and(Cloud::has_groups) {
+        needs.push(format!(
+            "Tag the machines muster-cluster={cluster}, and allow them to list instances: docs/discovery.md."
+        ));
+    }
+
+    if let Some(secret) = &args.secret {
+        let advice = "--secret needs a parameter of AWS such as /muster/token, a secret of Google such as muster-token, or one of \
+                      Azure such as https://VAULT.vault.azure.net/secrets/muster-token. Other clouds have no secret store";
+        let is_name = secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/:._-".contains(&byte));
+        ensure!(is_name && !secret.is_empty(), advice);
+
+        let store = args.cloud.and_then(|cloud| cloud.store_command(secret)).context(advice)?;
+        let command = if args.worker && settings.token.cluster().is_some() {
+            format!("muster token worker --cluster {cluster} --token-file {token_path} | {store}")
+        } else {
+            format!("{store} < {token_path}")
+        };
+        needs.push(format!("Store the token, and allow the machines to read it:\n  {command}"));
+    }
+    Ok(needs)
+}
+
+/// Whether the path of a URL has a number such as `1.2`.
+fn names_version(url: &str) -> bool {
+    let is_version = |part: &[u8]| matches!(part, [b'0'..=b'9', b'.', b'0'..=b'9']);
+    reqwest::Url::parse(url).is_ok_and(|url| url.path().as_bytes().windows(3).any(is_version))
+}
+
+/// Which machines create the cluster, and until when. Fails if they would not create one.
+fn describe_boot(settings: &Settings) -> anyhow::Result<String> {
+    let last_day = settings.founds.as_ref().map(|days| days.until);
+    if let (Some(last_day), Some(today)) = (last_day, today().yes()) {
+        ensure!(
+            *today <= last_day,
+            "this token could create a cluster only until {last_day}. For a new cluster, name a --token-file that does not exist \
+             yet. To add machines to the existing one, add --founding never"
+        );
+    }
+    let deadline = last_day.map(|day| format!(" by {day}")).unwrap_or_default();
+
+    if !settings.listed_founders.is_empty() {
+        return Ok(format!("Boot the founders with this file{deadline}, and any number of other machines."));
+    }
+    let founders = settings.founders;
+    ensure!(
+        founders > 1,
+        "each machine with this file would create a cluster of its own. Name the one that creates it: --founders ADDRESS"
+    );
+    Ok(format!(
+        "Boot {founders} to {} machines with this file{deadline}. Any number can join later.\n\
+         To boot more at once, add --machines NUMBER.",
+        2 * founders - 1
+    ))
+}
+
+fn describe_next_command(args: &UserDataArgs, settings: &Settings, token_path: &str) -> String {
+    let url_of = |name: &String| name.parse().map_or_else(|_| format!("https://{name}:6443"), server_url);
+    let server = args.api_name.first().map(url_of).or_else(|| settings.api_addresses.first().cloned());
+    let server = server.unwrap_or_else(|| "https://A-SERVER:6443".to_owned());
+
+    let founders: Vec<String> = settings.listed_founders.iter().map(IpAddr::to_string).collect();
+    let ask = if founders.is_empty() { String::new() } else { format!(" --ask {}", founders.join(",")) };
+    format!(
+        "Then:\n  muster kubeconfig --server {server} --token-file {token_path}{ask} > admin.yaml\n\
+         If that takes long, a machine's console says why, and so does:\n  muster why --server MACHINE --token-file {token_path}"
+    )
+}

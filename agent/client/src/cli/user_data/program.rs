@@ -1,0 +1,94 @@
+//! Where machines download Muster, and the checksum that they expect.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use ring::digest;
+
+use super::cloud::Cloud;
+use crate::cli::runtime;
+use crate::edge::fs;
+use crate::edge::http::web;
+use crate::types::{Sha256, first_cause};
+
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_PROGRAM_BYTES: usize = 1 << 30;
+
+pub(super) struct Download {
+    pub(super) url: String,
+    pub(super) sha256: String,
+}
+
+impl Download {
+    /// Without a checksum, the URL must have the running program. A sum of whatever it has would prove nothing.
+    pub(super) fn new(url: &str, sha256: Option<&Sha256>, cloud: Option<Cloud>) -> anyhow::Result<Self> {
+        let is_private = cloud.is_some_and(|cloud| cloud.is_private_url(url));
+        let parsed = reqwest::Url::parse(url).ok();
+        let parsed = parsed.filter(|parsed| is_private || ["http", "https"].contains(&parsed.scheme()));
+        let parsed = parsed.context(
+            "--from needs a URL that the machines reach: http://, https://, s3:// with --cloud aws, or gs:// with --cloud gcp",
+        )?;
+        ensure!(parsed.password().is_none(), "--from cannot have a password: the machines log the URL");
+
+        let sha256 = match sha256 {
+            Some(sum) => sum.to_string(),
+            None => {
+                let own = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
+                hex::encode(digest::digest(&digest::SHA256, &own))
+            }
+        };
+
+        let download = Self { url: parsed.into(), sha256 };
+        if !is_private {
+            download.check()?;
+        }
+        Ok(download)
+    }
+
+    /// Refuses another file. A URL that does not answer here may still work for the machines.
+    fn check(&self) -> anyhow::Result<()> {
+        // A query may be a signature.
+        let shown = self.url.split('?').next().unwrap_or_default();
+        let wanted = &self.sha256;
+
+        match runtime()?.block_on(hash_download(&self.url)) {
+            Ok(found) if found == *wanted => {}
+            Ok(found) => bail!(
+                "{shown} has the SHA-256 {found}, and the machines would expect {wanted}. Put this program there, or give the \
+                 checksum from that file's release as --sha256"
+            ),
+            Err(cause) => eprintln!(
+                "Warning: {shown} cannot be checked from here: {cause}. The machines need a file with the SHA-256 {wanted} there."
+            ),
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn doubt_url(url: &str) -> Option<String> {
+    let url = reqwest::Url::parse(url).ok()?;
+    let host = url.host_str()?.trim_matches(['[', ']']);
+    let is_own = host == "localhost"
+        || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
+    is_own.then(|| {
+        format!(
+            "Warning: on each machine, {host} is that machine itself. Give --from an address that they reach."
+        )
+    })
+}
+
+async fn hash_download(url: &str) -> anyhow::Result<String> {
+    let hide_url = |error: reqwest::Error| anyhow::anyhow!(first_cause(&error.without_url()));
+    let mut response = web::download(url, 0, STALL_TIMEOUT).await.map_err(hide_url)?;
+    ensure!(response.status().is_success(), "it answers {}", response.status());
+
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut length = 0;
+    while let Some(chunk) = response.chunk().await.map_err(hide_url)? {
+        length += chunk.len();
+        ensure!(length <= MAX_PROGRAM_BYTES, "it is larger than 1 GiB");
+        hash.update(&chunk);
+    }
+    Ok(hex::encode(hash.finish()))
+}

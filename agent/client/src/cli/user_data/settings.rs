@@ -1,0 +1,223 @@
+//! Builds the machines' `muster.toml`, and checks it with the agent's own loader in an empty root. Nothing of
+//! the workstation's configuration or environment gets into it.
+
+use std::path::Path;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::{Value as Json, json};
+use zeroize::Zeroizing;
+
+use super::UserDataArgs;
+use super::cloud::Cloud;
+use super::first_boot::MachineFile;
+use super::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers};
+use crate::config::{
+    Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, describes_one_machine, explicit_settings_with, load_with,
+};
+use crate::edge::fs::{self, text};
+use crate::gossip::WantedRole;
+use crate::identity::GroupToken;
+
+/// Settings that cannot be the same on two machines.
+const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];
+/// Where the options of this command are put, so that they replace the user's file.
+const OPTIONS_FILE: &str = "/etc/muster/conf.d/options.toml";
+
+pub(super) struct MachineSettings {
+    pub(super) loaded: Loaded,
+    pub(super) files: Vec<MachineFile>,
+    pub(super) warnings: Vec<String>,
+}
+
+pub(super) fn build_settings(
+    args: &UserDataArgs,
+    flags: &Flags,
+    token: &GroupToken,
+) -> anyhow::Result<MachineSettings> {
+    ensure!(flags.config_dir.is_none(), "give the machines' settings as one file: --settings FILE");
+    let mut flags = Flags { token_file: Some(TOKEN_FILE.to_owned()), ..flags.clone() };
+    if args.worker {
+        flags.role.get_or_insert_with(|| "agent".to_owned());
+    }
+
+    let root = tempfile::tempdir().context("cannot make a temporary directory")?;
+    let root = root.path();
+    let env = Env::default();
+    if let Some(path) = &args.settings {
+        write_beneath(root, Path::new(CONFIG_FILE), &read_users_file(path)?)?;
+    }
+    let options = render_options(args, &explicit_settings_with(&NoK3sFiles, root, &env, &flags))?;
+    write_beneath(root, Path::new(OPTIONS_FILE), &options)?;
+
+    let mut settings = explicit_settings_with(&NoK3sFiles, root, &env, &flags);
+    if let Some(setting) = settings.iter().find(|setting| OF_ONE_MACHINE.contains(&setting.key)) {
+        bail!("{} describes one machine, and all machines get this file. Leave it out", setting.key);
+    }
+
+    let token = match token {
+        GroupToken::Cluster(token) => token.expose(),
+        GroupToken::Worker(token) => token.expose(),
+    };
+    write_beneath(root, Path::new(TOKEN_FILE), token)?;
+    for file in read_named_files(args, &settings)? {
+        write_beneath(root, &file.path, &file.content)?;
+    }
+    let loaded = load_with(&NoK3sFiles, root, &env, &flags)
+        .map_err(|errors| name_sources(args, &errors.to_string()))?;
+    check_fit(args, &loaded)?;
+
+    if args.worker {
+        settings = keep_for_workers(settings);
+    }
+    let mut files = vec![render_config(&settings)?];
+    files.extend(read_named_files(args, &settings)?);
+
+    let (of_k3s, mut warnings) = super::k3s_files::collect(args, &loaded.settings.k3s)?;
+    for file in of_k3s {
+        let is_taken =
+            file.path == Path::new(TOKEN_FILE) || files.iter().any(|other| other.path == file.path);
+        ensure!(!is_taken, "the user-data has {} already", file.path.display());
+        files.push(file);
+    }
+
+    warnings.extend(doubt_credentials(&settings, &files));
+    Ok(MachineSettings { loaded, files, warnings })
+}
+
+/// Only a machine can try the keys, so this finds no more than a wrong file.
+fn doubt_credentials(settings: &[ExplicitSetting], files: &[MachineFile]) -> Option<String> {
+    let path = settings.iter().find(|setting| setting.key == "backup.credentials-file")?.file()?;
+    let content = &files.iter().find(|file| file.path == path)?.content;
+
+    let names_key = |line: &str| {
+        line.split_once(['=', ':']).is_some_and(|(name, _)| name.to_ascii_lowercase().contains("key"))
+    };
+    (!content.lines().any(names_key)).then(|| {
+        format!(
+            "Warning: the file for {} has no keys, so no backup will reach the store. See docs/backups.md.",
+            path.display()
+        )
+    })
+}
+
+/// The settings that follow from `--floating-address`, `--api-name` and `--cloud`, as TOML.
+fn render_options(args: &UserDataArgs, given: &[ExplicitSetting]) -> anyhow::Result<String> {
+    let value_of = |key: &str| given.iter().find(|setting| setting.key == key).map(|setting| &setting.value);
+    let mut text = String::new();
+
+    if let Some(address) = args.floating_address {
+        text += &format!("api.floating-address = \"{address}\"\n");
+    }
+
+    // Not api.addresses: a balancer without targets would keep the machines from creating the cluster.
+    if !args.api_name.is_empty() {
+        let mut names = value_of("k3s.tls-san").and_then(Json::as_array).cloned().unwrap_or_default();
+        names.extend(args.api_name.iter().map(|name| json!(name)));
+        text += &format!("k3s.tls-san = {}\n", Json::from(names));
+    }
+
+    let knows_peers = value_of("founders").is_some_and(Json::is_array)
+        || given.iter().any(|setting| setting.key == "seeds" || setting.key.starts_with("discovery."));
+    if let Some(cloud) = args.cloud
+        && !knows_peers
+    {
+        ensure!(
+            cloud != Cloud::Hetzner,
+            "Hetzner's machines cannot search their network. Name three by their private addresses: --founders 10.0.0.11,10.0.0.12,10.0.0.13"
+        );
+        let cluster = value_of("cluster").and_then(Json::as_str).unwrap_or("muster");
+        text += &format!("[discovery]\n{}\n", cloud.discovery(cluster).unwrap_or_default());
+    }
+    Ok(text)
+}
+
+/// Refuses valid settings that cannot work with these options.
+fn check_fit(args: &UserDataArgs, loaded: &Loaded) -> anyhow::Result<()> {
+    let settings = &loaded.settings;
+    ensure!(
+        !args.worker || settings.role == WantedRole::Agent,
+        "a worker never becomes a server: leave out --role"
+    );
+
+    let mut flags = settings.k3s.server_config.keys().chain(settings.k3s.agent_config.keys());
+    if let Some(flag) = flags.find(|flag| describes_one_machine(flag))
+        && settings.servers > 1
+    {
+        bail!("{flag} describes one machine, and all machines get this file. Leave it out");
+    }
+
+    if let Some(cloud) = args.cloud
+        && cloud != Cloud::Openstack
+        && settings.floating_address.is_some()
+    {
+        bail!(
+            "a floating address does not work in the network of {}. Use a load balancer, and name it: --api-name NAME",
+            cloud.title()
+        );
+    }
+    Ok(())
+}
+
+fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
+    let mut document = json!({ "token-file": TOKEN_FILE });
+    for setting in settings {
+        *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
+    }
+
+    // The error could quote a secret.
+    let text = toml::to_string(&document).ok().context("the settings cannot be written as TOML")?;
+    Ok(MachineFile {
+        path: CONFIG_FILE.into(),
+        is_secret: settings.iter().any(|setting| setting.value != setting.masked),
+        content: Zeroizing::new(text),
+    })
+}
+
+/// The files that the settings name. Each is taken from next to the `--settings` file, or else from its own path.
+fn read_named_files(args: &UserDataArgs, settings: &[ExplicitSetting]) -> anyhow::Result<Vec<MachineFile>> {
+    let directory = args.settings.as_deref().map_or(Path::new("."), fs::directory_of);
+    let mut files: Vec<MachineFile> = Vec::new();
+
+    for setting in settings.iter().filter(|setting| setting.key != "token-file") {
+        let Some(path) = setting.file() else { continue };
+        if files.iter().any(|file| file.path == path) {
+            continue;
+        }
+        ensure!(path.iter().all(|part| part != ".."), "{} cannot have .. in its path", setting.key);
+
+        let nearby = directory.join(path.file_name().unwrap_or_default());
+        let source = if fs::known_there(&nearby).is_absent() { path } else { &nearby };
+        let content = read_users_file(source).map_err(|error| {
+            anyhow!("{}: {error:#}. Put the file for the machines at {}", setting.key, nearby.display())
+        })?;
+        files.push(MachineFile {
+            path: path.to_owned(),
+            is_secret: setting.secret_file().is_some(),
+            content,
+        });
+    }
+    Ok(files)
+}
+
+pub(super) fn read_users_file(path: &Path) -> anyhow::Result<Zeroizing<String>> {
+    let content = text::read(path, text::MOST).with_context(|| format!("cannot read {}", path.display()))?;
+    content.map(Zeroizing::new).with_context(|| format!("there is no file {}", path.display()))
+}
+
+fn write_beneath(root: &Path, path: &Path, content: &str) -> anyhow::Result<()> {
+    let path = root.join(path.strip_prefix("/")?);
+    fs::create_directory(fs::directory_of(&path), 0o700)?;
+    Ok(fs::write_volatile(&path, content.as_bytes(), 0o600)?)
+}
+
+/// Replaces the paths in the temporary root by what the user has typed.
+fn name_sources(args: &UserDataArgs, errors: &str) -> anyhow::Error {
+    let users_file = args.settings.as_deref().unwrap_or(Path::new(CONFIG_FILE));
+    let errors = errors.replace(CONFIG_FILE, &users_file.to_string_lossy());
+
+    // A line number in that file means nothing to the user.
+    let options_place = format!("{OPTIONS_FILE}:");
+    let parts =
+        errors.split(&options_place).map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));
+    anyhow!(parts.collect::<Vec<_>>().join("command line"))
+}

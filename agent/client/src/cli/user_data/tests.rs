@@ -1,0 +1,263 @@
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Parser;
+
+use super::cloud_config::{CloudConfig, wrap_invitation};
+use super::*;
+use crate::cli::args::{Cli, Command};
+use crate::config::{Env, NoK3sFiles, load_with};
+use crate::edge::fs;
+
+struct Workstation(tempfile::TempDir);
+
+impl Workstation {
+    fn new() -> Self {
+        let workstation = Self(tempfile::tempdir().unwrap());
+        workstation.write("settings.toml", "");
+        workstation
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        fs::write_volatile(&self.0.path().join(name), content.as_bytes(), 0o600).unwrap();
+    }
+
+    fn token(&self) -> Option<String> {
+        Some(fs::read_text(&self.0.path().join("token")).unwrap()?.trim().to_owned())
+    }
+
+    fn run(&self, options: &str) -> anyhow::Result<UserData> {
+        let home = self.0.path().display();
+        let line =
+            format!("muster user-data --token-file {home}/token --settings {home}/settings.toml {options}");
+        let cli = Cli::try_parse_from(line.split_whitespace())?;
+        let Command::UserData(args) = cli.command else { panic!("another command") };
+        make_user_data(&args, &cli.settings)
+    }
+
+    fn refusal(&self, options: &str) -> String {
+        format!("{:#}", self.run(options).err().unwrap_or_else(|| panic!("{options} was accepted")))
+    }
+}
+
+/// The files that cloud-init would write.
+fn written_files(user_data: &str) -> BTreeMap<String, String> {
+    let data: serde_json::Value = serde_saphyr::from_str(user_data).unwrap();
+    let read = |file: &serde_json::Value| {
+        let mut content = file["content"].as_str().unwrap().to_owned();
+        if file["encoding"] == "b64" {
+            content = String::from_utf8(STANDARD.decode(content).unwrap()).unwrap();
+        }
+        (file["path"].as_str().unwrap().to_owned(), content)
+    };
+    data["write_files"].as_array().unwrap().iter().map(read).collect()
+}
+
+/// The settings of a machine that has booted with this user-data.
+fn boot(user_data: &UserData) -> Settings {
+    let root = tempfile::tempdir().unwrap();
+    for (path, content) in written_files(&user_data.text) {
+        let path = root.path().join(&path[1..]);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_volatile(&path, content.as_bytes(), 0o600).unwrap();
+    }
+    load_with(&NoK3sFiles, root.path(), &Env::default(), &Flags::default()).unwrap().settings
+}
+
+#[test]
+fn a_missing_token_is_made_once_and_reaches_the_machines() {
+    let workstation = Workstation::new();
+    let first = workstation.run("--floating-address 10.0.0.100").unwrap();
+
+    let settings = boot(&first);
+    assert_eq!(settings.token.cluster().unwrap().expose(), workstation.token().unwrap());
+    assert!(first.notes.concat().contains("--server https://10.0.0.100:6443"));
+    assert_eq!(workstation.0.path().join("token").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(workstation.run("--floating-address 10.0.0.100").unwrap().text, first.text);
+}
+
+#[test]
+fn a_worker_gets_no_secret_of_the_servers() {
+    let workstation = Workstation::new();
+    workstation.write("store", "aws_secret_access_key = canary\n");
+    workstation.write(
+        "settings.toml",
+        "cluster = \"shop\"\n[backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"/etc/muster/store\"\n",
+    );
+
+    let server = workstation.run("").unwrap();
+    let worker = workstation.run("--worker").unwrap();
+
+    assert!(written_files(&server.text)["/etc/muster/store"].contains("canary"));
+    assert!(!worker.text.contains("canary") && !worker.text.contains(&workstation.token().unwrap()));
+    assert_eq!(boot(&worker).worker_keys().agent_password, boot(&server).worker_keys().agent_password);
+}
+
+#[test]
+fn every_cloud_has_a_form_for_servers_and_for_workers() {
+    let workstation = Workstation::new();
+    for cloud in ["aws", "gcp", "azure", "openstack", "hetzner --founders 10.0.0.1,10.0.0.2,10.0.0.3"] {
+        for role in ["", "--worker"] {
+            let settings =
+                boot(&workstation.run(&format!("--api-name api.example --cloud {cloud} {role}")).unwrap());
+            assert!(settings.looks_for_peers(), "{cloud} {role}");
+            assert_eq!(settings.role == WantedRole::Agent, !role.is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_stored_token_is_not_in_the_user_data() {
+    let workstation = Workstation::new();
+    let options = format!("--cloud aws --secret /a/b --from s3://bucket/muster --sha256 {}", "a".repeat(64));
+    let text = workstation.run(&options).unwrap().text;
+
+    assert!(!text.contains(&workstation.token().unwrap()));
+    assert!(text.contains("secret='/a/b'") && text.contains("download_with='download_private'"));
+}
+
+#[test]
+fn a_mistake_is_named_and_leaves_no_token() {
+    let large = format!("k3s.server-config.kubelet-arg = [{}]", "\"max-pods=100\",".repeat(900));
+    for (settings, options, cause) in [
+        ("", "--servers 2", "odd"),
+        ("", "--servers 1", "--founders"),
+        ("", "--node-name a", "one machine"),
+        ("", "--floating-address 127.0.0.1", "(command line)"),
+        ("", "--floating-address 10.0.0.2 --founders 10.0.0.1,10.0.0.2,10.0.0.3", "of a founder"),
+        ("", "--floating-address 10.43.0.100", "k3s.service-cidr"),
+        ("", "--floating-address 10.42.0.100", "k3s.cluster-cidr"),
+        ("", "--worker", "only join"),
+        ("", "--from ./muster", "needs a URL"),
+        ("", "--from s3://bucket/muster", "--cloud aws"),
+        ("", "--cloud hetzner", "--founders"),
+        ("", "--cloud aws --floating-address 10.0.0.100", "load balancer"),
+        ("", "--cloud openstack --secret a", "no secret store"),
+        ("\nsevers = 3", "", "settings.toml:2"),
+        ("discovery.file = \"/no/such/peers\"", "", "Put the file"),
+        (&*large, "--cloud aws", "AWS accepts 16384"),
+    ] {
+        let workstation = Workstation::new();
+        workstation.write("settings.toml", settings);
+
+        let refusal = workstation.refusal(options);
+        assert!(refusal.contains(cause), "{options}: {refusal}");
+        assert_eq!(workstation.token(), None);
+    }
+}
+
+#[test]
+fn what_will_probably_fail_later_gets_a_note() {
+    let founders = "--founders 10.77.0.1,10.77.0.2,10.77.0.3 --floating-address";
+    let from = format!("--cloud aws --sha256 {} --from s3://a1.2", "a".repeat(64));
+
+    for (options, words, is_expected) in [
+        (format!("{founders} 10.78.0.100"), "no founder is in 10.78.0.0/24", true),
+        (format!("{founders} 10.77.0.100"), "no founder", false),
+        (format!("{from}/muster"), "its own URL", true),
+        (format!("{from}/0.4.0/muster"), "its own URL", false),
+    ] {
+        let notes = Workstation::new().run(&options).unwrap().notes.concat();
+        assert_eq!(notes.contains(words), is_expected, "{options}: {notes}");
+    }
+}
+
+#[test]
+fn machines_leave_at_a_power_off_only_if_asked_or_in_a_group() {
+    let leaves = |options| Workstation::new().run(options).unwrap().text.contains("muster-leave.service");
+
+    assert_eq!(["", "--leave-on-poweroff", "--cloud aws"].map(leaves), [false, true, true]);
+}
+
+#[test]
+fn an_expired_token_only_adds_machines() {
+    let workstation = Workstation::new();
+    workstation.write("token", &format!("muster-2020-01-01-3d-{}\r\n", "0123456789abcdef".repeat(4)));
+
+    assert!(workstation.refusal("").contains("until 2020-01-04"));
+    assert_eq!(boot(&workstation.run("--founding never").unwrap()).founding, FoundingMode::Never);
+}
+
+#[test]
+fn every_file_arrives_as_it_was() {
+    for content in ["", "\n", "a", " a\n", "a\n\n", "a\r\n", "a\n\n  b: #c\n---\n", "\ta\n", "ä\u{85}\n"] {
+        let mut config = CloudConfig::new("comment");
+        config.add_file("/a: #b", 0o600, content);
+        assert_eq!(written_files(&config.finish())["/a: #b"], content);
+    }
+}
+
+#[test]
+fn an_invitation_is_kept_on_disk_for_the_script_that_runs_it() {
+    let files = written_files(&wrap_invitation("echo hello\n"));
+    let (path, _) = files.iter().find(|(_, content)| *content == "echo hello\n").unwrap();
+
+    assert!(path.starts_with("/var/lib/"));
+    assert!(files["/var/lib/cloud/scripts/per-boot/muster-did-not-join"].contains(path));
+}
+
+#[test]
+fn the_files_that_k3s_needs_are_included_or_refused() {
+    let workstation = Workstation::new();
+    let home = workstation.0.path().display();
+    workstation.write(
+        "settings.toml",
+        "[k3s.server-config]\nkube-apiserver-arg = [\"audit-policy-file=/etc/rancher/k3s/audit.yaml\"]\n",
+    );
+
+    let download = format!("--cloud aws --from s3://bucket/muster --sha256 {}", "0".repeat(64));
+    assert!(workstation.refusal(&download).contains("audit-policy-file names /etc/rancher/k3s/audit.yaml"));
+    assert!(workstation.run("").unwrap().notes.concat().contains("which the image must have"));
+
+    workstation.write("audit.yaml", "kind: Policy\n");
+    workstation.write("registries.yaml", "configs: {hub: {tls: {ca_file: /etc/ssl/hub.pem}}}\n");
+    workstation.write("hub.pem", "a certificate\n");
+    let options = format!("--file {home}/registries.yaml --file /etc/motd={home}/hub.pem");
+
+    let server = written_files(&workstation.run(&options).unwrap().text);
+    assert_eq!(server["/etc/rancher/k3s/audit.yaml"], "kind: Policy\n");
+    assert!(server["/etc/rancher/k3s/registries.yaml"].contains("hub"));
+    assert_eq!((&*server["/etc/ssl/hub.pem"], &*server["/etc/motd"]), ("a certificate\n", "a certificate\n"));
+
+    let worker = written_files(&workstation.run(&format!("{options} --worker")).unwrap().text);
+    assert!(worker.contains_key("/etc/ssl/hub.pem") && !worker.contains_key("/etc/rancher/k3s/audit.yaml"));
+    assert!(workstation.refusal(&format!("--file /etc/muster/token={home}/hub.pem")).contains("already"));
+}
+
+#[test]
+fn only_a_public_key_reaches_the_machines() {
+    let workstation = Workstation::new();
+    let option = format!("--ssh-key {}/key", workstation.0.path().display());
+    assert!(workstation.run("").unwrap().notes.concat().contains("--ssh-key"));
+
+    let key = format!("ssh-ed25519 {} me: #1", STANDARD.encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x01k"));
+    workstation.write("key", &format!("# mine\r\n{key}\r\n"));
+    let data: serde_json::Value = serde_saphyr::from_str(&workstation.run(&option).unwrap().text).unwrap();
+    assert_eq!(data["ssh_authorized_keys"], serde_json::json!([key]));
+
+    workstation.write("key", "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary\n");
+    let refusal = workstation.refusal(&option);
+    assert!(refusal.contains(".pub") && !refusal.contains("canary"), "{refusal}");
+}
+
+#[test]
+fn values_that_cannot_work_on_the_machines_are_named() {
+    let workstation = Workstation::new();
+    workstation.write("settings.toml", "k3s.server-config.node-external-ip = \"192.0.2.1\"\n");
+    assert!(workstation.refusal("").contains("node-external-ip describes one machine"));
+
+    workstation.write("store", "garbage\n");
+    workstation.write(
+        "settings.toml",
+        "[backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"/etc/muster/store\"\n",
+    );
+    assert!(workstation.run("").unwrap().notes.concat().contains("has no keys"));
+
+    assert!(
+        program::doubt_url("http://localhost:8000/muster").is_some()
+            && program::doubt_url("http://[::1]/m").is_some()
+    );
+    assert_eq!(program::doubt_url("http://10.0.0.2/muster"), None);
+}

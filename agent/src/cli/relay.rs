@@ -1,0 +1,184 @@
+//! `muster relay`: the machine's end of `--ssh`. It receives one command line with its files, and runs it.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use muster_client::cli::ssh::files;
+use muster_client::cli::ssh::protocol::{GREETING, Reply, Request, receive, send};
+use tempfile::TempDir;
+
+use super::args::{Cli, Command, ConfigCommand, OutputKind, TokenCommand};
+use super::backup::BackupCommand;
+use super::revisions::RevisionCommand;
+use super::secrets::SecretsCommand;
+use super::upgrade::UpgradeCommand;
+use super::{FAILED, Invocation, execute, exit_code, is_root, output, parse, report_usage, support};
+use crate::config::K3sOnDisk;
+use crate::edge::fs;
+use crate::gossip::Role;
+
+/// `connection` is ssh's `SSH_CONNECTION`, which ends with the port of sshd.
+pub(super) fn relay(connection: &str) -> ExitCode {
+    serve(connection).unwrap_or_else(|error| exit_code(Err(error), false))
+}
+
+fn serve(connection: &str) -> anyhow::Result<ExitCode> {
+    writeln!(io::stdout(), "{GREETING}")?;
+    let request: Request = receive(&mut io::stdin().lock())?;
+    request.terminal.make_current();
+
+    let mut cli = match parse(["muster"].into_iter().chain(request.arguments.iter().map(String::as_str))) {
+        Ok(cli) => cli,
+        Err(error) => {
+            reply(&Reply::Start { only_shows: true, prints_secret: false })?;
+            return Ok(report_usage(&error));
+        }
+    };
+    if request.prefers_json {
+        cli.output.get_or_insert(OutputKind::Json);
+    }
+    if let Err(refusal) = check_fit(&cli) {
+        reply(&Reply::Start { only_shows: true, prints_secret: false })?;
+        return Err(refusal);
+    }
+
+    let ctx = Invocation { flags: cli.settings.clone(), json: false, remote: None, k3s_files: &K3sOnDisk };
+    if needs_server(&cli.command)
+        && !request.was_passed_on
+        && let Some(servers) = find_other_servers(&ctx, &cli.command)
+    {
+        let port = connection.rsplit(' ').next().and_then(|port| port.parse().ok());
+        reply(&Reply::PassOn { servers, port })?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let is_for_people = cli.output != Some(OutputKind::Json) && !prints_secret(&cli.command);
+    let code = run_with_files(cli, &ctx.state_dir())?;
+
+    if code == ExitCode::from(FAILED) && !is_root() {
+        eprintln!("This did not run as root. Log in as root, or as a user whose sudo needs no password.");
+    }
+    if is_for_people && output::has_recommended_command() {
+        eprintln!(
+            "From here, add --ssh {} to a muster command, or --ssh with the machine that it is for.",
+            request.destination
+        );
+    }
+    Ok(code)
+}
+
+fn reply(message: &Reply) -> anyhow::Result<()> {
+    send(&mut io::stdout().lock(), message)
+}
+
+fn check_fit(cli: &Cli) -> anyhow::Result<()> {
+    ensure!(cli.kubeconfig.is_none(), "give either --ssh or --kubeconfig");
+    ensure!(
+        !matches!(cli.command, Command::UserData(_)),
+        "muster user-data needs no machine: leave out --ssh"
+    );
+    ensure!(!cli.command.is_of_a_service(), "only a service runs this command");
+    Ok(())
+}
+
+/// Whether any server can run the command, and no other machine. A command that acts on the machine itself, such
+/// as a recovery or a drill, never goes to another one.
+fn needs_server(command: &Command) -> bool {
+    match command {
+        Command::Config(ConfigCommand::Cluster(command)) => !matches!(command, RevisionCommand::Get { .. }),
+        Command::Pause(_)
+        | Command::Resume
+        | Command::Remove(_)
+        | Command::Reboot(_)
+        | Command::Backup(_)
+        | Command::Invite(_)
+        | Command::Kubeconfig(_)
+        | Command::Upgrade { command: Some(_) }
+        | Command::Secrets(SecretsCommand::Rotate { .. })
+        | Command::Token(TokenCommand::Rotate(_)) => true,
+        _ => false,
+    }
+}
+
+fn prints_secret(command: &Command) -> bool {
+    matches!(command, Command::Token(_) | Command::Kubeconfig(_) | Command::Invite(_))
+}
+
+/// The live servers, unless this machine is one or knows none. Those that serve come first.
+fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>> {
+    let status = ctx.status().ok().filter(|status| status.node.role != Role::Server)?;
+    let mut servers: Vec<_> =
+        status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).collect();
+    servers.sort_by_key(|server| (!server.serves(), server.unwell));
+
+    // In an outage, this machine may have the only copy of a backup.
+    let reads_backups = matches!(command, Command::Backup(backup) if !matches!(backup, BackupCommand::Now | BackupCommand::Note));
+    let is_useful = servers.first()?.serves() || !reads_backups;
+    is_useful.then(|| servers.iter().map(|server| server.address).collect())
+}
+
+/// Gives the command local files in place of the workstation's. Its messages name those of the workstation.
+fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
+    let mut staged = Vec::new();
+    for input in list_inputs(&mut cli.command) {
+        reply(&Reply::NeedFile { typed: input.display().to_string() })?;
+        let staging = make_staging(state_dir)?;
+        let (path, origin) = files::receive_input(&mut io::stdin().lock(), &staging.path().join("input"))?;
+
+        output::rename_file(&path, origin);
+        *input = path;
+        staged.push(staging);
+    }
+
+    let Some(result) = find_result(&mut cli.command) else {
+        reply(&Reply::Start {
+            only_shows: cli.command.only_shows(),
+            prints_secret: prints_secret(&cli.command),
+        })?;
+        return Ok(execute(cli));
+    };
+
+    let staging = make_staging(state_dir)?;
+    let path = staging.path().join("result");
+    let to = std::mem::replace(result, path.clone()).display().to_string();
+    output::rename_file(&path, to.clone());
+    reply(&Reply::StartForResult { to })?;
+
+    let (code, output) = output::capture(|| execute(cli));
+    if code == ExitCode::SUCCESS && !fs::known_there(&path).is_absent() {
+        files::send_result(&mut io::stdout().lock(), &path)?;
+    }
+    reply(&Reply::End { output })?;
+    Ok(code)
+}
+
+/// `/tmp` may be small, or forbid programs.
+fn make_staging(state_dir: &Path) -> anyhow::Result<TempDir> {
+    let staging =
+        tempfile::Builder::new().prefix("ssh-").tempdir_in(state_dir).or_else(|_| tempfile::tempdir());
+    staging.context("cannot make a directory for the command's files")
+}
+
+fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
+    match command {
+        Command::Config(ConfigCommand::Cluster(RevisionCommand::Apply { file, .. })) => vec![file],
+        Command::Config(ConfigCommand::Cluster(RevisionCommand::Put { put, .. })) => vec![&mut put.file],
+        Command::Upgrade { command: Some(UpgradeCommand::Muster { files, .. }) } => {
+            files.iter_mut().collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn find_result(command: &mut Command) -> Option<&mut PathBuf> {
+    match command {
+        Command::Backup(BackupCommand::Get { to, .. }) => Some(to),
+        Command::Support(args) => {
+            Some(args.to.get_or_insert_with(|| format!("{}.tar.gz", support::name_archive()).into()))
+        }
+        _ => None,
+    }
+}

@@ -1,4 +1,0 @@
-//! Output for a person at a terminal.
-
-pub(super) mod follow;
-pub(super) mod screen;

@@ -1,0 +1,152 @@
+//! Tests `--ssh` with both of its ends. A script plays ssh: it logs its arguments, and gives the last one to a
+//! shell in another directory.
+#![expect(clippy::disallowed_methods, reason = "the program is looked at from outside")]
+#![allow(clippy::unwrap_used, reason = "it is a test")]
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::Command;
+
+use muster::gossip::Role;
+use muster::types::Phase;
+use muster_core::status::testing::cluster;
+
+const SSH: &str = r#"#!/bin/sh
+echo "$*" >>"$HOME/ssh.log"
+for last; do :; done
+echo "Welcome"
+cd "$HOME/machine" && SSH_CONNECTION="10.0.0.9 50000 10.0.0.4 2222" exec sh -c "$last"
+"#;
+
+struct Workstation(tempfile::TempDir);
+
+impl Workstation {
+    fn new() -> Self {
+        let workstation = Self(tempfile::tempdir().unwrap());
+        for directory in ["bin", "machine"] {
+            fs::create_dir(workstation.path(directory)).unwrap();
+        }
+        symlink(env!("CARGO_BIN_EXE_muster"), workstation.path("bin/muster")).unwrap();
+        workstation.install("ssh", SSH);
+        workstation.install("sudo", "#!/bin/sh\nexit 1\n");
+        workstation
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// Another process writes it: a file that a parallel test inherits open cannot be run.
+    fn install(&self, name: &str, script: &str) {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", r#"printf %s "$1" >"$0" && chmod +x "$0""#])
+            .arg(self.path("bin").join(name))
+            .arg(script);
+        assert!(shell.status().unwrap().success());
+    }
+
+    fn run(&self, arguments: &[&str]) -> (Option<i32>, String, String) {
+        let machine = self.path("machine").display().to_string();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+        command.env_clear().env("HOME", self.0.path()).env("MUSTER_CONFIG_DIR", &machine);
+        command
+            .env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()))
+            .current_dir(self.0.path());
+        command.args(["--ssh", "me@node4", "--state-dir", &machine, "--run-dir", &machine]).args(arguments);
+
+        let output = command.output().unwrap();
+        (
+            output.status.code(),
+            String::from_utf8(output.stdout).unwrap(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    }
+
+    fn logins(&self) -> Vec<String> {
+        fs::read_to_string(self.path("ssh.log")).unwrap().lines().map(str::to_owned).collect()
+    }
+}
+
+#[test]
+fn output_and_exit_codes_are_those_of_the_machine() {
+    let workstation = Workstation::new();
+
+    let (code, output, errors) = workstation.run(&["token", "new"]);
+    assert_eq!((code, output.lines().count(), &*errors), (Some(0), 1, ""));
+
+    let (code, _, errors) = workstation.run(&["status"]);
+    assert!(code == Some(1) && errors.contains("muster up") && errors.contains("--ssh me@node4"), "{errors}");
+    assert_eq!(workstation.run(&["status", "--nothing"]).0, Some(2));
+}
+
+#[test]
+fn what_the_user_types_reaches_no_shell() {
+    let workstation = Workstation::new();
+    let typed = "a'b\" $(echo c) `echo d`; \\e";
+
+    let (_, _, errors) = workstation.run(&["why", "--explain", typed]);
+    assert!(errors.contains(typed), "{errors}");
+    assert!(!workstation.logins().concat().contains("explain"));
+}
+
+#[test]
+fn only_a_command_for_servers_is_passed_on() {
+    let workstation = Workstation::new();
+    let mut status = cluster();
+    status.node.role = Role::Agent;
+    status.peers[0].phase = Phase::Degraded;
+    fs::write(workstation.path("machine/status.json"), serde_json::to_vec(&status).unwrap()).unwrap();
+    let server = status.peers[1].address;
+
+    let (_, _, errors) = workstation.run(&["backup", "list"]);
+    let logins = workstation.logins();
+    assert!(errors.contains(&format!("runs on {server}")) && logins.len() == 2, "{errors}");
+    for option in [&*format!("HostName={server}"), "ProxyJump=me@node4", "Port=2222"] {
+        assert!(logins[1].contains(option), "{logins:?}");
+    }
+
+    workstation.run(&["recover"]);
+    assert_eq!(workstation.logins().len(), 3);
+
+    status.peers[1].phase = Phase::Degraded;
+    fs::write(workstation.path("machine/status.json"), serde_json::to_vec(&status).unwrap()).unwrap();
+    workstation.run(&["backup", "list"]);
+    assert_eq!(workstation.logins().len(), 4, "in an outage, the agent shows its own backups");
+}
+
+#[test]
+fn files_are_those_of_the_workstation_and_none_stays_behind() {
+    let workstation = Workstation::new();
+    fs::write(workstation.path("machine/job.yaml"), "").unwrap();
+    fs::write(workstation.path("copy"), "mine").unwrap();
+
+    let (code, _, errors) = workstation.run(&["config", "put", "job.yaml"]);
+    assert!(code == Some(1) && errors.contains("cannot read job.yaml"), "{errors}");
+
+    let (code, _, errors) = workstation.run(&["backup", "get", "latest", "--to", "copy"]);
+    assert!(code == Some(1) && errors.contains("copy exists already"), "{errors}");
+
+    fs::write(workstation.path("job.yaml"), "kind: Job").unwrap();
+    let (_, _, errors) = workstation.run(&["config", "put", "job.yaml"]);
+    assert!(!errors.contains("cannot read job.yaml"), "{errors}");
+    assert_eq!(fs::read_dir(workstation.path("machine")).unwrap().count(), 1);
+}
+
+#[test]
+fn a_failure_of_the_connection_is_named() {
+    let workstation = Workstation::new();
+    let started = r#"echo "muster relay 1"; read -r request; echo '{"start":{"only_shows":false,"prints_secret":false}}'"#;
+
+    for (script, wanted) in [
+        ("exit 255".to_owned(), "cannot log in"),
+        ("exit 127".to_owned(), "not installed"),
+        ("exit 2".to_owned(), "newer than 0.4.0"),
+        (format!("{started}; exit 255"), "A change that has begun continues"),
+    ] {
+        workstation.install("ssh", &format!("#!/bin/sh\n{script}\n"));
+        let (code, _, errors) = workstation.run(&["resume"]);
+        assert!(code == Some(1) && errors.contains(wanted), "{errors}");
+    }
+}
