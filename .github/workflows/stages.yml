@@ -56,7 +56,7 @@ jobs:
           apt-get -qq update
           apt-get -qq -y --no-install-recommends install python3-venv
       - uses: mamba-org/setup-micromamba@v2
-        if: contains(inputs.arguments, 'terraform')
+        if: contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
         with:
           init-shell: none
       - uses: actions/cache@v5
