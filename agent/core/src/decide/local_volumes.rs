@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::admission::{Operation, admit_now};
-use super::hand_over::{is_unattended, pods};
+use super::hand_over::is_unattended;
 use super::observed::Observed;
 use super::plan::{Act, Plan};
 use crate::gossip::{Departure, Role};
@@ -148,20 +148,22 @@ pub(super) fn object_to_end(seen: &Observed, then: &str) -> Option<Why> {
     let claims = list_own_claims(seen);
     let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
 
-    let next = if seen.record.is_member() {
+    let has_api = seen.serves() || seen.other_servers().any(|server| server.serves());
+    let next = if seen.record.is_member() && has_api {
         let command = mark_command(claims.first()?);
         format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
     } else {
-        format!("{then}. Copy the data from this disk before the machine ends")
+        format!("{then}. Copy the data from this disk. Then terminate the machine in your cloud")
     };
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }
 
-/// Explains why the group gets no answer from a machine that can no longer wait as a member.
-pub(super) fn explain_silence(seen: &Observed) -> Option<Why> {
-    let is_due = is_unattended(seen) && seen.heal.requests.notice.is_some() && !pods::can_wait(seen);
+/// Names the volumes of a machine that ends, whatever else it waits for.
+pub(super) fn explain_silence(seen: &Observed, plan: &Plan) -> Option<Why> {
+    seen.heal.requests.notice.as_ref().filter(|_| is_unattended(seen))?;
+    let why = object_to_end(seen, "it does not tell its group that it may go")?;
 
-    is_due.then(|| object_to_end(seen, "it leaves, but does not tell its group that it may go"))?
+    plan.why.iter().all(|given| !given.detail.ends_with(&*why.detail)).then_some(why)
 }
 
 /// The claims that a group would destroy, and those that are lost.

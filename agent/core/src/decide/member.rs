@@ -134,6 +134,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
     plan.commit = learned(case);
     if case.is_server() {
+        // Before the remedies: one that is refused must not leave a machine without its claims.
+        plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
     }
@@ -150,7 +152,6 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     change::passwords::change(seen, certificate, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
     plan.acts.extend(super::redundant::next_step(seen));
-    plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
     plan.why.extend(notes);
     plan.why.extend(super::pod_test::report_tests(seen));
     plan.why.extend(database::notes(seen));
@@ -174,6 +175,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
     plan.why.extend(notes);
 
+    plan.acts.extend(local_volumes::next_step(case.seen, case.settings.healing.mode != HealingMode::Off));
     heal::heals(case, &mut plan);
     drain_while_waiting(case.seen, &mut plan);
     plan

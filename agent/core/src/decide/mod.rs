@@ -157,7 +157,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(retired::named(seen));
     redundant::record_redundancy(seen, &mut plan);
     plan.why.extend(group::explain_wait(seen, settings, &plan));
-    plan.why.extend(local_volumes::explain_silence(seen));
+    plan.why.extend(local_volumes::explain_silence(seen, &plan));
     local_volumes::save(seen, &mut plan);
     keep_node_name(seen, &mut plan);
     plan.eligible =

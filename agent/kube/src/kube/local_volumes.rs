@@ -4,12 +4,15 @@ use serde_json::{Value, json};
 
 use super::{KubeApi, KubeError, NodeInfo};
 use crate::decide::local_volumes::{ClaimList, LocalClaim};
+use crate::edge::clock;
 use crate::edge::http::WriteMode;
 use crate::types::labels::{EXPENDABLE, LOCAL_CLAIMS};
 use crate::types::{Known, brief};
 
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
+/// A claim that Muster has deleted, and that a finalizer keeps for longer, is reported as stranded.
+const DELETION_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
@@ -29,7 +32,7 @@ pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
 impl KubeApi<'_> {
     /// The claims, as `namespace/name`, whose volumes only this machine can use.
     pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
-        let is_here = |volume: &&Value| find_host(volume).is_some_and(|host| is_host(node, host));
+        let is_here = |volume: &&Value| list_pins(volume).any(|pin| pin.selects(node));
         let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
 
         list.map(|list: Value| each(&list["items"]).filter(is_here).filter_map(name_claim).collect())
@@ -38,7 +41,7 @@ impl KubeApi<'_> {
     /// The local claims of the whole cluster. Without any, this takes two small requests.
     pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
         let volumes: Value = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        if !each(&volumes["items"]).any(|volume| find_host(volume).is_some()) {
+        if !each(&volumes["items"]).any(|volume| list_pins(volume).next().is_some()) {
             return Ok(summarise(&volumes, &Value::Null, &Value::Null, &self.nodes(LOCAL_CLAIMS).await?));
         }
 
@@ -103,23 +106,50 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The one machine that can use a volume. Drivers for local disks have keys of their own, such as
-/// `topology.topolvm.io/node`.
-fn find_host(volume: &Value) -> Option<&str> {
-    let names_machine = |key: &str| {
-        matches!(key.rsplit('/').next(), Some("hostname" | "node" | "nodename" | "metadata.name"))
-    };
-    let terms = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].as_array()?;
-    let [term] = &terms[..] else { return None };
-
-    let mut rules = each(&term["matchExpressions"]).chain(each(&term["matchFields"]));
-    let rule = rules.find(|rule| rule["operator"] == "In" && names_machine(text(&rule["key"])))?;
-    let [host] = &rule["values"].as_array()?[..] else { return None };
-    host.as_str()
+/// A label that a Node must have to use a volume.
+struct Pin<'a> {
+    key: &'a str,
+    value: &'a str,
 }
 
-fn is_host(node: &NodeInfo, host: &str) -> bool {
-    node.name == host || node.labels.get(HOSTNAME).is_some_and(|label| label == host)
+impl Pin<'_> {
+    /// Drivers for local disks have keys of their own, such as `topology.topolvm.io/node`.
+    fn names_machine(&self) -> bool {
+        matches!(
+            self.key.rsplit('/').next(),
+            Some("hostname" | "node" | "nodename" | "nodeid" | "metadata.name")
+        )
+    }
+
+    fn selects(&self, node: &NodeInfo) -> bool {
+        let has_value = |key: &str| node.labels.get(key).is_some_and(|label| label == self.value);
+
+        node.name == self.value || has_value(HOSTNAME) || (self.names_machine() && has_value(self.key))
+    }
+}
+
+/// The labels that may tie a volume to one machine. A volume with several alternatives has none.
+fn list_pins(volume: &Value) -> impl Iterator<Item = Pin<'_>> {
+    let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+    let term = if terms[1].is_null() { &terms[0] } else { &Value::Null };
+
+    let rules = each(&term["matchExpressions"]).chain(each(&term["matchFields"]));
+    let pins = rules
+        .filter(|rule| rule["operator"] == "In" && rule["values"][1].is_null())
+        .map(|rule| Pin { key: text(&rule["key"]), value: text(&rule["values"][0]) });
+    pins.filter(|pin| !["zone", "region", "location"].iter().any(|end| pin.key.ends_with(end)))
+}
+
+/// The name of the one machine that can use a volume, and whether it has a Node.
+fn find_machine(volume: &Value, nodes: &[NodeInfo]) -> Option<(String, bool)> {
+    let with_node = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
+    let Some(pin) = with_node else {
+        return list_pins(volume).find(Pin::names_machine).map(|pin| (brief(pin.value), false));
+    };
+
+    let mut selected = nodes.iter().filter(|node| pin.selects(node));
+    let only = selected.next()?;
+    selected.next().is_none().then(|| (only.name.clone(), true))
 }
 
 fn name_claim(volume: &Value) -> Option<String> {
@@ -129,13 +159,12 @@ fn name_claim(volume: &Value) -> Option<String> {
 
 fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo]) -> ClaimList {
     let describe = |volume: &Value| {
-        let host = find_host(volume)?;
-        let node = nodes.iter().find(|node| is_host(node, host));
+        let (node, has_node) = find_machine(volume, nodes)?;
         Some(LocalClaim {
             name: name_claim(volume)?,
             volume: text(&volume["metadata"]["name"]).to_owned(),
-            node: node.map_or_else(|| brief(host), |node| node.name.clone()),
-            has_node: node.is_some(),
+            node,
+            has_node,
             is_expendable: is_expendable(volume, claims, classes)?,
         })
     };
@@ -157,6 +186,13 @@ fn is_expendable(volume: &Value, claims: &Value, classes: &Value) -> Option<bool
     }
 
     let claim = claim?;
+    // Times in this format sort like their texts.
+    let stuck_before = clock::utc(clock::wall_seconds() - DELETION_SECONDS);
+    let is_stuck =
+        claim["metadata"]["deletionTimestamp"].as_str().is_some_and(|at| at < stuck_before.as_str());
+    if is_stuck && !volume["metadata"]["annotations"][REPLACEMENT].is_null() {
+        return Some(false);
+    }
     if is_deleted(claim) || each(&claim["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod") {
         return None;
     }
@@ -170,7 +206,8 @@ fn is_expendable(volume: &Value, claims: &Value, classes: &Value) -> Option<bool
 
 /// A copy of a claim without everything that ties it to its volume and its machine.
 fn unbind(claim: &Value) -> Value {
-    const BINDING: [&str; 3] = ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/"];
+    const BINDING: [&str; 3] =
+        ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
 
     let mut copy = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": claim["spec"] });
     for field in ["name", "namespace", "labels", "annotations", "ownerReferences"] {
@@ -198,12 +235,24 @@ mod tests {
 
     #[test]
     fn a_volume_is_local_if_only_one_machine_can_use_it() {
-        assert_eq!(find_host(&volume(HOSTNAME, &["node4"])), Some("node4"));
-        assert_eq!(find_host(&volume("topology.topolvm.io/node", &["node4"])), Some("node4"));
+        let node = |name: &str, group: &str| NodeInfo {
+            name: name.to_owned(),
+            labels: [("example.com/node".to_owned(), group.to_owned())].into(),
+            ..NodeInfo::default()
+        };
+        let nodes = [node("node2", "web"), node("node3", "web"), node("node4", "db")];
+        let find = |key: &str, values: &[&str]| find_machine(&volume(key, values), &nodes);
+        let on_node4 = Some(("node4".to_owned(), true));
 
-        assert_eq!(find_host(&volume(HOSTNAME, &["node3", "node4"])), None);
-        assert_eq!(find_host(&volume("topology.kubernetes.io/zone", &["eu-west-1a"])), None);
-        assert_eq!(find_host(&json!({})), None);
+        assert_eq!(find(HOSTNAME, &["node4"]), on_node4);
+        assert_eq!(find("example.com/disk-of", &["node4"]), on_node4);
+        assert_eq!(find("example.com/node", &["db"]), on_node4);
+        assert_eq!(find("topology.topolvm.io/node", &["node9"]), Some(("node9".to_owned(), false)));
+
+        assert_eq!(find("example.com/node", &["web"]), None);
+        assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
+        assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
+        assert_eq!(find_machine(&json!({}), &nodes), None);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::decide::local_volumes::{self, ClaimList, VolumeStep};
 use crate::decide::{Observed, tasks};
 use crate::engine::tasks::{Output, Probe, Sensor};
 use crate::engine::{Outcome, Real};
+use crate::k3s::kube::KubeError;
 use crate::types::{Known, chain};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -54,7 +55,8 @@ impl Sensor for Lister {
         if let Known::Yes(api) = self.surveyor.kube() {
             match api.list_local_claims().await {
                 Ok(list) => output.publish(Some(Arc::new(list))),
-                Err(error) => tracing::debug!(error = %chain(&error), "the volumes were not listed"),
+                Err(KubeError::Status { status: 404, .. }) => {}
+                Err(error) => tracing::warn!(error = %chain(&error), "the volumes were not listed"),
             }
         }
 

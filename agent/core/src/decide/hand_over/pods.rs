@@ -4,15 +4,24 @@
 
 use std::time::Duration;
 
-use super::{describe_patience, has_survivor, is_short_of_time, is_unattended, list_staying_servers};
+use super::{describe_patience, has_survivor, is_short_of_time, is_unattended};
 use crate::decide::heal::Remedy;
 use crate::decide::local_volumes;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
+use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
 /// After this time, pods that cannot move need a person. Until then, their replicas may just be starting.
 const PERSON_DELAY: Duration = Duration::from_secs(600);
+/// A server whose successor has not come begins to move its pods when this time is left.
+const DRAIN_RESERVE: Duration = Duration::from_secs(600);
+/// How long an agent waits for an API that does not answer. Kubernetes gives its pods up sooner.
+const API_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a silent server counts as one that stays.
+const SILENCE_LIMIT: Duration = Duration::from_secs(120);
+/// How long a Muster that has just started needs to hear the others.
+const FIRST_CONTACT: Duration = Duration::from_secs(30);
 
 /// Whether this machine ends, and can still wait for its pods.
 pub fn can_wait(seen: &Observed) -> bool {
@@ -23,12 +32,18 @@ pub fn can_wait(seen: &Observed) -> bool {
         requests.notice.is_some() && !seen.heal.since.departure.is_powering_off && !is_short_of_time(seen);
     let has_no_node = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
 
-    // If the whole cluster ends, the pods have nowhere to go.
-    is_asked_to_wait
-        && seen.record.is_member()
-        && has_time
-        && !has_no_node
-        && (has_survivor(seen) || list_staying_servers(seen).count() > 0)
+    is_asked_to_wait && seen.record.is_member() && has_time && !has_no_node && may_cluster_stay(seen)
+}
+
+/// If the whole cluster ends, the pods have nowhere to go. A moment without gossip does not show that.
+fn may_cluster_stay(seen: &Observed) -> bool {
+    let may_stay = |(claim, is_live): (&Claim, bool)| {
+        let was_just_heard = is_live || seen.age(seen.silent_since(claim)) < SILENCE_LIMIT;
+        claim.role == Role::Server && !claim.is_departing() && was_just_heard
+    };
+    let is_listening = seen.age(seen.watch.started) < FIRST_CONTACT && seen.live().next().is_none();
+
+    is_listening || has_survivor(seen) || seen.claims().any(may_stay)
 }
 
 /// What keeps a machine that ends in the cluster.
@@ -40,6 +55,12 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
     let patience = describe_patience(seen);
     if let Some(why) = local_volumes::object_to_end(seen, &format!("it waits for up to {patience}")) {
         return Some(why);
+    }
+
+    let is_unheard = seen.heal.since.unheard.is_some_and(|since| seen.age(since) < API_TIMEOUT);
+    if is_unheard && !seen.record.is_member_server() && seen.heal.drained.as_ref() != Some(&seen.node.name) {
+        let cause = "no server answers, so its pods cannot move";
+        return Some(Why::new(Rule::LeavingWaits, cause, format!("{cause}. It retries for up to 10 min")));
     }
 
     let cause = &seen.heal.held.get(&seen.node.name)?.cause;
@@ -70,7 +91,9 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     }
 
     let has_deadline = seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
-    if (has_deadline && has_survivor(seen)) || find_hold(seen).is_some() {
+    let time_left = seen.heal.since.departure.time_left(seen.now);
+    let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
+    if (has_deadline && has_survivor(seen)) || is_late || find_hold(seen).is_some() {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
         plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });

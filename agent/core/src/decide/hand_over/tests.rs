@@ -287,7 +287,8 @@ fn a_hook_keeps_a_server_whose_successor_has_failed() {
 
     assert_eq!(cluster.plan_after(1_000), []);
     assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("muster why on node4"));
-    assert_eq!(cluster.plan_after(2_550), [resign()]);
+    assert_eq!(cluster.plan_after(2_100), [drain()]);
+    assert_eq!(cluster.plan_after(450), [resign()]);
 
     let mut with_worker = Cluster::under_hook().with_spare();
     with_worker.peer(4).wants = WantedRole::Agent;
@@ -325,4 +326,30 @@ fn after_all_servers_were_switched_off_the_wait_names_the_last_one() {
 
     view(&mut cluster.seen).peers.remove(&id(2));
     assert!(cluster.find_reason(Rule::RemovalUnverified).unwrap().contains("start node2 and node3:"));
+}
+
+#[test]
+fn a_moment_without_gossip_does_not_end_the_wait_for_pods() {
+    let mut cluster = Cluster::under_hook();
+    view(&mut cluster.seen).peers.values_mut().for_each(|peer| peer.live = false);
+
+    cluster.plan_after(60);
+    assert!(pods::can_wait(&cluster.seen));
+
+    cluster.plan_after(60);
+    assert!(!pods::can_wait(&cluster.seen));
+}
+
+#[test]
+fn an_agent_under_a_hook_waits_for_an_api_that_does_not_answer() {
+    let mut cluster = Cluster::under_hook();
+    let born = cluster.seen.record.certificate.clone().unwrap();
+    crate::decide::tests::record(&mut cluster.seen).data = crate::ledger::Data::member(Role::Agent, &born);
+    cluster.seen.k3s.ready = Known::unknown("the Node", "no answer");
+
+    cluster.plan_after(300);
+    assert!(pods::find_hold(&cluster.seen).is_some());
+
+    cluster.plan_after(300);
+    assert!(pods::find_hold(&cluster.seen).is_none());
 }
