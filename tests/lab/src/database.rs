@@ -182,7 +182,15 @@ impl Database {
             }
             Kind::Mysql => {
                 let socket = format!("--socket={}", room.join("socket").display());
-                let run = Run::new("mariadb").args(["--no-defaults", "-N", "-B", "-u", "root", &socket]);
+                let run = Run::new("mariadb").args([
+                    "--no-defaults",
+                    "--skip-ssl",
+                    "-N",
+                    "-B",
+                    "-u",
+                    "root",
+                    &socket,
+                ]);
                 run.args(["-D", database])
             }
         };
