@@ -71,7 +71,7 @@ pub struct LocalMachine {
     tree: Tree,
     scope: Scope,
     state_dir: PathBuf,
-    lock: Option<File>,
+    lock: Option<fs::FileLock>,
 }
 
 impl LocalMachine {

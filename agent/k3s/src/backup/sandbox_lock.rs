@@ -1,7 +1,6 @@
 //! Lets one process at a time use a sandbox. A second one would stop the first one's k3s and delete its data, and
 //! a good backup would then count as bad.
 
-use std::fs::File;
 use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::time::Duration;
@@ -18,8 +17,8 @@ pub(super) enum SandboxLockError {
     File(#[from] FsError),
 }
 
-/// Waits until the sandbox of this service is free. It stays locked until the file is closed.
-pub(super) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<File, SandboxLockError> {
+/// Waits until the sandbox of this service is free. It stays locked until the lock is dropped.
+pub(super) async fn lock_sandbox(state_dir: &Path, service: &str) -> Result<fs::FileLock, SandboxLockError> {
     fs::create_directory(state_dir, 0o700)?;
     let path = state_dir.join(format!("{service}.lock"));
 

@@ -9,7 +9,6 @@
 //! `version` is read before everything else, and grows only when an older program must not use the file. New
 //! facts are new fields: an older program writes them back as they were (`unknown`).
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
@@ -89,7 +88,7 @@ pub struct Ledger {
     /// Whether the token has changed k3s's passwords. It counts from the next write on.
     pub has_new_passwords: bool,
     in_doubt: bool,
-    _lock: File,
+    _lock: fs::FileLock,
 }
 
 impl Ledger {
@@ -227,7 +226,7 @@ pub fn known(state: &Path) -> Known<Record> {
     Known::of_result("the ledger", peek(state)).and_then(|record| record.map_or(Known::Absent, Known::Yes))
 }
 
-fn take_lock(state: &Path) -> Result<File, LedgerError> {
+fn take_lock(state: &Path) -> Result<fs::FileLock, LedgerError> {
     let path = state.join("lock");
     fs::try_lock_file(&path)?.ok_or(LedgerError::Held { path })
 }

@@ -225,7 +225,7 @@ fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
     InstallError::Directory { directory: path.to_owned(), cause: error.to_string() }
 }
 
-fn lock(path: &Path) -> Result<File, InstallError> {
+fn lock(path: &Path) -> Result<fs::FileLock, InstallError> {
     let directory = fs::directory_of(path);
     fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
     let lock = fs::try_lock_file(path).map_err(|error| unusable(path, error.io()))?;

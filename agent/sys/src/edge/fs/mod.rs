@@ -368,13 +368,23 @@ pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
     file.map_err(FsError::changing(path, "open for appending"))
 }
 
-/// Locks a file, which is created if it is missing. Returns `None` if somebody else holds the lock. The lock ends
-/// when the file is closed, also in a crash.
-pub fn try_lock_file(path: &Path) -> Result<Option<File>, FsError> {
+/// A lock that ends when it is dropped, and in a crash.
+#[derive(Debug)]
+pub struct FileLock(File);
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread is starting has a copy of the open file.
+        let _ = self.0.unlock();
+    }
+}
+
+/// Locks a file, which is created if it is missing. Returns `None` if somebody else holds the lock.
+pub fn try_lock_file(path: &Path) -> Result<Option<FileLock>, FsError> {
     let file = open_append(path, 0o600)?;
 
     match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
+        Ok(()) => Ok(Some(FileLock(file))),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(source)) => Err(FsError::changing(path, "lock")(source)),
     }
