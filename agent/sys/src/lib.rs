@@ -12,4 +12,6 @@ pub mod manual;
 pub mod template;
 pub mod wrap;
 
-use muster_core::{decide, founding, gossip, identity, types};
+#[cfg(any(test, feature = "testing", fuzzing))]
+use muster_core::founding;
+use muster_core::{decide, gossip, identity, types};

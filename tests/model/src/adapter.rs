@@ -181,7 +181,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         patience: Duration::from_secs(1),
         may_retry: true,
         permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
-        is_restore: false,
+        is_unbounded: false,
         fresh_cluster: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
     };
     let judgement = controlled(model.control, &own, &others, &terms, &Served(answers));

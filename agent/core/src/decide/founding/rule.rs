@@ -92,7 +92,7 @@ fn begun(
         );
     }
     let most = quorum::most_voters(terms.founders);
-    if own.heard.len() > most && !terms.is_restore {
+    if own.heard.len() > most && !terms.is_unbounded {
         return Judgement::wait(
             Phase::Parked,
             Rule::TooManyFounders,

@@ -287,7 +287,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         patience: choose_patience(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
-        is_restore: restore::backup(seen, settings).is_some(),
+        is_unbounded: restore::backup(seen, settings).is_some() && loss::has_cloud(seen, settings),
         fresh_cluster: seen.fresh_cluster.clone(),
     }
 }

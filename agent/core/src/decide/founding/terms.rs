@@ -71,8 +71,9 @@ pub struct Terms {
     pub may_retry: bool,
     /// Whether a machine that has not taken part yet may start.
     pub permission: Permission,
-    /// Whether a marker in the store admits only one founder, so that any number of machines may vote.
-    pub is_restore: bool,
+    /// Whether any number of machines may vote, as in a cloud's group that is restored. A marker in the store then
+    /// admits only one founder.
+    pub is_unbounded: bool,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
 }

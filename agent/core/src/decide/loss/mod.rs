@@ -75,7 +75,7 @@ pub(super) fn stored_roster(seen: &Observed) -> Option<&Roster> {
     (is_ours && seen.datastore() == Datastore::Etcd).then_some(roster)
 }
 
-fn has_cloud(seen: &Observed, settings: &Settings) -> bool {
+pub(in crate::decide) fn has_cloud(seen: &Observed, settings: &Settings) -> bool {
     seen.heal.instances.own.is_some()
         || settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances)
 }

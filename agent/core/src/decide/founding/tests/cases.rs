@@ -82,7 +82,7 @@ fn situation() -> Situation {
             patience: Duration::from_secs(60),
             may_retry: true,
             permission: Permission::Open,
-            is_restore: false,
+            is_unbounded: false,
             fresh_cluster: ClusterId::from_digest(&[7; 32]),
         },
         served: Served::default(),

@@ -467,7 +467,7 @@ impl<'a> World<'a> {
             patience: Duration::from_secs(PATIENCE),
             may_retry,
             permission: Permission::Open,
-            is_restore: false,
+            is_unbounded: false,
             fresh_cluster: ClusterId::from_digest(&draw),
         }
     }
