@@ -48,8 +48,7 @@ mod tests {
         let mut second = std::pin::pin!(lock_sandbox(state.path(), "drill"));
         assert!(tokio::time::timeout(Duration::from_secs(60), &mut second).await.is_err());
 
-        // Another test's child may have inherited the file, so closing it is not enough.
-        first.unlock().unwrap();
+        drop(first);
         second.await.unwrap();
     }
 
