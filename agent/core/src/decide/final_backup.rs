@@ -136,7 +136,8 @@ fn plan_step(seen: &Observed, progress: &FinalBackupSeen, step: Option<FinalStep
         Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
         None => "it stops k3s, and puts a final backup into the store".to_owned(),
     };
-    let why = Why::new(Rule::FinalBackup, "this is the last server, and its machine ends", next);
+    let why =
+        Why::new(Rule::FinalBackup, "this is the last server, and its machine is being terminated", next);
 
     let act = step.filter(|_| may_begin(seen, progress)).map(|step| Act::FinalBackup { step });
     RuleResult::plan(acts(Phase::Degraded, why, act, FAST_TICK))

@@ -56,6 +56,6 @@ described! {
         KeyChanging "the key for Secrets is being changed",
         PasswordsChanging "k3s's passwords are being changed",
         Unwell "another server or agent restarts or is not well",
-        Budget "a disruption budget holds a pod of this machine. If the machine ends, so do grace periods and local volumes",
+        Budget "a disruption budget holds a pod of this machine. If the machine is being terminated, so do grace periods and local volumes",
     }
 }

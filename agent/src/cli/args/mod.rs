@@ -180,7 +180,7 @@ pub(super) enum Command {
     /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
     #[command(after_help = "Example:\n  muster remove node4")]
     Remove(remove::RemoveArgs),
-    /// Remove Muster and k3s from this machine: leave the cluster, end the pods, undo the changes to the host, and delete the files.
+    /// Remove Muster and k3s from this machine: leave the cluster, stop the pods, undo the changes to the host, and delete the files.
     ///
     /// k3s's data, the token and the backups on this machine are deleted. Local volumes stay. Refused where this machine may have the only
     /// copy of the cluster's data, or the other servers need it.

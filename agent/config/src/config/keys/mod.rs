@@ -369,7 +369,7 @@ keys! {
     HealingForgetAgentsS "healing.forget-agents-s" Cluster Workers Whole whole(0),
         "After how much silence an agent without volumes counts as [gone](recovery.md#machines-that-are-gone), and its Node is deleted: at least 60 s, or 0 for never.";
     HealingNotices "healing.notices" ["leave", "ignore"] Cluster Workers Text text("leave"),
-        "What to do when the cloud says that it will end this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
+        "What to do when the cloud says that it will terminate this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
     HealingPodTest "healing.pod-test" ["auto", "off"] Cluster Workers Text text("auto"),
         "Whether a machine must [show that it runs a pod](maintenance.md#the-pod-test) after each start of k3s: `auto` or `off`.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),

@@ -39,7 +39,7 @@ described! {
         RotateToken "`token rotate`",
         AddPasswords "new passwords",
         Heal "healing",
-        HandOver "replacing a server that ends",
+        HandOver "replacing a server that is being terminated",
         Rejoin "rejoining",
         TakeOver "`adopt --take-over`",
         Undo "`adopt --undo`",

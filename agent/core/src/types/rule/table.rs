@@ -195,7 +195,7 @@ rules! {
             | "applies it one machine at a time, and takes it back if one is not well"
             | "nothing. To see how far it is: `muster config diff`";
         SettingsStalled "settings-stalled" Person:
-            "a change of the cluster's settings has not ended after 30 minutes"
+            "a change of the cluster's settings has not finished after 30 minutes"
             | "keeps waiting"
             | "`muster config diff` names the machines that are behind. They need TCP to the servers' gossip port. To give up: `muster config undo`";
         SettingsRefused "settings-refused" Person:
@@ -637,7 +637,7 @@ rules! {
     }
     "Healing" STEPS {
         ServerSilent "server-silent" Muster(Healing):
-            "a server does not answer, or its cloud ended it seconds ago"
+            "a server does not answer, or its cloud terminated it seconds ago"
             | "waits for `healing.grace-s`, then replaces it"
             | "nothing; or start it";
         ServerRemoved "server-removed" Muster:
@@ -755,7 +755,7 @@ rules! {
         PauseIgnored "pause-ignored" Person:
             "the cluster is paused, and a machine has a Muster older than 0.3.0"
             | "cannot keep that machine from restarting k3s, or from replacing a server"
-            | "stop Muster there until the pause ends: `systemctl stop muster`";
+            | "stop Muster there until the pause expires: `systemctl stop muster`";
         RebootDue "reboot-due" Either:
             "`muster reboot` names this machine, or its system needs a reboot and `host.reboots` leaves that to Muster"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
@@ -781,7 +781,7 @@ rules! {
             | "downloads and tests the new program: one server at a time, then the agents"
             | "if it lasts, look at the machine that `muster why` names";
         MusterUpgradeHalted "muster-upgrade-halted" Either:
-            "the new Muster ended, or did not serve within three minutes"
+            "the new Muster exited, or did not serve within three minutes"
             | "runs the old one again. No other machine begins"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
         MusterUpgradeSkipped "muster-upgrade-skipped" Either:
@@ -821,7 +821,7 @@ rules! {
             | "after 60 s uses another server; pods keep running"
             | "nothing";
         NoProgress "no-progress" Person:
-            "a wait that should end by itself has outlasted its limit (10 minutes for most, 6 hours for downloads and changes that take turns), or the machine has moved its data aside three times without becoming Ready"
+            "a wait that should finish by itself has outlasted its limit (10 minutes for most, 6 hours for downloads and changes that take turns), or the machine has moved its data aside three times without becoming Ready"
             | "keeps trying; between attempts to join it pauses for up to 10 minutes"
             | "fix the cause that `muster why` quotes. `muster log -v` and `journalctl -u k3s` have more";
         K3sStopped "k3s-stopped" Person:
@@ -881,7 +881,7 @@ rules! {
             | "waits"
             | "";
         FinalBackup "final-backup" Muster:
-            "this is the last server, and its machine ends"
+            "this is the last server, and its machine is being terminated"
             | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the store"
             | "";
         FinalBackupStored "final-backup-stored" Muster(Steady):
@@ -889,9 +889,9 @@ rules! {
             | "keeps k3s stopped until the machine boots again, or its notice is withdrawn"
             | "";
         NoticesDoubted "notices-doubted" Either:
-            "the cloud says that more than half of the machines, rounded up, will end, which may be a false alarm"
+            "the cloud says that more than half of the machines, rounded up, will be terminated, which may be a false alarm"
             | "agents stay; servers leave only if a machine without a notice can keep the cluster"
-            | "if it is true: `muster leave --yes` on the machines that will end";
+            | "if it is true: `muster leave --yes` on the machines that will be terminated";
         WarmPool "warm-pool" Muster(Steady):
             "this machine is in the warm pool of its autoscaling group"
             | "prepares the host and fetches k3s. It joins when the group puts it in service"
@@ -918,15 +918,15 @@ rules! {
             | "run the command again";
         LeaveRefused "leave-refused" Either:
             "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
-            | "stays, and tries again. A machine that ends stays only [while it has time](clouds.md#pods-and-their-budgets)"
-            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` ends the pod; `muster leave --cancel` takes the request back";
+            | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
+            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` takes the request back";
         LeftCluster "left-cluster" Muster(Steady):
             "this machine has left the cluster"
             | "stays out, also after a reboot"
             | "nothing. To join again: `muster leave --cancel`";
         Drilling "drilling" Muster:
             "k3s on this server is stopped for a [drill](operations.md#try-a-failure)"
-            | "starts it when the drill ends"
+            | "starts it when the drill has finished"
             | "nothing. To end it sooner: `systemctl restart muster`";
         DrillRefused "drill-refused" Either:
             "a drill would have stopped k3s here, and the other servers could not do without it"
@@ -1289,7 +1289,7 @@ rules! {
             "containerd cannot use the file system that holds k3s's data"
             | r#"set `snapshotter = "native"` in `k3s.server-config` and `k3s.agent-config`. Or, only on a machine that was never in a cluster, set `k3s.data-dir` to a directory on ext4 or xfs"#;
         K3sKmsg "k3s-kmsg" Person:
-            "this container has no `/dev/kmsg`, and the kubelet ends without it"
+            "this container has no `/dev/kmsg`, and the kubelet exits without it"
             | "give it to the container, and start the container again. For LXC, as in Proxmox, in the container's configuration on its host: `lxc.mount.entry: /dev/kmsg dev/kmsg none bind,create=file`";
         K3sProxy "k3s-proxy" Person:
             "k3s reaches the etcd of the other servers by a proxy, which refuses that"
@@ -1495,7 +1495,7 @@ rules! {
             | "keeps their backups apart, and restores neither by itself while the second one runs"
             | "shut one of them down, or give the second one another folder in `backup.bucket`";
         InstanceUnknown "instance-unknown" Either:
-            "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its end"
+            "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its termination"
             | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"
             | "fix the cause that `muster why` names";
         DrillFailed "drill-failed" Either:

@@ -155,7 +155,7 @@ fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     Some(match &live.kmsg {
         Known::Yes(()) => RowResult::ok("/dev/kmsg is there"),
         Known::Absent => RowResult::missing(
-            "this container has no /dev/kmsg, and the kubelet ends without it",
+            "this container has no /dev/kmsg, and the kubelet exits without it",
             "give it to the container, and start the container again. For LXC, as in Proxmox, in the \
              container's configuration on its host: lxc.mount.entry: /dev/kmsg dev/kmsg none \
              bind,create=file",
