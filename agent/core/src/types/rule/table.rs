@@ -372,7 +372,7 @@ rules! {
             | "start that machine. Only if it is destroyed: [annul its \
                cluster](recovery.md#the-founder-is-gone)";
         VotedParametersDiffer "voted-parameters-differ" Either:
-            "the settings of this machine changed after it had voted for a cluster"
+            "the settings of this machine changed after it had cast its ballot for a cluster"
             | "waits"
             | "put the settings back that `muster why` names";
         BallotsUsedUp "ballots-used-up" Either:
