@@ -58,6 +58,7 @@ fn resource(word: &str) -> Option<Resource> {
         "po" | "pod" => "pods",
         "svc" | "service" => "services",
         "deploy" | "deployment" => "deployments",
+        "ingress" => "ingresses",
         other => other,
     };
     resources::ALL.iter().find(|r| r.plural == plural).copied()
@@ -305,12 +306,23 @@ fn print_table(rows: &[Vec<String>]) {
 /// Creates the one object of a file, which is JSON.
 async fn create(api: &Api, words: &Words, file: &str) -> Result<(), String> {
     let text = std::fs::read_to_string(file).map_err(|e| format!("error: the path {file:?}: {e}"))?;
-    let object: Value =
-        serde_json::from_str(&text).map_err(|e| format!("error: error parsing {file}: {e}"))?;
+    let objects: Vec<Value> = match serde_json::from_str(&text) {
+        Ok(object) => vec![object],
+        Err(_) => {
+            serde_saphyr::from_multiple(&text).map_err(|e| format!("error: error parsing {file}: {e}"))?
+        }
+    };
+    for object in &objects {
+        create_object(api, words, object).await?;
+    }
+    Ok(())
+}
+
+async fn create_object(api: &Api, words: &Words, object: &Value) -> Result<(), String> {
     let resource = known(&object["kind"].as_str().unwrap_or_default().to_lowercase())?;
     let namespace = object["metadata"]["namespace"].as_str().or(words.namespace.as_deref());
     let url = format!("{}{}", api.base, path_of(&resource, namespace, ""));
-    kubelet::ask(&api.client, Method::POST, &url, "application/json", &object).await.map_err(refused)?;
+    kubelet::ask(&api.client, Method::POST, &url, "application/json", object).await.map_err(refused)?;
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     logs::out(format_args!("{}/{name} created", resource.kind.to_lowercase()));
     Ok(())

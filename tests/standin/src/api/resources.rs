@@ -72,6 +72,7 @@ pub const ALL: &[Resource] = &[
     DEPLOYMENTS,
     apps("daemonsets", "DaemonSet"),
     Resource { group: "batch", ..apps("jobs", "Job") },
+    Resource { group: "networking.k8s.io", ..apps("ingresses", "Ingress") },
 ];
 
 /// The resource and object that a request's path names.
