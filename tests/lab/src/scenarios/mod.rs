@@ -64,6 +64,7 @@ mod stores;
 mod surroundings;
 mod terraform;
 mod token;
+mod tutorial;
 mod unattended;
 mod unit;
 mod unreadable;
@@ -266,6 +267,7 @@ const FILES: &[&[Scenario]] = &[
     cuts::SCENARIOS,
     liar::SCENARIOS,
     manual::SCENARIOS,
+    tutorial::SCENARIOS,
     adopt::SCENARIOS,
     invite::SCENARIOS,
     unit::SCENARIOS,
