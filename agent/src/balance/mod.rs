@@ -5,6 +5,7 @@ pub mod config;
 mod pool;
 mod proxy;
 mod ready;
+pub mod web_ports;
 
 pub use pool::{CheckResult, Pool};
 pub use proxy::Proxy;

@@ -1,13 +1,16 @@
-//! The readiness endpoint for load balancers. It reports whether this server's API accepts requests, and
-//! reports "not ready" before the server stops.
+//! The readiness endpoints for load balancers. They report whether this machine's API and web ports accept
+//! requests, and report "not ready" before the machine stops.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
 
+use super::web_ports::{WEB_PORTS, accepts_connections};
+use crate::decide::traffic::{BALANCER_DRAIN_TIME, WebTraffic};
 use crate::edge::clock;
-use crate::edge::http::serve::{Body, response};
+use crate::edge::http::serve::{Body, PendingResponse, response};
 use crate::types::lock;
 
 const PATH: &str = "/ready";
@@ -18,8 +21,6 @@ pub const LOOKS_ONLY: &str = muster_client::cli::status::cluster::LOOKS_ONLY;
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long Muster's own balancer needs to move connections away: it checks every second.
 const OWN_DRAIN_TIME: Duration = Duration::from_secs(4);
-/// How long other balancers need: two checks, 5 s apart.
-const FOREIGN_DRAIN_TIME: Duration = Duration::from_secs(12);
 /// After this time a server that announced a stop, and still runs, accepts requests again.
 const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -33,37 +34,82 @@ struct ReadyState {
     leaves: Option<Duration>,
     asked_by_muster: Option<Duration>,
     asked_by_others: Option<Duration>,
+    web: WebTraffic,
+    /// Since when `web` has had its value.
+    web_since: Duration,
+    asked_for_web: Option<Duration>,
+}
+
+/// The time that balancers need to send their clients elsewhere.
+struct Drain {
+    takes: Duration,
+    /// Since when they have been told to; `None` if they have not.
+    began: Option<Duration>,
+}
+
+fn is_recent(check: Option<Duration>, now: Duration) -> bool {
+    check.is_some_and(|at| now.saturating_sub(at) < BALANCER_TIMEOUT)
 }
 
 impl ReadyState {
     fn is_ready(&self, now: Duration) -> bool {
-        self.serves == Some(true)
-            && self.goes.is_none()
-            && self.leaves.is_none_or(|until| now >= until + STOP_REQUEST_LIFETIME)
+        self.serves == Some(true) && self.goes.is_none() && self.announced_stop(now).is_none()
+    }
+
+    fn takes_web_traffic(&self, now: Duration) -> bool {
+        match self.web {
+            WebTraffic::Refused => false,
+            WebTraffic::Accepted => self.announced_stop(now).is_none(),
+            WebTraffic::Needed => true,
+        }
+    }
+
+    fn set_web(&mut self, web: WebTraffic, now: Duration) {
+        if std::mem::replace(&mut self.web, web) != web {
+            self.web_since = now;
+        }
+    }
+
+    fn announced_stop(&self, now: Duration) -> Option<Duration> {
+        self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
     /// Whether it may stop now. The first call announces that it wants to.
     fn may_stop(&mut self, now: Duration) -> bool {
-        if let Some(until) = self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME) {
+        if let Some(until) = self.announced_stop(now) {
             return now >= until;
         }
-        let lately = |at: Option<Duration>| at.is_some_and(|at| now.saturating_sub(at) < BALANCER_TIMEOUT);
-        let needed =
-            match (self.serves == Some(true), lately(self.asked_by_others), lately(self.asked_by_muster)) {
-                (true, true, _) => FOREIGN_DRAIN_TIME,
-                (true, false, true) => OWN_DRAIN_TIME,
-                // No balancer uses this page.
-                _ => return true,
-            };
-        if let Some(since) = self.goes {
-            return now >= since + needed;
+
+        let drains: Vec<Drain> = self.api_drain(now).into_iter().chain(self.web_drain(now)).collect();
+        let until = drains.iter().map(|drain| drain.began.unwrap_or(now) + drain.takes).max();
+        if drains.iter().any(|drain| drain.began.is_none()) {
+            self.leaves = until;
         }
-        self.leaves = Some(now + needed);
-        false
+        until.is_none_or(|until| now >= until)
+    }
+
+    fn api_drain(&self, now: Duration) -> Option<Drain> {
+        let takes = if is_recent(self.asked_by_others, now) {
+            BALANCER_DRAIN_TIME
+        } else if is_recent(self.asked_by_muster, now) {
+            OWN_DRAIN_TIME
+        } else {
+            return None;
+        };
+        (self.serves == Some(true)).then_some(Drain { takes, began: self.goes })
+    }
+
+    fn web_drain(&self, now: Duration) -> Option<Drain> {
+        let began = match self.web {
+            WebTraffic::Refused => Some(self.web_since),
+            WebTraffic::Accepted => None,
+            WebTraffic::Needed => return None,
+        };
+        is_recent(self.asked_for_web, now).then_some(Drain { takes: BALANCER_DRAIN_TIME, began })
     }
 }
 
-/// Whether this server's API takes requests.
+/// Whether this machine's API and web ports take requests.
 #[derive(Debug, Default)]
 pub struct Ready(Mutex<ReadyState>);
 
@@ -79,6 +125,19 @@ impl Ready {
         state.goes = goes.then(|| state.goes.unwrap_or_else(clock::since_boot));
     }
 
+    pub fn set_web(&self, web: WebTraffic) {
+        self.state().set_web(web, clock::since_boot());
+    }
+
+    /// Whether a balancer checks a web port of this machine.
+    pub fn is_web_balanced(&self) -> bool {
+        is_recent(self.state().asked_for_web, clock::since_boot())
+    }
+
+    pub fn is_stop_announced(&self) -> bool {
+        self.state().announced_stop(clock::since_boot()).is_some()
+    }
+
     /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The
     /// first call announces it.
     pub fn may_stop(&self) -> bool {
@@ -89,6 +148,9 @@ impl Ready {
     pub fn stopped(&self) {
         let mut state = self.state();
         (state.serves, state.leaves) = (Some(false), None);
+        if state.web == WebTraffic::Accepted {
+            state.set_web(WebTraffic::Refused, clock::since_boot());
+        }
     }
 
     /// The response to a balancer. `None` if the request is for something else, or if nothing is known yet.
@@ -104,11 +166,33 @@ impl Ready {
             Some(LOOKS_ONLY) => {}
             _ => state.asked_by_others = Some(now),
         }
-        Some(if state.is_ready(now) {
-            response(StatusCode::OK, "ready\n")
-        } else {
-            response(StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
-        })
+        Some(respond(state.is_ready(now)))
+    }
+
+    /// The response to the balancer of a web port at the address `own`. `None` if the request is for something
+    /// else. Other ports are not tried, so that nobody can look behind a firewall.
+    pub fn answer_for_web<T>(&self, request: &Request<T>, own: IpAddr) -> Option<PendingResponse> {
+        let port = request.uri().path().strip_prefix(PATH)?.strip_prefix('/')?.parse().ok()?;
+        let is_check = WEB_PORTS.contains(&port) && matches!(*request.method(), Method::GET | Method::HEAD);
+
+        is_check.then(|| self.check_web_port(SocketAddr::new(own, port)))
+    }
+
+    fn check_web_port(&self, at: SocketAddr) -> PendingResponse {
+        let now = clock::since_boot();
+        let mut state = self.state();
+        state.asked_for_web = Some(now);
+
+        let takes_traffic = state.takes_web_traffic(now);
+        Box::pin(async move { respond(takes_traffic && accepts_connections(at).await) })
+    }
+}
+
+fn respond(is_ready: bool) -> Response<Body> {
+    if is_ready {
+        response(StatusCode::OK, "ready\n")
+    } else {
+        response(StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     }
 }
 
@@ -169,6 +253,52 @@ mod tests {
         let mut state =
             ReadyState { serves: Some(false), asked_by_others: Some(at(99)), ..ReadyState::default() };
         assert!(state.may_stop(at(100)));
+    }
+
+    #[test]
+    fn an_agent_waits_for_the_balancer_of_its_web_ports_unless_it_is_needed() {
+        let agent = |web, since| ReadyState {
+            serves: Some(false),
+            web,
+            web_since: at(since),
+            asked_for_web: Some(at(99)),
+            ..ReadyState::default()
+        };
+
+        let mut state = agent(WebTraffic::Accepted, 0);
+        assert!(state.takes_web_traffic(at(100)));
+        assert!(!state.may_stop(at(100)) && !state.takes_web_traffic(at(100)));
+        assert!(!state.may_stop(at(111)) && state.may_stop(at(112)));
+
+        let mut state = agent(WebTraffic::Refused, 95);
+        assert!(!state.may_stop(at(106)) && state.may_stop(at(107)));
+
+        let mut state = agent(WebTraffic::Needed, 0);
+        assert!(state.may_stop(at(100)) && state.takes_web_traffic(at(100)));
+    }
+
+    #[tokio::test]
+    async fn a_web_port_is_ready_only_while_it_accepts_connections() {
+        let ingress = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = ingress.local_addr().unwrap();
+        let ready = Ready::default();
+        let ask = async || ready.check_web_port(port).await.status();
+        assert_eq!(ask().await, StatusCode::SERVICE_UNAVAILABLE, "it is no member");
+
+        ready.set_web(WebTraffic::Accepted);
+        assert_eq!(ask().await, StatusCode::OK);
+
+        ready.stopped();
+        assert_eq!(ask().await, StatusCode::SERVICE_UNAVAILABLE);
+
+        ready.set_web(WebTraffic::Accepted);
+        let unopened = tokio::net::TcpSocket::new_v4().unwrap();
+        unopened.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let answer = ready.check_web_port(unopened.local_addr().unwrap()).await;
+        assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
+
+        let other = Request::get(format!("/ready/{}", port.port())).body(()).unwrap();
+        assert!(ready.answer_for_web(&other, port.ip()).is_none());
     }
 
     #[test]

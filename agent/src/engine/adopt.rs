@@ -182,7 +182,7 @@ impl Real {
 
     /// Stops a serving k3s, once no balancer sends clients here. Until then every tick asks the guard again.
     pub(super) async fn stop_in_turn(&mut self, role: K3sRole) -> Outcome {
-        if role == K3sRole::Server && !self.ready.may_stop() {
+        if !self.has_traffic_left() {
             return Outcome::Begun;
         }
         self.ready.stopped();

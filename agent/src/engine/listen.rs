@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! GET /ready       whether the API here takes requests  balance::Ready
+//! GET /ready/80    whether a web port takes traffic     balance::Ready
 //! GET /arrived     whether this machine has arrived     group
 //! GET /status      this machine's status, sealed        report::status_endpoint
 //! GET /address     the Lease of the floating address    desk
@@ -51,6 +52,7 @@ pub(super) fn begin(
     let (state_dir, revisions) = (settings.state_dir.clone(), Exchange::new(settings));
     let answers: Handler = Arc::new(move |request| {
         let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
+        let other = other.or_else(|| ready.answer_for_web(request, own));
         let other = other.or_else(|| arrival.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
         let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));

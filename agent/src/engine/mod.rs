@@ -92,6 +92,7 @@ pub struct Real {
     backups: backup::Backups,
     floating: address::floating::Floating,
     ready: Arc<Ready>,
+    web_ports: tasks::Probe<address::traffic::WebPortCheck>,
     vitals: tasks::Probe<report::vitals::Vitals>,
     etcd_space: etcd_space::EtcdSpace,
     local_volumes: heal::local_volumes::LocalVolumes,

@@ -80,6 +80,7 @@ impl Real {
             database: self.database.read(now, &record, &self.settings),
             backups: self.backups.read(&record),
             address: self.read_address(&record),
+            traffic: self.read_traffic(now),
             heal,
             k3s,
             record: Arc::new(record),

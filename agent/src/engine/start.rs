@@ -138,6 +138,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         backups,
         floating,
         ready,
+        web_ports: Probe::new(&wake),
         vitals: Probe::new(&wake),
         etcd_space: super::etcd_space::EtcdSpace::new(&wake),
         local_volumes: super::heal::local_volumes::LocalVolumes::new(&wake),

@@ -8,6 +8,7 @@
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
 //! | local volumes | `heal/local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
+//! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |

@@ -329,6 +329,7 @@ impl State {
         digest[..3].copy_from_slice(&fresh);
         Observed {
             database: Known::Absent,
+            traffic: Default::default(),
             now: Duration::from_secs(1_000_000),
             fresh_cluster: ClusterId::from_digest(&digest),
             node: NodeFacts {

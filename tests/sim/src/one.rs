@@ -177,6 +177,7 @@ impl Door for One<'_> {
         }
         let mut readings = Readings {
             database: Known::Absent,
+            traffic: Default::default(),
             now,
             fresh_cluster,
             node: NodeFacts {

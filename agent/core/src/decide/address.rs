@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::heal::{Holder, Off};
 use super::observed::{AddressSeen, Observed, UnitSeen};
 use super::plan::Act;
+use super::traffic;
 use crate::config::Settings;
 use crate::ledger::Data;
 use crate::types::Known;
@@ -25,7 +26,7 @@ fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Optio
     }
     let drilled = seen.heal.requests.drill.is_some_and(|hold| hold.off == Off::Address);
     // Balancers take precedence over servers.
-    if drilled || address.balancers {
+    if drilled || address.balancers || traffic::gives_way(seen) {
         return Some(false);
     }
     if seen.serves() {

@@ -9,6 +9,7 @@ use super::heal::quorum;
 use super::heal::{self, Remedy};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, RuleResult, Step};
+use super::traffic;
 use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
@@ -17,7 +18,7 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
-const AGENT: &[Step] = &[is_not_admitted, waits_for_a_server, moves_its_pods, is_free];
+const AGENT: &[Step] = &[is_not_admitted, waits_for_a_server, moves_its_pods, waits_for_balancer, is_free];
 
 /// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
 /// check.
@@ -111,6 +112,16 @@ fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     let remedy = Remedy::DrainSelf { name: seen.node.name.clone() };
     let steps = after_its_drain(case, remedy, &why);
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
+}
+
+fn waits_for_balancer(case: &Case<'_>) -> Option<RuleResult> {
+    if !traffic::waits_for_balancer(case.seen) {
+        return None;
+    }
+
+    let detail = format!("this agent leaves: {}", reason(case));
+    let why = Why::new(Rule::Leaving, detail, "its load balancer gets a few seconds to drop it");
+    RuleResult::plan(waits(Phase::Degraded, why, WAITING_TICK))
 }
 
 fn is_free(case: &Case<'_>) -> Option<RuleResult> {

@@ -56,6 +56,7 @@ pub mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod token;
+pub mod traffic;
 mod view;
 pub mod warnings;
 

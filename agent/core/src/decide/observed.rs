@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Obstacle;
 use super::heal::HealSeen;
+use super::traffic::TrafficSeen;
 use crate::backup::BackupsSeen;
 use crate::database::DatabaseSeen;
 use crate::founding::{HashedParameters, PermissionSeen};
@@ -37,6 +38,7 @@ pub struct Observed {
     pub host: HostSeen,
     /// The floating address, and a balancer's own; none where there is neither.
     pub address: Option<AddressSeen>,
+    pub traffic: TrafficSeen,
     pub peers: Arc<PeerView>,
     /// This node's values of the parameters that every node must share.
     pub shared: Arc<HashedParameters>,

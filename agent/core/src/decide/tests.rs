@@ -62,6 +62,7 @@ pub(super) fn alone(settings: &Settings) -> Observed {
         permission: crate::founding::PermissionSeen::default(),
         host: HostSeen { prepared: true, ..HostSeen::default() },
         address: None,
+        traffic: Default::default(),
         peers: PeerView::default().into(),
         shared: std::sync::Arc::new(settings.parameters().into()),
         watch: Watch {

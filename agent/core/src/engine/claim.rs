@@ -94,6 +94,7 @@ pub fn build_claim(
         ending: seen.heal.requests.notice.is_some(),
         departure: crate::decide::hand_over::claim_departure(seen, settings),
         hands_over: true,
+        traffic: crate::decide::traffic::claim_traffic(seen),
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
         adoption: adoption::claim(seen, record),

@@ -281,6 +281,23 @@ impl TokenClaim {
     }
 }
 
+/// The traffic that a server can take over from another one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TrafficClaim {
+    /// Whether its port 80 or 443 accepts connections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_web_open: bool,
+    /// Whether it competes for the floating address, and is not about to stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_address: bool,
+}
+
+impl TrafficClaim {
+    fn is_nothing(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The form in which versions before 0.4.0 publish and read a receipt that needs a person.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
@@ -400,6 +417,8 @@ pub struct Claim {
     /// Whether its Muster takes part in a hand-over, as the healer or as a successor.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hands_over: bool,
+    #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]
+    pub traffic: TrafficClaim,
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
@@ -476,6 +495,7 @@ impl Claim {
             ending: false,
             departure: None,
             hands_over: false,
+            traffic: TrafficClaim::default(),
             balances: false,
             answers: false,
             why: "".into(),

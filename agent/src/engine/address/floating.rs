@@ -321,8 +321,11 @@ impl AddressHolder {
 
     async fn turn(&self, memory: &mut LeaseTracker, held: &mut Option<AssignedAddress>) {
         lock(&self.state).expire_foreign(clock::since_boot());
+        // A holder releases the Lease only after the address. A probe would only make the gap longer.
+        let has_live_holder = memory.holder().is_some_and(|id| !id.is_empty())
+            && memory.silent(clock::since_boot()) < HOLDER_TIMEOUT;
         let seen = match &self.checker.relay_client {
-            None => self.who.lease(FLOATING, memory, async || self.is_free().await).await,
+            None => self.who.lease(FLOATING, memory, async || has_live_holder || self.is_free().await).await,
             Some(relay_client) => match self.asks(relay_client).await {
                 Some(seen) => seen,
                 None => {

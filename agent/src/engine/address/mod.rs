@@ -5,6 +5,7 @@ pub(super) mod floating;
 pub(super) mod lease_relay;
 pub(crate) mod outside;
 pub(crate) mod programs;
+pub(super) mod traffic;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -198,10 +198,11 @@ impl ClusterOps for Real {
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to move its pods also lets its clients go elsewhere first.
-            if self.survey.is_drained(&self.node.name) && !self.ready.may_stop() {
+            if self.survey.is_drained(&self.node.name) && !self.has_traffic_left() {
                 return Outcome::Begun;
             }
             self.pass_leadership_on().await;
+            self.floating.stop().await;
         }
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
@@ -213,11 +214,12 @@ impl ClusterOps for Real {
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
         // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard
         // again.
-        if node.name == self.node.name && !self.ready.may_stop() {
+        if node.name == self.node.name && !self.has_traffic_left() {
             return Outcome::Begun;
         }
         if node.name == self.node.name {
             self.pass_leadership_on().await;
+            self.floating.stop().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),

@@ -77,7 +77,7 @@ impl Real {
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
     pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
-        if role == K3sRole::Server && !self.ready.may_stop() {
+        if !self.has_traffic_left() {
             return Ok(Outcome::Begun);
         }
         self.floating.stop().await;
@@ -97,10 +97,12 @@ impl Real {
             return Ok(Outcome::Begun);
         }
 
-        if role == Role::Server && !self.ready.may_stop() {
+        if !self.has_traffic_left() {
             // etcd drops writes while its leader changes. In the shutdown, that would happen just as all
             // clients of the floating address reconnect.
-            self.pass_leadership_on().await;
+            if role == Role::Server {
+                self.pass_leadership_on().await;
+            }
             return Ok(Outcome::Begun);
         }
 

@@ -1,0 +1,99 @@
+//! Moves an application's traffic away from a machine before that machine stops.
+//!
+//! **A machine sends traffic away only while another server can take it.** Pods keep serving without k3s, without
+//! a quorum and on the last machine, so their traffic stays in these cases.
+
+use std::time::Duration;
+
+use super::hand_over;
+use super::observed::{Observed, UnitSeen};
+use crate::gossip::{Claim, Role, TrafficClaim};
+use crate::types::Known;
+
+/// How long a load balancer needs to drop a machine: two checks, 5 s apart.
+pub const BALANCER_DRAIN_TIME: Duration = Duration::from_secs(12);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TrafficSeen {
+    /// Whether port 80 or 443 of this server accepts connections. `None` on an agent, and just after a change.
+    pub is_web_open: Option<bool>,
+    /// Whether a load balancer checks this machine's web ports.
+    pub is_balanced: bool,
+    /// Whether this machine is about to restart k3s, to reboot, or to give up its membership.
+    pub is_stopping: bool,
+}
+
+/// This machine's answer to the load balancers of its web ports, provided that the port is open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WebTraffic {
+    #[default]
+    Refused,
+    Accepted,
+    /// No other server could take it, so it stays even if this machine stops.
+    Needed,
+}
+
+pub fn judge_web_traffic(seen: &Observed) -> WebTraffic {
+    let Some(role) = seen.record.role() else { return WebTraffic::Refused };
+
+    let can_relieve =
+        |server: &Claim| server.takes_requests() && !server.is_departing() && keeps_site_up(seen, server);
+    if !seen.other_servers().any(can_relieve) {
+        return WebTraffic::Needed;
+    }
+
+    // Without kube-proxy, this machine keeps sending connections to pods that have ended.
+    let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
+    let lacks_proxy = !matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
+    if lacks_proxy || seen.traffic.is_stopping || is_going(seen) {
+        WebTraffic::Refused
+    } else {
+        WebTraffic::Accepted
+    }
+}
+
+/// Whether a leaving agent still gives its load balancer the time to drop it.
+pub(super) fn waits_for_balancer(seen: &Observed) -> bool {
+    let is_early = seen.age(seen.heal.since.departure.began) < BALANCER_DRAIN_TIME;
+
+    seen.traffic.is_balanced && is_early && !hand_over::is_short_of_time(seen)
+}
+
+/// Whether this server leaves the floating address to a better one that competes for it. That one gives way only
+/// to a still better one, so the best server always competes.
+pub(super) fn gives_way(seen: &Observed) -> bool {
+    let mut heirs =
+        seen.other_servers().filter(|server| server.traffic.takes_address && server.takes_requests());
+
+    if seen.traffic.is_stopping {
+        heirs.next().is_some()
+    } else if is_going(seen) {
+        heirs.any(|heir| keeps_site_up(seen, heir))
+    } else {
+        seen.traffic.is_web_open == Some(false) && heirs.any(|heir| heir.traffic.is_web_open)
+    }
+}
+
+pub(crate) fn claim_traffic(seen: &Observed) -> TrafficClaim {
+    let competes = seen.serves() && seen.address.is_some_and(|address| address.works);
+
+    TrafficClaim {
+        is_web_open: seen.traffic.is_web_open == Some(true),
+        takes_address: competes && !seen.traffic.is_stopping && !is_going(seen),
+    }
+}
+
+/// A Node that is not Ready is the first sign of a shutdown: the kubelet ends the pods before Muster hears of it.
+fn is_going(seen: &Observed) -> bool {
+    let requests = &seen.heal.requests;
+
+    requests.leave.is_some() || requests.notice.is_some() || seen.k3s.ready == Known::Yes(false)
+}
+
+/// Whether a site loses nothing when its traffic moves from this machine to that server.
+fn keeps_site_up(seen: &Observed, server: &Claim) -> bool {
+    server.traffic.is_web_open || (seen.traffic.is_web_open != Some(true) && !seen.traffic.is_balanced)
+}
+
+#[cfg(test)]
+mod tests;

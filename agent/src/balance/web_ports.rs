@@ -1,0 +1,73 @@
+//! Finds out whether this machine's web ports reach an ingress.
+//!
+//! No process listens on them. Packet rules forward each connection to a pod of the ingress, so a connection
+//! succeeds only if the whole way works.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+pub const WEB_PORTS: [u16; 2] = [80, 443];
+
+/// Each connection goes to a random pod, and that pod's machine may have failed.
+const ATTEMPTS: usize = 5;
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(450);
+
+/// How long a port must be open before that counts. All machines notice a new ingress within this time.
+const OPENING_PERIOD: Duration = Duration::from_secs(3);
+/// How long a port that was open must fail before that counts. All machines notice a lost ingress within this time.
+const CLOSING_PERIOD: Duration = Duration::from_secs(15);
+
+pub async fn accepts_connections(at: SocketAddr) -> bool {
+    for _ in 0..ATTEMPTS {
+        if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// Smooths the results of the checks, so that the floating address does not follow the server that happens to
+/// notice a change of the ingress first.
+#[derive(Debug, Default)]
+pub struct PortHistory {
+    open_since: Option<Duration>,
+    last_open: Option<Duration>,
+}
+
+impl PortHistory {
+    /// Records a check. Returns whether the port is open; `None` while that is changing.
+    pub fn record(&mut self, now: Duration, is_open: bool) -> Option<bool> {
+        if !is_open {
+            self.open_since = None;
+            return self.last_open.is_none_or(|at| now >= at + CLOSING_PERIOD).then_some(false);
+        }
+
+        self.last_open = Some(now);
+        (now >= *self.open_since.get_or_insert(now) + OPENING_PERIOD).then_some(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_counts_only_once_it_has_lasted() {
+        let mut history = PortHistory::default();
+        let checks = [
+            (0, false, Some(false)),
+            (1, true, None),
+            (4, true, Some(true)),
+            (9, false, None),
+            (18, false, None),
+            (19, false, Some(false)),
+        ];
+
+        for (second, is_open, expected) in checks {
+            assert_eq!(history.record(Duration::from_secs(second), is_open), expected, "at {second} s");
+        }
+    }
+}
