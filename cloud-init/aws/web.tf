@@ -15,9 +15,12 @@ resource "aws_lb_target_group" "web" {
   # With the client's address, a pod could not reach the site through the balancer.
   preserve_client_ip = false
 
-  # A new server answers /ready before this port is open.
+  # Muster fails this check until the port reaches the ingress, and again before the machine stops.
   health_check {
-    protocol            = "TCP"
+    protocol            = "HTTP"
+    port                = 7846
+    path                = "/ready/${each.value}"
+    matcher             = "200"
     interval            = 5
     timeout             = 3
     healthy_threshold   = 2

@@ -27,7 +27,7 @@ resource "google_compute_address" "web" {
   subnetwork   = var.public ? null : data.google_compute_subnetwork.this.self_link
 }
 
-# A new server answers /ready before this port is open.
+# Muster fails this check until the port reaches the ingress, and again before the machine stops.
 resource "google_compute_region_health_check" "web" {
   count = local.web_count
 
@@ -35,8 +35,9 @@ resource "google_compute_region_health_check" "web" {
   region             = local.region
   check_interval_sec = 5
   timeout_sec        = 3
-  tcp_health_check {
-    port = 80
+  http_health_check {
+    port         = 7846
+    request_path = "/ready/80"
   }
 }
 
