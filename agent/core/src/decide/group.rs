@@ -61,7 +61,9 @@ pub fn may_go(seen: &Observed) -> bool {
         || super::final_backup::is_stored(seen)
         || super::final_backup::is_removed_without_witness(seen);
 
-    is_out && super::local_volumes::list_own_claims(seen).is_empty()
+    is_out
+        && super::local_volumes::list_own_claims(seen).is_empty()
+        && !super::local_volumes::are_claims_unknown(seen)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.

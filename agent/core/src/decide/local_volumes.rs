@@ -1,25 +1,32 @@
 //! Volumes on a machine's own disk, which end with that machine.
 //!
 //! ```text
-//!  servers list the claims  -->  the healer names them on each Node  -->  that machine saves them in its ledger
+//!  servers list the claims  -->  and name them on each Node  -->  that machine saves them in its ledger
 //! ```
 //!
 //! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
 //! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
+//!
+//! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
+//! a server has written its claims from a recent list, even if there are none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 
 use super::admission::{Operation, admit_now};
-use super::hand_over::is_unattended;
+use super::hand_over::{is_short_of_time, is_unattended, pods};
 use super::observed::Observed;
 use super::plan::{Act, Plan};
-use crate::gossip::{Departure, Role};
+use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::ledger::Record;
 use crate::types::labels::EXPENDABLE;
 use crate::types::{Known, Phase, Rule, Why};
+
+/// After this time, a machine whose claims no server has written needs a person.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A claim whose volume only one machine can use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,8 +45,10 @@ pub struct LocalClaim {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClaimList {
     pub claims: Vec<LocalClaim>,
-    /// The claims that each Node names. Nodes that name none are left out.
+    /// The claims that each Node names. An empty list confirms that a machine that ends has none.
     pub named: BTreeMap<String, Vec<String>>,
+    /// Whether it was read while a machine ends, and so is only seconds old.
+    pub is_recent: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,13 +57,15 @@ pub struct VolumesSeen {
     pub list: Option<Arc<ClaimList>>,
     /// The claims that this machine's Node names.
     pub own: Known<Vec<String>>,
+    /// Whether its Node was read, and has not even an empty list.
+    pub is_unconfirmed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeStep {
-    /// Write on a Node which claims would be lost with its machine.
-    Name { node: String, claims: Vec<String> },
+    /// Write on a Node which claims would be lost with its machine. `None` removes the list.
+    Name { node: String, claims: Option<Vec<String>> },
     /// Replace an expendable claim by an empty one, so that its pod starts on another machine.
     Free { claim: String, volume: String },
 }
@@ -67,6 +78,23 @@ pub fn list_own_claims(seen: &Observed) -> &[String] {
     seen.heal.volumes.own.yes().filter(|_| seen.record.is_member()).unwrap_or(&seen.record.local_claims)
 }
 
+/// Whether this machine ends, and does not know whether claims would be lost with it.
+pub(super) fn are_claims_unknown(seen: &Observed) -> bool {
+    let volumes = &seen.heal.volumes;
+    if seen.heal.requests.notice.is_none() || seen.discovery.group.in_warm_pool {
+        return false;
+    }
+    if !seen.record.is_member() {
+        return seen.record.are_claims_unknown;
+    }
+
+    let is_unconfirmed =
+        if volumes.own.yes().is_some() { volumes.is_unconfirmed } else { seen.record.are_claims_unknown };
+    let has_waited_in_vain = seen.record.are_claims_unknown && is_short_of_time(seen);
+    // A person's order, or the end of the whole cluster, lets the machine go.
+    is_unconfirmed && seen.heal.instances.own.is_some() && (pods::can_wait(seen) || has_waited_in_vain)
+}
+
 /// Saves the claims, because the machine cannot read its Node after it has left. A parked one writes nothing.
 pub(super) fn save(seen: &Observed, plan: &mut Plan) {
     // The command has named the volumes to the person who takes this machine out.
@@ -76,46 +104,71 @@ pub(super) fn save(seen: &Observed, plan: &mut Plan) {
         Some(claims) if seen.record.is_member() => claims,
         _ => return,
     };
+    let are_unknown = are_claims_unknown(seen);
 
-    if plan.phase != Phase::Parked && seen.record.local_claims != claims {
-        plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))).local_claims =
-            claims.to_vec();
+    let has_changed = seen.record.local_claims != claims || seen.record.are_claims_unknown != are_unknown;
+    if plan.phase != Phase::Parked && has_changed {
+        let next = plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record)));
+        next.local_claims = claims.to_vec();
+        next.are_claims_unknown = are_unknown;
     }
 }
 
-/// Whether the healer must notice a changed claim within seconds.
+/// Whether the servers must notice a changed claim within seconds.
 pub fn is_urgent(seen: &Observed) -> bool {
     let is_ending = |departure: Option<Departure>| departure.is_some_and(|one| one != Departure::Requested);
-    let any_ends =
-        seen.heal.requests.notice.is_some() || seen.live_in_own().any(|one| is_ending(one.departure));
 
-    any_ends && seen.heal.is_mine(seen.now)
+    seen.heal.requests.notice.is_some() || seen.live_in_own().any(|one| is_ending(one.departure))
 }
 
-/// The healer's next step.
+/// A server's next step. Every server names claims, because the healer may be an older Muster.
 pub(super) fn next_step(seen: &Observed, heals: bool) -> Option<Act> {
-    let list = seen.heal.volumes.list.as_ref().filter(|_| seen.heal.is_mine(seen.now))?;
+    let list = seen.heal.volumes.list.as_ref()?;
 
     let step = name_claims(seen, list).or_else(|| {
         let claim = list_stranded(seen, list).find(|claim| claim.is_expendable)?;
-        let may_free = heals && admit_now(seen, Operation::Heal).is_ok();
+        let may_free = heals && seen.heal.is_mine(seen.now) && admit_now(seen, Operation::Heal).is_ok();
         may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone() })
     });
     step.map(|step| Act::LocalVolume { step })
 }
 
-/// Only a cloud asks a machine whether it may go.
 fn name_claims(seen: &Observed, list: &ClaimList) -> Option<VolumeStep> {
-    seen.heal.instances.own.as_ref()?;
-
-    let mut wanted: BTreeMap<&String, Vec<String>> =
-        list.named.keys().map(|node| (node, Vec::new())).collect();
-    for claim in list.claims.iter().filter(|claim| claim.has_node && !claim.is_expendable) {
-        wanted.entry(&claim.node).or_default().push(claim.name.clone());
+    let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
+        list.named.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
+    if list.is_recent {
+        wanted.extend(list_waiting_machines(seen).map(|node| (node, Some(Vec::new()))));
     }
 
-    let (node, claims) = wanted.into_iter().find(|(node, claims)| list.named.get(*node) != Some(claims))?;
-    Some(VolumeStep::Name { node: node.clone(), claims })
+    // Only a cloud asks a machine whether it may go.
+    let is_asked = |node: &str| {
+        seen.heal.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node)
+    };
+    let precious = list.claims.iter().filter(|claim| claim.has_node && !claim.is_expendable);
+    for claim in precious.filter(|claim| is_asked(&claim.node)) {
+        wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
+    }
+
+    let (node, claims) =
+        wanted.into_iter().find(|(node, claims)| list.named.get(*node) != claims.as_ref())?;
+    Some(VolumeStep::Name { node: node.to_owned(), claims })
+}
+
+fn is_ending(seen: &Observed, node: &str) -> bool {
+    if node == seen.node.name {
+        return seen.heal.requests.notice.is_some();
+    }
+    seen.heard().any(|one| one.name == node && one.ending)
+}
+
+/// The members that have a notice, and still have their Node.
+fn list_waiting_machines(seen: &Observed) -> impl Iterator<Item = &str> {
+    let waits = |one: &&Claim| {
+        one.ending && one.instance.is_some() && one.ready.is_some() && one.asks() != Some(Ask::Leaving)
+    };
+    let own = are_claims_unknown(seen).then_some(&*seen.node.name);
+
+    seen.live_in_own().filter(waits).map(|one| &*one.name).chain(own)
 }
 
 /// The claims whose machine is gone. A member whose Node was deleted by mistake registers it again.
@@ -158,10 +211,35 @@ pub(super) fn object_to_end(seen: &Observed, then: &str) -> Option<Why> {
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }
 
+/// Why this machine waits for the list of its claims. `then` is what it does meanwhile.
+pub(super) fn await_claims(seen: &Observed, then: &str) -> Option<Why> {
+    if !are_claims_unknown(seen) {
+        return None;
+    }
+
+    let detail = "no server has confirmed that its disk holds no volume";
+    if !seen.record.is_member() {
+        let next = format!("{then}. Look for volumes on this disk. Then terminate the machine in your cloud");
+        return Some(Why::new(Rule::LeaveRefused, detail, next));
+    }
+    if seen.age(seen.heal.since.departure.began) < CONFIRMATION_TIMEOUT {
+        return Some(Why::new(Rule::LeavingWaits, detail, format!("{detail}, so {then}")));
+    }
+
+    let next = format!(
+        "{then}. The servers need Muster 0.5.0 and an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
+        seen.node.name
+    );
+    Some(Why::new(Rule::LeaveRefused, detail, next))
+}
+
 /// Names the volumes of a machine that ends, whatever else it waits for.
 pub(super) fn explain_silence(seen: &Observed, plan: &Plan) -> Option<Why> {
     seen.heal.requests.notice.as_ref().filter(|_| is_unattended(seen))?;
-    let why = object_to_end(seen, "it does not tell its group that it may go")?;
+    let then = "it does not tell its group that it may go";
+    // While it is a member, the hold of its departure says this.
+    let why = object_to_end(seen, then)
+        .or_else(|| if seen.record.is_member() { None } else { await_claims(seen, then) })?;
 
     plan.why.iter().all(|given| !given.detail.ends_with(&*why.detail)).then_some(why)
 }

@@ -217,6 +217,9 @@ pub struct Record {
     /// The claims whose volumes are on this machine's disk, as its Node last named them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_claims: Vec<String>,
+    /// Whether this machine ends, and no server has confirmed that list.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_claims_unknown: bool,
     pub peers: BTreeMap<NodeId, Remembered>,
 }
 

@@ -51,12 +51,16 @@ impl KubeApi<'_> {
         Ok(summarise(&volumes, &claims, &classes, &self.nodes("").await?))
     }
 
-    pub async fn name_local_claims(&self, node: &str, claims: &[String]) -> Result<(), KubeError> {
-        let text = Some(claims.join(" ")).filter(|text| !text.is_empty());
+    pub async fn name_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
+        let text = claims.map(|claims| claims.join(" "));
         let label = text.as_ref().map(|_| "true");
 
         let metadata = json!({ "labels": { LOCAL_CLAIMS: label }, "annotations": { LOCAL_CLAIMS: text } });
-        self.merge_node(node, json!({ "metadata": metadata }), None).await
+        match self.merge_node(node, json!({ "metadata": metadata }), None).await {
+            // The machine has left meanwhile.
+            Err(KubeError::Status { status: 404, .. }) => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Takes the next step in replacing a volume's claim by an unbound one. Kubernetes cannot unbind a claim.
@@ -168,11 +172,12 @@ fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo
             is_expendable: is_expendable(volume, claims, classes)?,
         })
     };
-    let named = nodes.iter().map(|node| (node.name.clone(), read_named_claims(node)));
+    let named = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
 
     ClaimList {
         claims: each(&volumes["items"]).filter_map(describe).collect(),
-        named: named.filter(|(_, claims)| !claims.is_empty()).collect(),
+        named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
+        is_recent: false,
     }
 }
 

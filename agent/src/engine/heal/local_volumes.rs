@@ -1,4 +1,4 @@
-//! Lists the cluster's local claims in the background, and carries out the healer's steps on them.
+//! Lists the cluster's local claims in the background, and carries out a server's steps on them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use crate::decide::local_volumes::{self, ClaimList, VolumeStep};
 use crate::decide::{Observed, tasks};
 use crate::engine::tasks::{Output, Probe, Sensor};
 use crate::engine::{Outcome, Real};
-use crate::k3s::kube::KubeError;
 use crate::types::{Known, chain};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -52,15 +51,18 @@ impl Sensor for Lister {
     const DELAY: Duration = Duration::from_secs(1);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let is_recent = *self.is_urgent.borrow_and_update();
         if let Known::Yes(api) = self.surveyor.kube() {
             match api.list_local_claims().await {
-                Ok(list) => output.publish(Some(Arc::new(list))),
-                Err(KubeError::Status { status: 404, .. }) => {}
-                Err(error) => tracing::warn!(error = %chain(&error), "the volumes were not listed"),
+                Ok(list) => output.publish(Some(Arc::new(ClaimList { is_recent, ..list }))),
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "the volumes were not listed");
+                    output.amend(|last| drop(last.take_if(|list| list.is_recent)));
+                }
             }
         }
 
-        let interval = if *self.is_urgent.borrow_and_update() { URGENT_INTERVAL } else { INTERVAL };
+        let interval = if is_recent { URGENT_INTERVAL } else { INTERVAL };
         match timeout(interval, self.is_urgent.changed()).await {
             Ok(Err(_closed)) => INTERVAL,
             Ok(Ok(())) | Err(_) => Duration::ZERO,
@@ -77,7 +79,7 @@ impl Real {
         let surveyor = self.surveyor();
         let api = surveyor.kube().required("this server has no admin certificate yet")?;
         match step {
-            VolumeStep::Name { node, claims } => api.name_local_claims(&node, &claims).await?,
+            VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
             VolumeStep::Free { claim, volume } => {
                 let claims = api.list_local_claims().await?.claims;
                 if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.has_node) {

@@ -23,7 +23,7 @@ use crate::k3s::{K3sRole, loopback};
 use crate::ledger::Record;
 use crate::report::StatusVitals;
 use crate::types::Known;
-use crate::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
+use crate::types::labels::{IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED};
 use survey::Surveyor;
 
 impl Real {
@@ -57,9 +57,11 @@ impl Real {
         let facts = self.k3s.facts();
         let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
         let own_claims = node.clone().unwrap_or_default().map(read_named_claims);
+        let own_node = node.as_ref().and_then(|node| node.yes());
+        let is_unconfirmed = own_node.is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS));
         HealReadings {
             prunable: self.pruning.read(now),
-            volumes: VolumesSeen { list: self.local_volumes.read(now), own: own_claims },
+            volumes: VolumesSeen { list: self.local_volumes.read(now), own: own_claims, is_unconfirmed },
             node: node.unwrap_or_default().map(|node| OwnNode {
                 // An older version has written only the identity, so that Node is marked again.
                 identity: node

@@ -69,6 +69,7 @@ pub const ALL: &[Resource] = &[
     PODS,
     core("services", "Service", true, "services/specs"),
     core("endpoints", "Endpoints", true, "services/endpoints"),
+    core("persistentvolumes", "PersistentVolume", false, "persistentvolumes"),
     DEPLOYMENTS,
     apps("daemonsets", "DaemonSet"),
     Resource { group: "batch", ..apps("jobs", "Job") },

@@ -52,6 +52,11 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
         return None;
     }
 
+    let then = format!("it waits for up to {}", describe_patience(seen));
+    find_held_pods(seen).or_else(|| local_volumes::await_claims(seen, &then))
+}
+
+fn find_held_pods(seen: &Observed) -> Option<Why> {
     let patience = describe_patience(seen);
     if let Some(why) = local_volumes::object_to_end(seen, &format!("it waits for up to {patience}")) {
         return Some(why);
@@ -93,7 +98,8 @@ pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     let has_deadline = seen.record.is_member_server() && seen.heal.since.departure.deadline.is_some();
     let time_left = seen.heal.since.departure.time_left(seen.now);
     let is_late = can_wait(seen) && time_left.is_some_and(|left| left <= DRAIN_RESERVE);
-    if (has_deadline && has_survivor(seen)) || is_late || find_hold(seen).is_some() {
+    let is_held = can_wait(seen) && find_held_pods(seen).is_some();
+    if (has_deadline && has_survivor(seen)) || is_late || is_held {
         let why =
             Why::new(Rule::Leaving, format!("this machine leaves: {}", leave.reason), "its pods move away");
         plan.acts.push(Act::Heal { remedy: Remedy::DrainSelf { name: name.clone() }, why });

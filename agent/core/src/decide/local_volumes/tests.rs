@@ -5,7 +5,7 @@ use crate::decide::group::may_go;
 use crate::decide::heal::LeaveRequest;
 use crate::decide::heal::tests::healer;
 use crate::decide::plan::discards;
-use crate::decide::tests::{decide, heal_of, pause, record, settings};
+use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings};
 use crate::ledger::Data;
 
 const CLAIM: &str = "shop/data";
@@ -39,7 +39,10 @@ fn list_rules(seen: &Observed) -> Vec<String> {
 #[test]
 fn a_node_names_a_claim_until_that_is_expendable() {
     let mut seen = with_claim("node2", true, false);
-    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: vec![CLAIM.into()] }));
+    assert_eq!(
+        plan_step(&seen),
+        Some(VolumeStep::Name { node: "node2".into(), claims: Some(vec![CLAIM.into()]) })
+    );
     assert_eq!(list_rules(&seen), ["volume-local"]);
 
     name_on(&mut seen, "node2");
@@ -47,7 +50,7 @@ fn a_node_names_a_claim_until_that_is_expendable() {
 
     let mut seen = with_claim("node2", true, true);
     name_on(&mut seen, "node2");
-    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: Vec::new() }));
+    assert_eq!(plan_step(&seen), Some(VolumeStep::Name { node: "node2".into(), claims: None }));
     assert!(list_rules(&seen).is_empty());
 }
 
@@ -103,4 +106,55 @@ fn a_person_who_takes_a_machine_out_has_accepted_its_volumes() {
 
     assert!(keeps_claims(&mut seen, LeaveRequest::unattended("it ends")));
     assert!(!keeps_claims(&mut seen, LeaveRequest::new("workshop")));
+}
+
+#[test]
+fn any_server_confirms_from_a_recent_list_that_an_ending_machine_has_no_claim() {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    heal_of(&mut seen).lease = Known::Absent;
+    let mut step = |ending: bool, is_recent: bool, named: &[&str]| {
+        let instance = Some("aws i-2".into());
+        hears(&mut seen, Claim { ending, instance, ..server(2, &born, &ours) }, &ours);
+
+        let named = named.iter().map(|node| ((*node).to_owned(), Vec::new())).collect();
+        heal_of(&mut seen).volumes.list = Some(Arc::new(ClaimList { claims: Vec::new(), named, is_recent }));
+        plan_step(&seen)
+    };
+    let name = |claims| Some(VolumeStep::Name { node: "node2".into(), claims });
+
+    assert_eq!(step(true, false, &[]), None);
+    assert_eq!(step(true, true, &[]), name(Some(Vec::new())));
+    assert_eq!(step(true, true, &["node2"]), None);
+    assert_eq!(step(false, false, &["node2"]), name(None), "it must not count for a later notice");
+}
+
+#[test]
+fn a_machine_whose_claims_nobody_confirms_waits_and_never_says_that_it_may_go() {
+    let ours = settings(&[]);
+    let (mut seen, _) = healer(&ours);
+    let heal = heal_of(&mut seen);
+    heal.instances.own = Some("aws i-1".into());
+    heal.requests.notice = Some("it ends".into());
+    heal.requests.leave = Some(LeaveRequest::unattended("it ends"));
+    heal.volumes = VolumesSeen { list: None, own: Known::Yes(Vec::new()), is_unconfirmed: true };
+
+    assert!(pods::find_hold(&seen).is_some());
+    *record(&mut seen) = *decide(&seen, &ours).commit.unwrap();
+
+    let holds_after = |change: fn(&mut crate::decide::heal::HealSeen)| {
+        let mut later = seen.clone();
+        change(heal_of(&mut later));
+        pods::find_hold(&later).is_some()
+    };
+    assert!(holds_after(|heal| heal.volumes = VolumesSeen::default()), "its Node cannot be read");
+    assert!(!holds_after(|heal| heal.volumes.is_unconfirmed = false));
+    assert!(!holds_after(|heal| heal.requests.leave.as_mut().unwrap().ignores_budgets = true));
+
+    // Its time is over, and it leaves.
+    heal_of(&mut seen).since.departure.deadline = Some(seen.now);
+    assert!(pods::find_hold(&seen).is_none() && are_claims_unknown(&seen));
+    record(&mut seen).data = Data::None;
+    assert!(!may_go(&seen));
+    assert!(decide(&seen, &ours).why.iter().any(|why| why.rule == Rule::LeaveRefused));
 }
