@@ -12,6 +12,7 @@ use base64::Engine;
 use muster::types::{Secret, lock};
 
 use crate::net::{GATEWAY, Net};
+use crate::outage::{Outage, Outages};
 use crate::sigv4::{self, RequestSigner, SignedRequest};
 use crate::wire::on_switch;
 use crate::worker::Worker;
@@ -23,6 +24,8 @@ pub const SECRET: &str = "lab/secret+of=the/store";
 pub const BUCKET: &str = "backups";
 /// Keys in one page of a list: few, so that every list has several.
 const PAGE: usize = 3;
+/// In place of a status: the connection is closed without an answer.
+pub(crate) const HANG_UP: u16 = 0;
 
 /// How the store behaves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -65,6 +68,7 @@ struct State {
 pub struct Bucket {
     /// Its URL, without a trailing slash.
     pub url: String,
+    pub outages: Outages,
     state: Arc<Mutex<State>>,
     _worker: Worker,
 }
@@ -87,13 +91,22 @@ impl Bucket {
         let url = format!("http://{}", listener.local_addr().context("the store's address")?);
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
-        Ok(Self {
-            url,
-            state,
-            _worker: Worker::serve(listener, move |caller| {
-                drop(converse(caller, |request| said(request, &mut lock(&shared))))
-            })?,
-        })
+        let outages = Outages::default();
+        let present = outages.clone();
+
+        let worker = Worker::serve(listener, move |caller| {
+            let Ok(peer) = caller.peer_addr() else { return };
+            drop(converse(caller, |request| {
+                let outage = present.of_caller(peer.ip());
+                if let Some(refusal) = outage.and_then(|outage| outage.intercept("SlowDown", "AccessDenied"))
+                {
+                    return refusal;
+                }
+                let answer = said(request, &mut lock(&shared));
+                if outage == Some(Outage::Inconsistent) { error(500, "InternalError") } else { answer }
+            }));
+        })?;
+        Ok(Self { url, outages, state, _worker: worker })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -221,6 +234,9 @@ pub(crate) fn converse(caller: &TcpStream, respond: impl Fn(&Request) -> Answer)
     let mut lines = BufReader::new(caller);
     while let Some(request) = read(&mut lines)? {
         let said = respond(&request);
+        if said.status == HANG_UP {
+            break;
+        }
         let mut out = caller;
         let mut text = format!(
             "HTTP/1.1 {} x\r\nContent-Length: {}\r\nDate: {}\r\n",

@@ -149,6 +149,14 @@ impl Cgroup {
         }
     }
 
+    /// Thaws the host and each cgroup in it. In cgroup v1, a container that runc had frozen takes no signal.
+    pub fn thaw_all(&self) {
+        drop(self.freeze(false));
+        if mode() == Mode::V1 {
+            thaw_tree(&Path::new(ROOT).join("freezer").join(&self.name));
+        }
+    }
+
     /// Limits the host's writes per second to the disk that holds a directory, or removes the limit.
     ///
     /// # Errors
@@ -261,6 +269,14 @@ fn collect(dir: &Path, pids: &mut Vec<i32>) {
     }
     for sub in subdirs(dir) {
         collect(&sub, pids);
+    }
+}
+
+fn thaw_tree(dir: &Path) {
+    // A cgroup may vanish meanwhile.
+    drop(fs::write(dir.join("freezer.state"), "THAWED"));
+    for sub in subdirs(dir) {
+        thaw_tree(&sub);
     }
 }
 

@@ -363,6 +363,7 @@ impl Host {
         // A frozen process takes no signal.
         drop(self.cgroup().freeze(false));
         running.leader.kill();
+        self.cgroup().thaw_all();
         self.ended(running, Duration::from_secs(20))?;
         if !disks.is_empty() {
             self.unmount()?;

@@ -74,7 +74,7 @@ impl Spec {
         if binaries.real {
             // No image can be pulled in the lab; nodes are Ready without these.
             conf.disable =
-                add_ons::WITH_IMAGES.into_iter().chain(add_ons::NEVER).map(str::to_owned).collect();
+                add_ons::WITH_IMAGES.into_iter().chain(add_ons::INGRESS).map(str::to_owned).collect();
         }
         // The agent refuses such a machine as the kubelet does, even with the stand-in.
         if cgroup::mode() == cgroup::Mode::V1 && minor.is_some_and(|minor| minor >= 35) {
@@ -98,7 +98,9 @@ impl Spec {
     pub fn with_add_ons(mut self, binaries: &Binaries) -> Self {
         if !binaries.images.is_empty() {
             self.images.clone_from(&binaries.images);
-            self.conf.disable = add_ons::NEVER.map(str::to_owned).to_vec();
+            let missing =
+                add_ons::WITH_IMAGES.into_iter().filter(|add_on| !binaries.add_ons.contains(add_on));
+            self.conf.disable = missing.chain(add_ons::INGRESS).map(str::to_owned).collect();
         }
         self
     }

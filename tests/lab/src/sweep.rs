@@ -49,9 +49,9 @@ pub fn remove(lab: &str) -> Result<()> {
     }
     let cgroups: Vec<Cgroup> = Cgroup::named(&prefix).iter().map(|name| Cgroup::new(name)).collect();
     for cgroup in &cgroups {
-        drop(cgroup.freeze(false));
         let processes: Vec<Process> = cgroup.processes().into_iter().filter_map(Process::of).collect();
         processes.iter().for_each(|process| process.kill());
+        cgroup.thaw_all();
         for process in processes {
             note("process", process.gone(Duration::from_secs(20)));
         }

@@ -74,6 +74,9 @@ enum What {
         /// Runs of each row on each side.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
         runs: u32,
+        /// Measure the rows of the site on this side alone.
+        #[arg(long, value_enum)]
+        side: Option<group::Side>,
         /// The earlier `muster` binary, for the idle traffic.
         #[arg(long, value_name = "PATH")]
         baseline: Option<PathBuf>,
@@ -200,7 +203,7 @@ impl BenchArgs {
                 let text = table(&result);
                 (result, text)
             }
-            What::Group { source, only, runs, baseline } => {
+            What::Group { source, only, runs, side, baseline } => {
                 let (binaries, rootfs) = prepare(source, &tell)?;
                 let baseline = baseline.as_deref();
                 let bench = GroupBench {
@@ -208,6 +211,7 @@ impl BenchArgs {
                     rootfs: &rootfs,
                     only,
                     runs: *runs,
+                    side: *side,
                     baseline,
                     tell: &tell,
                 };

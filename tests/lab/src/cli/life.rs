@@ -25,7 +25,7 @@ pub(super) struct LifeArgs {
     /// Begin no step before the cluster has recovered from the last one.
     #[arg(long)]
     one_at_a_time: bool,
-    /// Run no add-on but ServiceLB, to save processor time. Names, local-path and metrics are not checked.
+    /// Run no add-on but ServiceLB, to save processor time. Names, local-path, metrics and the site are not checked.
     #[arg(long)]
     only_service_lb: bool,
     #[command(flatten)]
@@ -45,7 +45,8 @@ impl LifeArgs {
         ensure!(binaries.real, NEEDS_PODS);
         let can_upgrade = binaries.next.is_some();
         ensure!(can_upgrade || !self.only.contains(&Kind::Upgrade), "an upgrade needs --next-k3s PATH");
-        if binaries.images.is_empty() {
+        let has_images = ["coredns", "local-storage"].iter().all(|add_on| binaries.add_ons.contains(add_on));
+        if !has_images {
             tell(&format!("{} Names, volumes and metrics are not checked.", add_ons::OFF_NOTICE));
         }
         let seed = self.seed.unwrap_or_else(|| rand::random::<u32>().into());
@@ -58,7 +59,7 @@ impl LifeArgs {
         let schedule = if self.one_at_a_time { schedule.one_at_a_time() } else { schedule };
         let time = Duration::from_secs(self.minutes * 60);
         let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
-        let has_add_ons = !binaries.images.is_empty() && !self.only_service_lb;
+        let has_add_ons = has_images && !self.only_service_lb;
         let report = runner::play(&format!("life-{seed}"), &mut ctx, false, |ctx| {
             life::run(ctx, schedule, time, has_add_ons)
         });

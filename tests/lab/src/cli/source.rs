@@ -8,10 +8,10 @@ use anyhow::{Result, anyhow, bail, ensure};
 use clap::Args;
 use muster::types::Sha256;
 
-use crate::paths;
 use crate::setup::binaries::{self, Binaries, Profile, Release};
 use crate::setup::download::{self, Downloaded};
 use crate::setup::{Tell, images, packages, rootfs};
+use crate::{add_ons, paths};
 
 /// The value of `--k3s` that asks for the stand-in.
 const STAND_IN: &str = "stand-in";
@@ -32,7 +32,7 @@ pub(super) struct Source {
     /// A later release of a real k3s, for upgrades.
     #[arg(long, env = "MUSTER_LAB_NEXT_K3S", value_name = "PATH")]
     next_k3s: Option<PathBuf>,
-    /// A directory with image archives of CoreDNS, local-path and metrics-server, for `up` and `life`. Without it,
+    /// A directory with image archives of k3s's add-ons. An add-on without its image is off. Without the option,
     /// the archive of the release is used: it is downloaded, or lies next to the program.
     #[arg(long, env = "MUSTER_LAB_IMAGES", value_name = "DIR")]
     images: Option<PathBuf>,
@@ -124,6 +124,8 @@ impl Source {
         }
         if binaries.real {
             binaries.images = self.images_for(&binaries)?;
+            packages::also(&[("zstd", "zstd")], tell)?;
+            binaries.add_ons = add_ons::find_in(&binaries.images)?;
         }
         Ok((binaries, rootfs))
     }

@@ -65,9 +65,13 @@ impl Up {
         }
         let (binaries, rootfs) = self.source.prepare_with(k3s.program(), &tell)?;
         let spec = Spec::new(name, self.hosts, self.servers, &binaries).with_add_ons(&binaries);
-        let has_add_ons = !spec.images.is_empty();
+        let (running, missing): (Vec<&str>, Vec<&str>) =
+            add_ons::WITH_IMAGES.into_iter().partition(|add_on| binaries.add_ons.contains(add_on));
+        let has_add_ons = !running.is_empty();
         if binaries.real && !has_add_ons {
             tell(add_ons::OFF_NOTICE);
+        } else if binaries.real && !missing.is_empty() {
+            tell(&format!("Off, because the archives lack the image: {}.", missing.join(", ")));
         }
         let lab = Lab::create(&spec, &binaries, &rootfs)?;
         let kind = if binaries.real { "k3s" } else { "the stand-in for k3s" };
@@ -87,8 +91,8 @@ impl Up {
             let seconds = progress.seconds();
             let web = if lab.real { serve_web(&lab, &rows, &mut progress, limit)? } else { BTreeSet::new() };
             if has_add_ons {
-                add_ons::work(first_server(&lab, &rows)?, limit)?;
-                progress.say("CoreDNS, local-path and metrics-server run, and a pod resolves a cluster name");
+                add_ons::work(first_server(&lab, &rows)?, &running, limit)?;
+                progress.say(&format!("add-ons that work: {}", running.join(", ")));
             }
             Ok((rows, seconds, web))
         });

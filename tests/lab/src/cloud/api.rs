@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::json;
 
-use super::{Account, HOOK_TIMEOUT, Instance, Lifecycle};
+use super::{Account, HOOK_TIMEOUT, Instance, Lifecycle, SECOND_STACK};
 use crate::bucket::{Answer, KEY_ID, Request, SECRET, answer, error, forged, plain};
 
 const LAUNCH_HOOK: &str = "muster-launch";
@@ -32,7 +32,12 @@ impl Form {
     }
 }
 
-pub(super) fn respond(account: &mut Account, from: IpAddr, request: &Request) -> Answer {
+pub(super) fn respond(
+    account: &mut Account,
+    from: IpAddr,
+    request: &Request,
+    is_inconsistent: bool,
+) -> Answer {
     let address = from.to_string();
     let Some(number) = account.instances.iter().rposition(|instance| instance.address == address) else {
         return error(403, "AuthFailure");
@@ -52,7 +57,7 @@ pub(super) fn respond(account: &mut Account, from: IpAddr, request: &Request) ->
     }
 
     match form.get("Action") {
-        "DescribeInstances" => describe_instances(account, &form),
+        "DescribeInstances" => describe_instances(account, caller, &form, is_inconsistent),
         "DescribeAutoScalingInstances" => describe_membership(caller),
         "DescribeLifecycleHooks" => describe_hooks(account),
         "CompleteLifecycleAction" | "RecordLifecycleActionHeartbeat" => answer_hook(account, number, &form),
@@ -66,7 +71,7 @@ pub(super) fn respond(account: &mut Account, from: IpAddr, request: &Request) ->
 fn read_metadata(caller: &Instance, path: &str) -> Option<String> {
     let target_state = match caller.state {
         Lifecycle::Warming | Lifecycle::Warm => "Warmed:Running",
-        Lifecycle::Pending | Lifecycle::InService => "InService",
+        Lifecycle::Pending | Lifecycle::InService | Lifecycle::Stopped => "InService",
         Lifecycle::Held | Lifecycle::ShuttingDown | Lifecycle::Terminated => "Terminated",
     };
     Some(match path {
@@ -93,21 +98,25 @@ fn element(name: &str, content: impl std::fmt::Display) -> String {
     format!("<{name}>{content}</{name}>")
 }
 
-fn describe_instances(account: &Account, form: &Form) -> Answer {
+/// An inconsistent answer misses every second instance.
+fn describe_instances(account: &Account, caller: &Instance, form: &Form, is_inconsistent: bool) -> Answer {
+    let known = account.instances.iter().step_by(if is_inconsistent { 2 } else { 1 });
+    let is_second = |instance: &Instance| instance.group == SECOND_STACK;
+
     let ids = form.list("InstanceId.");
-    if ids.iter().any(|id| account.instances.iter().all(|instance| instance.id != *id)) {
+    if ids.iter().any(|id| known.clone().all(|instance| instance.id != *id)) {
         return error(400, "InvalidInstanceID.NotFound");
     }
 
     let values = form.list("Filter.1.Value.");
     let matches = |instance: &&Instance| match form.get("Filter.1.Name") {
-        "tag:muster-cluster" => values == ["lab"],
+        "tag:muster-cluster" => values == ["lab"] && is_second(instance) == is_second(caller),
         "instance-id" => values.contains(&instance.id.as_str()),
         _ => ids.contains(&instance.id.as_str()),
     };
     let skipped: usize = form.get("NextToken").parse().unwrap_or_default();
     let page_size: usize = form.get("MaxResults").parse().unwrap_or(1_000);
-    let mut found = account.instances.iter().filter(matches).skip(skipped);
+    let mut found = known.filter(matches).skip(skipped);
 
     let page: String = found.by_ref().take(page_size).map(render_reservation).collect();
     let next = found.next().map(|_| element("nextToken", skipped + page_size)).unwrap_or_default();
@@ -118,6 +127,7 @@ fn render_reservation(instance: &Instance) -> String {
     let state = match instance.state {
         Lifecycle::Terminated => "terminated",
         Lifecycle::ShuttingDown => "shutting-down",
+        Lifecycle::Stopped => "stopped",
         _ => "running",
     };
     let mut fields = element("instanceId", &instance.id) + &element("instanceState", element("name", state));
@@ -132,7 +142,7 @@ fn describe_membership(caller: &Instance) -> Answer {
         Lifecycle::Warming => "Warmed:Pending:Wait",
         Lifecycle::Warm => "Warmed:Running",
         Lifecycle::Pending => "Pending:Wait",
-        Lifecycle::InService => "InService",
+        Lifecycle::InService | Lifecycle::Stopped => "InService",
         Lifecycle::Held => "Terminating:Wait",
         Lifecycle::ShuttingDown => "Terminating:Proceed",
         Lifecycle::Terminated => "Terminated",

@@ -12,11 +12,15 @@ use muster::types::lock;
 
 use crate::bucket::converse;
 use crate::net::{GATEWAY, Net};
+use crate::outage::{Outage, Outages};
 use crate::wire::on_switch;
 use crate::worker::Worker;
 
 /// The heartbeat timeout of both hooks. It is shorter than in the examples, so that heartbeats are needed.
 pub const HOOK_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The instances of this group have another tag than all others.
+pub const SECOND_STACK: &str = "second-stack";
 
 /// The state of an instance in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +33,7 @@ pub enum Lifecycle {
     InService,
     /// The termination hook holds it.
     Held,
+    Stopped,
     ShuttingDown,
     Terminated,
 }
@@ -40,7 +45,7 @@ impl Lifecycle {
             Self::Warming => Some(Self::Warm),
             Self::Pending => Some(Self::InService),
             Self::Held => Some(Self::ShuttingDown),
-            Self::Warm | Self::InService | Self::ShuttingDown | Self::Terminated => None,
+            Self::Warm | Self::InService | Self::Stopped | Self::ShuttingDown | Self::Terminated => None,
         }
     }
 }
@@ -96,6 +101,8 @@ impl Account {
 #[derive(Debug)]
 pub struct Cloud {
     url: String,
+    /// They spare the metadata service.
+    pub outages: Outages,
     account: Arc<Mutex<Account>>,
     _worker: Worker,
 }
@@ -109,11 +116,22 @@ impl Cloud {
 
         let account = Arc::<Mutex<Account>>::default();
         let shared = Arc::clone(&account);
+        let outages = Outages::default();
+        let present = outages.clone();
+
         let worker = Worker::serve(listener, move |caller| {
             let Ok(peer) = caller.peer_addr() else { return };
-            drop(converse(caller, |request| api::respond(&mut lock(&shared), peer.ip(), request)));
+            drop(converse(caller, |request| {
+                let outage =
+                    if request.path.starts_with("/latest/") { None } else { present.of_caller(peer.ip()) };
+                let refusal = outage
+                    .and_then(|outage| outage.intercept("RequestLimitExceeded", "UnauthorizedOperation"));
+                let is_inconsistent = outage == Some(Outage::Inconsistent);
+                refusal
+                    .unwrap_or_else(|| api::respond(&mut lock(&shared), peer.ip(), request, is_inconsistent))
+            }));
         })?;
-        Ok(Self { url, account, _worker: worker })
+        Ok(Self { url, outages, account, _worker: worker })
     }
 
     pub fn account(&self) -> MutexGuard<'_, Account> {

@@ -410,8 +410,15 @@ mod tests {
     #[test]
     fn a_scenario_names_the_k3s_that_it_needs() {
         let (path, version) = (std::path::PathBuf::new, String::new());
-        let stand_in =
-            Binaries { muster: path(), k3s: path(), version, real: false, next: None, images: Vec::new() };
+        let stand_in = Binaries {
+            muster: path(),
+            k3s: path(),
+            version,
+            real: false,
+            next: None,
+            images: Vec::new(),
+            add_ons: Vec::new(),
+        };
         let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
         assert_eq!(
             skipped.map(|scenario| scenario.name).collect::<Vec<_>>(),

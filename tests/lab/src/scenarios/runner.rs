@@ -224,6 +224,7 @@ mod tests {
             real: false,
             next: None,
             images: Vec::new(),
+            add_ons: Vec::new(),
         };
 
         run(&[Scenario::new("flaky", "", play)], &binaries, Path::new(""), 1, 2, |_| {}).remove(0)

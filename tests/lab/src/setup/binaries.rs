@@ -25,6 +25,15 @@ pub struct Binaries {
     pub next: Option<Release>,
     /// The archives with the images of its add-ons.
     pub images: Vec<PathBuf>,
+    /// The add-ons whose images are in those archives.
+    pub add_ons: Vec<&'static str>,
+}
+
+impl Binaries {
+    /// Whether the images suffice for a [`crate::site`].
+    pub fn can_serve_site(&self) -> bool {
+        ["coredns", "servicelb", "traefik"].iter().all(|add_on| self.add_ons.contains(add_on))
+    }
 }
 
 /// A program of k3s, or its stand-in.
@@ -105,7 +114,7 @@ pub fn build(
         }
     };
     let Release { program: k3s, version, real } = Release::of(k3s)?;
-    Ok(Binaries { muster, k3s, version, real, next: None, images: Vec::new() })
+    Ok(Binaries { muster, k3s, version, real, next: None, images: Vec::new(), add_ons: Vec::new() })
 }
 
 /// Builds `muster` alone.

@@ -4,6 +4,7 @@ mod api;
 mod downloads;
 mod learner;
 mod servers;
+mod site;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -42,10 +43,18 @@ pub enum Row {
     Downloads,
     /// A script's formation that restarts stalled learners, and one that does not. Needs a real k3s.
     LearnerRestart,
+    /// A site's failed requests and longest gap over three refreshes. Needs a real k3s with Traefik.
+    Refreshes,
+    /// The same over a reboot of every machine.
+    Reboots,
+    /// The same over an upgrade of k3s. Also needs --next-k3s.
+    Upgrade,
+    /// The time until the site is back after a machine with Traefik has lost its power.
+    PowerCut,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Side {
     Baseline,
     Muster,
 }
@@ -80,10 +89,11 @@ impl Figures<'_> {
         let summarise = |runs: &[f64]| {
             let least = runs.iter().copied().reduce(f64::min);
             let most = runs.iter().copied().reduce(f64::max);
-            json!({ "median": rounded(median(runs)), "least": least, "most": most, "runs": runs })
+            let middle = (!runs.is_empty()).then(|| rounded(median(runs)));
+            json!({ "median": middle, "least": least, "most": most, "runs": runs })
         };
         let compare = |Samples { baseline, muster }: &Samples| {
-            let ratio = rounded(median(muster) / median(baseline));
+            let ratio = (!muster.is_empty()).then(|| rounded(median(muster) / median(baseline)));
             json!({ "baseline": summarise(baseline), "muster": summarise(muster), "ratio": ratio })
         };
         self.samples.iter().map(|(name, samples)| (*name, compare(samples))).collect()
@@ -97,6 +107,8 @@ pub struct GroupBench<'a> {
     pub only: &'a [Row],
     /// Runs on each side.
     pub runs: u32,
+    /// Limits the rows of the site to one side.
+    pub side: Option<Side>,
     /// The earlier Muster for [`Row::Idle`].
     pub baseline: Option<&'a Path>,
     pub tell: Tell<'a>,
@@ -131,6 +143,11 @@ impl GroupBench<'_> {
                 if rows.contains(&Row::Idle) {
                     self.measure_idle(side, &mut figures)?;
                 }
+
+                let steps = site::list_steps(&rows);
+                if !steps.is_empty() && self.side.is_none_or(|only| only == side) {
+                    self.play(self.binaries, |ctx| site::measure(ctx, side, &steps, &mut figures))?;
+                }
             }
         }
         if rows.contains(&Row::Formation) {
@@ -147,6 +164,12 @@ impl GroupBench<'_> {
         for row in if self.only.is_empty() { Row::value_variants() } else { self.only } {
             let flag = match row {
                 Row::NewWorker | Row::LostWorker | Row::LearnerRestart if !self.binaries.real => "--k3s",
+                Row::Refreshes | Row::Reboots | Row::Upgrade | Row::PowerCut
+                    if !self.binaries.can_serve_site() =>
+                {
+                    "--k3s PATH with Traefik's --images"
+                }
+                Row::Upgrade if self.binaries.next.is_none() => "--next-k3s",
                 Row::Idle if self.baseline.is_none() => "--baseline",
                 _ => {
                     rows.push(*row);

@@ -237,6 +237,7 @@ impl Client {
                 .filter(|name| !is_measured(name))
                 .collect(),
             volumes: volumes.observe(self, servers, machines),
+            is_site_down: false,
         }
     }
 

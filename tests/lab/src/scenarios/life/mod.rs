@@ -29,11 +29,12 @@ use self::watch::{Look, Shared};
 use super::Context;
 use super::address::ADDRESS;
 use super::heal::role;
-use crate::add_ons::keep_only_service_lb;
+use crate::add_ons::{enable_ingress, keep_only_service_lb};
 use crate::conf::{self, K3S_SOURCE, NEXT_K3S_SOURCE};
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::pods;
+use crate::site::{self, HealthCheck, Visitor};
 use crate::workloads::Workloads;
 
 /// Muster's `healing.drain-s`.
@@ -95,6 +96,7 @@ struct Life<'a> {
     keeps_budgets: bool,
     /// The number of the machine that the first step handles.
     affected: Option<u8>,
+    visitor: Option<Visitor>,
     honesty: Honesty,
     last: Look,
     began: Instant,
@@ -131,17 +133,26 @@ impl Life<'_> {
         self.ctx.verify_workloads(&servers[0], &machines)
     }
 
+    fn print_visits(&self) {
+        for line in self.visitor.iter().flat_map(|visitor| visitor.take_report().to_lines()) {
+            self.say(&format!("  {line}"));
+        }
+    }
+
     fn live(&mut self, mut schedule: Schedule, time: Duration) -> Result<()> {
         self.recover()?;
         self.verify_workloads()?;
         self.say("the cluster and its pods run");
+        self.print_visits();
         if self.ctx.dice.random_bool(0.5) {
             Workloads::add_webhook(&self.servers()[0])?;
             self.say("a webhook that fails closed checks every new pod");
         }
         let first_step = Instant::now();
         while let Some(step) = schedule.next().filter(|_| first_step.elapsed() < time) {
-            self.play(step, schedule.next_during(step.kind))?;
+            let played = self.play(step, schedule.next_during(step.kind));
+            self.print_visits();
+            played?;
             self.verify_workloads()?;
             self.say("  all checks pass");
         }
@@ -157,8 +168,10 @@ impl Life<'_> {
 pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: bool) -> Result<()> {
     let began = Instant::now();
     let image = Image { kubelet_args: ctx.conf().kubelet_args, max_pods: 100, token: None };
+    let has_site = has_add_ons && ctx.binaries.can_serve_site();
     let plan = ctx.cluster().servers(SERVERS).agents(FIRST_MACHINES - SERVERS).default_waits();
     let plan = if has_add_ons { plan } else { plan.configure(keep_only_service_lb) };
+    let plan = if has_site { plan.configure(enable_ingress) } else { plan };
     let lab = plan.with_add_ons().with_workloads().losing_unsynced_data().off()?;
     lab.hosts.iter().try_for_each(|host| image.install(host, &lab.hosts))?;
     lab.start(&lab.hosts)?;
@@ -168,6 +181,11 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: b
     let volumes = has_add_ons.then(Volumes::default);
     if volumes.is_some() {
         pods::apply(&servers[0], &[volumes::stateful_set()])?;
+    }
+    let mut visitor = None;
+    if has_site {
+        pods::apply(&servers[0], &site::build_objects())?;
+        visitor = Some(Visitor::start(&lab.net(), Some(ADDRESS), HealthCheck::Muster)?);
     }
     let client = Client::new(lab.net(), &servers[0])?;
     let cluster = client.cluster(&servers[0])?;
@@ -186,6 +204,7 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: b
         is_overlapped: false,
         keeps_budgets: true,
         affected: None,
+        visitor,
         honesty: Honesty::default(),
         last: Look::default(),
         began,

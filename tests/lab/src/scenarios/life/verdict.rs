@@ -49,6 +49,8 @@ pub(super) struct AddOns {
     /// Machines that metrics-server does not list.
     pub without_metrics: Vec<String>,
     pub volumes: Vec<VolumeView>,
+    /// Whether a recent request of the visitor has failed.
+    pub is_site_down: bool,
 }
 
 /// The results that clients got at one moment.
@@ -146,7 +148,10 @@ pub(super) fn failures(seen: &Observation, cluster: &str) -> Vec<Failure> {
     if seen.missing_web_pods > 0 {
         fail(Check::Workload, format!("web pods that do not answer: {}", seen.missing_web_pods));
     }
-    let AddOns { without_names, without_metrics, volumes } = &seen.add_ons;
+    let AddOns { without_names, without_metrics, volumes, is_site_down } = &seen.add_ons;
+    if *is_site_down {
+        fail(Check::Workload, "requests to the site fail".to_owned());
+    }
     for (lack, machines) in [("no cluster DNS", without_names), ("no metrics", without_metrics)] {
         if !machines.is_empty() {
             fail(Check::Workload, format!("{lack}: {}", machines.join(", ")));

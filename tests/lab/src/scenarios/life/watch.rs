@@ -128,7 +128,14 @@ impl Life<'_> {
         };
         machines.extend(lock(&self.shared.leaving).clone().filter(stays));
         let acknowledged = self.backed_up.clone().unwrap_or_else(|| lock(&self.client.acknowledged).clone());
-        let seen = self.client.observe(&machines, acknowledged, self.shared.volumes.as_ref());
+        let mut seen = self.client.observe(&machines, acknowledged, self.shared.volumes.as_ref());
+        if !self.ctx.binaries.add_ons.contains(&"metrics-server") {
+            seen.add_ons.without_metrics.clear();
+        }
+        if let Some(visitor) = &self.visitor {
+            visitor.set_machines(&machines);
+            seen.add_ons.is_site_down = !visitor.is_served();
+        }
         let is_server = |host: &&Host| seen.servers.iter().any(|server| server.name == host.name);
         if !seen.servers.is_empty() {
             *lock(&self.shared.servers) = machines.iter().filter(is_server).cloned().collect();

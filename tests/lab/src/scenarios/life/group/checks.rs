@@ -19,6 +19,10 @@ const TICK: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one wait may take.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// With `--keep-going`: how long one wait may take, however busy the processors are.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(360);
+/// With `--keep-going`: how long the checks may fail after a step.
+const SHORT_HEALTH_TIMEOUT: Duration = Duration::from_secs(100);
 /// How often a long wait prints its reasons.
 const REPORT_INTERVAL: Duration = Duration::from_secs(90);
 const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
@@ -31,14 +35,25 @@ struct MemberList {
 
 impl Group<'_> {
     /// Lets the cloud work and checks the invariants until `is_done`.
-    pub(super) fn until(
+    pub(super) fn until(&mut self, what: &str, is_done: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
+        self.until_within(what, SHORT_TIMEOUT, is_done)
+    }
+
+    /// Without `--keep-going`, the limit is at least [`TIMEOUT`].
+    pub(super) fn until_within(
         &mut self,
         what: &str,
+        limit: Duration,
         mut is_done: impl FnMut(&mut Self) -> Result<bool>,
     ) -> Result<()> {
-        let mut reported = Instant::now();
-        let result = wait::until(what, TIMEOUT, TICK, || {
-            self.tick()?;
+        let began = Instant::now();
+        let mut reported = began;
+        let result = wait::until(what, limit.max(TIMEOUT), TICK, || {
+            self.tolerate(self.ctx.unbroken())?;
+            let ticked = self.tick();
+            self.tolerate(ticked)?;
+            ensure!(!self.options.keeps_going || began.elapsed() < limit, "not within {limit:?}: {what}");
+
             if reported.elapsed() > REPORT_INTERVAL {
                 reported = Instant::now();
                 self.look()?;
@@ -61,7 +76,7 @@ impl Group<'_> {
         let mut next_look = Instant::now();
         self.honesty = verdict::Honesty::default();
 
-        self.until("all checks pass", |group| {
+        self.until_within("all checks pass", SHORT_HEALTH_TIMEOUT, |group| {
             if Instant::now() < next_look || count_writes(group.client) == writes_before {
                 return Ok(false);
             }
@@ -76,13 +91,16 @@ impl Group<'_> {
     }
 
     fn tick(&mut self) -> Result<()> {
-        self.ctx.unbroken()?;
+        self.advance_outages();
         if let Some(text) = lock(&self.shared.broken_budget).take() {
             bail!(text);
         }
 
         let released = self.fleet.advance()?;
         let hosts = self.fleet.hosts();
+        if let Some(visitor) = &self.visitor {
+            visitor.set_machines(&hosts);
+        }
         let lists = in_parallel(&hosts, list_voters);
         *lock(&self.shared.machines) = hosts;
         *lock(&self.shared.servers) = lists.iter().map(|list| list.server.clone()).collect();
@@ -118,6 +136,9 @@ impl Group<'_> {
         let failures = verdict::failures(&seen, &self.cluster);
         self.problems = failures.iter().map(|failure| failure.text.clone()).collect();
         self.problems.extend(self.check_nodes());
+        if !self.is_site_up() {
+            self.problems.push("requests to the site fail".to_owned());
+        }
 
         let mut content = Vec::new();
         for host in &hosts {

@@ -6,15 +6,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::template::Template;
 use crate::add_ons::WITH_IMAGES;
 use crate::bucket::{BUCKET, Bucket, KEY_ID, SECRET};
-use crate::cloud::{Cloud, HOOK_TIMEOUT, Instance, Lifecycle};
+use crate::cloud::{Cloud, HOOK_TIMEOUT, Instance, Lifecycle, SECOND_STACK};
 use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::scenarios::address::ADDRESS;
 use crate::scenarios::{Context, quick};
+use crate::setup::binaries::Binaries;
 use crate::setup::layer;
-use crate::{conf, wire};
+use crate::{conf, net, wire};
 
 const ZONES: [&str; 3] = ["eu-lab-1a", "eu-lab-1b", "eu-lab-1c"];
 /// The number of addresses in the subnet. They are given out in turn.
@@ -36,6 +39,8 @@ pub(super) enum Image {
     WithoutK3s,
     /// It joins as an agent, and could never replace a server.
     TooSmall,
+    /// It may create a cluster, and finds only machines with this image.
+    SecondStack,
 }
 
 /// The request for one machine.
@@ -46,6 +51,8 @@ pub(super) struct Launch {
     /// The last octet of the address.
     pub index: Option<u8>,
     pub is_warm: bool,
+    /// Further settings, in TOML.
+    pub settings: String,
 }
 
 #[derive(Debug, Clone)]
@@ -53,7 +60,8 @@ pub(super) struct Machine {
     /// The number of its instance.
     pub number: usize,
     pub host: Host,
-    image: Image,
+    /// Whether its launch hook may run out.
+    may_stay_out: bool,
     is_shutting_down: bool,
 }
 
@@ -64,7 +72,8 @@ pub(super) struct Fleet {
     pub machines: Vec<Machine>,
     /// Whether new machines may create a cluster.
     pub may_create: bool,
-    bucket: Bucket,
+    pub template: Template,
+    pub bucket: Bucket,
     terminated: VecDeque<Host>,
     last_index: u8,
 }
@@ -74,16 +83,28 @@ pub(super) fn locate_volume(instance: usize) -> String {
     format!("/srv/volume-{instance}")
 }
 
+/// Of the add-ons, only those of the site and local-path run. Without a site, only ServiceLB does.
+fn list_disabled_add_ons(binaries: &Binaries) -> Vec<String> {
+    let mut disabled = WITH_IMAGES.to_vec();
+    if binaries.can_serve_site() {
+        disabled.retain(|add_on| *add_on == "metrics-server" || !binaries.add_ons.contains(add_on));
+    } else if binaries.real {
+        disabled.push("traefik");
+        disabled.extend((!binaries.add_ons.contains(&"servicelb")).then_some("servicelb"));
+    }
+    disabled.into_iter().map(str::to_owned).collect()
+}
+
 impl Fleet {
     /// Creates a lab with a cloud and a store, and without machines.
-    pub fn create(ctx: &mut Context, servers: u8) -> Result<Self> {
+    pub fn create(ctx: &mut Context, servers: u8, has_workloads: bool) -> Result<Self> {
+        let disabled = list_disabled_add_ons(&ctx.binaries);
         let configure = |conf: &mut Conf| {
             conf.seeds.clear();
-            // Of the add-ons, only ServiceLB runs.
-            conf.disable.retain(|add_on| !WITH_IMAGES.contains(&add_on.as_str()));
-            conf.disable.extend(WITH_IMAGES.map(str::to_owned));
+            conf.disable.clone_from(&disabled);
         };
-        let plan = ctx.cluster().servers(servers).default_waits().with_add_ons().with_workloads();
+        let plan = ctx.cluster().servers(servers).default_waits().with_add_ons();
+        let plan = if has_workloads { plan.with_workloads() } else { plan };
         let mut lab = plan.configure(configure).off()?;
         for host in lab.hosts.clone() {
             ctx.remove_host(&mut lab, &host)?;
@@ -95,6 +116,7 @@ impl Fleet {
             lab,
             machines: Vec::new(),
             may_create: true,
+            template: Template { disabled, ..Template::default() },
             terminated: VecDeque::new(),
             last_index: 0,
         })
@@ -138,15 +160,24 @@ impl Fleet {
         let name = launch.name.unwrap_or_else(|| format!("vm{}", self.cloud.account().instances.len() + 1));
         let host = ctx.add_host(&mut self.lab, index, &name)?;
         self.install(ctx, &host, launch.image)?;
+        if !launch.settings.is_empty() {
+            host.write("/etc/muster/conf.d/75-launch.toml", &launch.settings)?;
+        }
 
         let zone = self.find_emptiest_zone();
-        let group = if launch.image == Image::Worker { "workers" } else { "servers" };
+        let group = match launch.image {
+            Image::Worker => "workers",
+            Image::SecondStack => SECOND_STACK,
+            _ => "servers",
+        };
         let number = self.cloud.account().add_instance(host.address(), zone, group);
         let volume = host.path(&locate_volume(number));
         std::fs::create_dir_all(&volume)?;
         chown(&volume, Some(DATABASE_USER), None)?;
 
-        let machine = Machine { number, host, image: launch.image, is_shutting_down: false };
+        let is_broken = !matches!(launch.image, Image::Usual | Image::Worker) || self.template.has_bad_flag;
+        let may_stay_out = is_broken || !launch.settings.is_empty();
+        let machine = Machine { number, host, may_stay_out, is_shutting_down: false };
         self.set_state(&machine, if launch.is_warm { Lifecycle::Warming } else { Lifecycle::Pending });
 
         machine.host.start()?;
@@ -157,7 +188,8 @@ impl Fleet {
     fn take_address(&mut self) -> u8 {
         loop {
             self.last_index = self.last_index % ADDRESSES + 1;
-            if self.machines.iter().all(|machine| machine.host.index != self.last_index) {
+            let is_free = self.machines.iter().all(|machine| machine.host.index != self.last_index);
+            if is_free && net::address(self.last_index) != ADDRESS {
                 return self.last_index;
             }
         }
@@ -180,19 +212,27 @@ impl Fleet {
         host.write_mode("/etc/muster/store-key", key, 0o600)?;
         let settings = format!(
             "founding = \"{}\"\n{}[backup]\nbucket = \"{BUCKET}/lab\"\nendpoint = \"{}\"\n\
-             credentials-file = \"/etc/muster/store-key\"\nrestore = \"latest\"\n",
-            if self.may_create { "auto" } else { "never" },
+             credentials-file = \"/etc/muster/store-key\"\nrestore = \"latest\"\n\
+             [host]\nreboots = \"in-turn\"\n",
+            if self.may_create || image == Image::SecondStack { "auto" } else { "never" },
             self.cloud.render_settings(),
             self.bucket.url,
         );
         host.write("/etc/muster/conf.d/60-group.toml", settings)?;
+        if ctx.binaries.can_serve_site() && image != Image::SecondStack {
+            host.write(
+                "/etc/muster/conf.d/60-address.toml",
+                format!("[api]\nfloating-address = \"{ADDRESS}\"\n"),
+            )?;
+        }
+        self.template.install(ctx, host)?;
 
         let link = host.path("/etc/systemd/system/multi-user.target.wants/muster-leave.service");
         symlink("/etc/systemd/system/muster-leave.service", link).context("enable muster-leave.service")?;
 
         let configure = |text: &str| host.write("/etc/muster/conf.d/70-image.toml", text);
         match image {
-            Image::Usual => Ok(()),
+            Image::Usual | Image::SecondStack => Ok(()),
             Image::Worker => configure("role = \"agent\"\n"),
             Image::WrongToken => host.write_mode(conf::TOKEN_FILE, layer::token(), 0o600),
             // Neither a source nor a server has a k3s with this checksum.
@@ -222,7 +262,7 @@ impl Fleet {
 
     /// Does what the cloud does by itself. Returns the machines whose shutdown it has begun.
     pub fn advance(&mut self) -> Result<Vec<Machine>> {
-        let violations = self.cloud.account().violations.join("; ");
+        let violations = std::mem::take(&mut self.cloud.account().violations).join("; ");
         ensure!(violations.is_empty(), violations);
 
         let mut released = Vec::new();
@@ -235,18 +275,25 @@ impl Fleet {
             if is_reclaimed || is_off {
                 self.destroy(&machine)?;
             } else if state == Lifecycle::ShuttingDown && !machine.is_shutting_down {
+                for known in &mut self.machines {
+                    known.is_shutting_down |= known.number == machine.number;
+                }
                 machine.host.press_power_button()?;
                 released.push(machine);
+            } else if state.after_hook().is_some() && self.cloud.outages.of_host(machine.host.index).is_some()
+            {
+                // The hooks' timeout is too short for an outage.
+                self.cloud.account().instances[machine.number].since = Instant::now();
             } else if state.after_hook().is_some() && since.elapsed() > HOOK_TIMEOUT {
-                let is_broken = !matches!(machine.image, Image::Usual | Image::Worker);
-                let name = &machine.host.name;
-                ensure!(is_broken && state == Lifecycle::Pending, "the hook of {name} ran out ({state:?})");
-                self.set_state(&machine, Lifecycle::Held);
-            }
-        }
+                let next = if state == Lifecycle::Held { Lifecycle::ShuttingDown } else { Lifecycle::Held };
+                self.set_state(&machine, next);
 
-        for machine in &mut self.machines {
-            machine.is_shutting_down |= released.iter().any(|other| other.number == machine.number);
+                let name = &machine.host.name;
+                ensure!(
+                    machine.may_stay_out && state == Lifecycle::Pending,
+                    "the hook of {name} ran out ({state:?})"
+                );
+            }
         }
         Ok(released)
     }

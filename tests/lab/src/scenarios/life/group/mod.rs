@@ -1,41 +1,55 @@
 //! A cluster's life in an autoscaling group. The player acts only as the cloud and as a client of Kubernetes:
-//! it runs no command on a machine, and follows no advice.
+//! it repairs no machine, and follows no advice.
 
+mod changes;
 mod checks;
 mod fleet;
+mod losses;
+mod outages;
 pub mod schedule;
 mod steps;
+mod template;
 mod workloads;
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use muster::types::lock;
 use rand::Rng;
 
 use self::fleet::{Fleet, Launch};
+use self::outages::OutagePlan;
 use self::schedule::{Hooks, Kind, Step};
 use super::EndOfLife;
 use super::client::Client;
 use super::schedule::SERVERS;
 use super::verdict::Honesty;
 use super::watch::{self, Shared};
+use crate::scenarios::address::ADDRESS;
 use crate::scenarios::{Context, Scenario};
+use crate::site::{HealthCheck, Report, Visitor};
+use crate::wait;
 
 pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "group-refresh",
         "a group with hooks launches three machines, then ends all three servers: three vote at every moment",
-        |ctx| run(ctx, [Step { kind: Kind::LaunchFirst, has_hooks: true }], Duration::MAX, 0),
+        |ctx| run(ctx, [Step { kind: Kind::LaunchFirst, has_hooks: true }], &Options::default()).map(drop),
     ),
     Scenario::new("group-steps", "every step of `cargo lab group`, once", |ctx| {
         let steps = schedule::draw_rounds(ctx.dice.random(), &[], Hooks::Sometimes).take(1).flatten();
-        run(ctx, steps, Duration::MAX, 2)
+        run(ctx, steps, &Options { agents: 2, ..Options::default() }).map(drop)
     })
     .long(),
     Scenario::new("group-agents", "300 agents come and go, and leave nothing behind", |ctx| {
-        run(ctx, [Step { kind: Kind::Workers, has_hooks: true }], Duration::MAX, 300)
+        run(
+            ctx,
+            [Step { kind: Kind::Workers, has_hooks: true }],
+            &Options { agents: 300, ..Options::default() },
+        )
+        .map(drop)
     })
     .long()
     .stand_in_only("it runs 13 hosts at once"),
@@ -43,21 +57,42 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
+#[derive(Debug, Default)]
+pub struct Options {
+    /// No step begins after this time.
+    pub time: Option<Duration>,
+    /// How many agents come and go in the step `workers`.
+    pub agents: usize,
+    /// Whether the cloud and the store fail during the steps.
+    pub has_outages: bool,
+    /// Whether a failure is only noted, and reported at the end.
+    pub keeps_going: bool,
+    /// Whether [`crate::workloads`] are left out.
+    pub runs_only_site: bool,
+    /// Whether each change of the template also changes the token.
+    pub changes_token_too: bool,
+    pub next_muster: Option<PathBuf>,
+}
+
 struct Group<'a> {
     ctx: &'a mut Context,
+    options: &'a Options,
     fleet: Fleet,
     client: &'a Client,
     shared: &'a Shared,
     is_writing: &'a AtomicBool,
     /// The identity of the first cluster.
     cluster: String,
-    /// How many agents come and go in the step `workers`.
-    agents: usize,
     /// The fewest voters that the present step allows.
     min_voters: usize,
     /// The voters in the last member list.
     voters: Vec<String>,
     database: Option<workloads::Database>,
+    visitor: Option<Visitor>,
+    visits: Vec<(Kind, Report)>,
+    outages: Option<OutagePlan>,
+    /// The failures that `--keep-going` has passed over.
+    tolerated: Vec<String>,
     honesty: Honesty,
     /// The checks that failed last, and the problems that Muster reported then.
     problems: Vec<String>,
@@ -70,54 +105,130 @@ impl Group<'_> {
         eprintln!("{:>6.0}s  {text}", self.began.elapsed().as_secs_f64());
     }
 
-    fn play_all(&mut self, steps: impl IntoIterator<Item = Step>, time: Duration) -> Result<()> {
+    /// With `--keep-going`, notes a failure instead of returning it.
+    fn tolerate(&mut self, result: Result<()>) -> Result<()> {
+        let Err(error) = result else { return Ok(()) };
+        if !self.options.keeps_going || wait::stopping() {
+            return Err(error);
+        }
+
+        let text = format!("step {}: {error:#}", self.played.len());
+        if !self.tolerated.contains(&text) {
+            self.say(&format!("  FAILED: {error:#}"));
+            self.tolerated.push(text);
+        }
+        Ok(())
+    }
+
+    fn is_site_up(&self) -> bool {
+        self.visitor.as_ref().is_none_or(Visitor::is_served)
+    }
+
+    fn print_visits(&self) -> Option<Report> {
+        let report = self.visitor.as_ref()?.take_report();
+        report.to_lines().iter().for_each(|line| self.say(&format!("  {line}")));
+        Some(report)
+    }
+
+    fn record_visits(&mut self, kind: Kind) {
+        if let Some(report) = self.print_visits() {
+            self.visits.push((kind, report));
+        }
+    }
+
+    fn play_all(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<()> {
         self.start_workloads()?;
-        self.await_health()?;
-        self.verify_workloads()?;
+        let started =
+            self.until("the site answers", |group| Ok(group.is_site_up())).and_then(|()| self.verify());
+        self.print_visits();
+        self.tolerate(started)?;
 
         let first_step = Instant::now();
+        let time = self.options.time.unwrap_or(Duration::MAX);
         for step in steps.into_iter().take_while(|_| first_step.elapsed() < time) {
             let line = format!("{}. {step}", self.played.len() + 1);
             self.say(&line);
             self.played.push(line);
 
-            self.play(step)?;
-            self.await_health()?;
-            self.verify_workloads()?;
+            match step.kind {
+                Kind::NewK3s if !self.can_upgrade() => self.say("  skipped: it needs --next-k3s"),
+                Kind::NewMuster if self.options.next_muster.is_none() => {
+                    self.say("  skipped: it needs --next-muster")
+                }
+                _ => self.play_and_verify(step)?,
+            }
         }
+
+        ensure!(self.tolerated.is_empty(), self.tolerated.join("\n  "));
         Ok(())
+    }
+
+    fn play_and_verify(&mut self, step: Step) -> Result<()> {
+        let began = Instant::now();
+        let template = self.fleet.template.clone();
+        if self.options.has_outages {
+            self.outages = Some(OutagePlan::new(self.ctx.dice.random()));
+        }
+
+        let played = self.play(step);
+        self.end_outages();
+        let has_ended = played.is_ok();
+        let result = played.and_then(|()| self.verify());
+
+        self.record_visits(step.kind);
+        if result.is_err() && self.options.keeps_going {
+            self.problems.iter().for_each(|problem| self.say(&format!("    {problem}")));
+        }
+        self.tolerate(result)?;
+        if !has_ended {
+            let cleaned = self.clean_up(template);
+            self.tolerate(cleaned)?;
+        }
+        self.say(&format!("  the step took {:.0} s", began.elapsed().as_secs_f64()));
+        Ok(())
+    }
+
+    fn verify(&mut self) -> Result<()> {
+        self.await_health()?;
+        self.verify_workloads()
     }
 }
 
-/// Creates a cluster and plays the steps. No step begins after `time`.
+/// Creates a cluster and plays the steps. Returns what the visitor saw in each. A power cut has two reports: until
+/// the site is back, and afterwards.
 ///
 /// # Errors
 /// A check fails permanently, or the cluster does not recover from a step. The error lists the steps.
 pub fn run(
     ctx: &mut Context,
     steps: impl IntoIterator<Item = Step>,
-    time: Duration,
-    agents: usize,
-) -> Result<()> {
+    options: &Options,
+) -> Result<Vec<(Kind, Report)>> {
     let began = Instant::now();
-    let fleet = create_cluster(ctx)?;
+    let fleet = create_cluster(ctx, options)?;
     let server = fleet.machines[0].host.clone();
     let client = Client::new(fleet.lab.net(), &server)?;
     let cluster = ctx.until("the API answers", 60, || Ok(client.cluster(&server).ok()))?;
 
     let shared = Shared::default();
     let is_writing = AtomicBool::new(true);
+    let start_visitor = || Visitor::start(&fleet.lab.net(), Some(ADDRESS), HealthCheck::Muster);
+    let visitor = ctx.binaries.can_serve_site().then(start_visitor).transpose()?;
     let mut group = Group {
         ctx,
+        options,
         fleet,
         client: &client,
         shared: &shared,
         is_writing: &is_writing,
         cluster,
-        agents,
         min_voters: 0,
         voters: Vec::new(),
         database: None,
+        visitor,
+        visits: Vec::new(),
+        outages: None,
+        tolerated: Vec::new(),
         honesty: Honesty::default(),
         problems: Vec::new(),
         began,
@@ -127,13 +238,13 @@ pub fn run(
         scope.spawn(|| keep_writing(&client, &shared, &is_writing));
         scope.spawn(|| watch::keep_counting_pods(&client, &shared));
         let _end = EndOfLife(&shared);
-        group.play_all(steps, time)
+        group.play_all(steps)
     });
 
     group.ctx.fact("steps", group.played.len());
     group.ctx.fact("machines", group.fleet.cloud.account().instances.len());
     group.ctx.fact("writes", count_writes(&client));
-    result.map_err(|error| {
+    result.map(|()| std::mem::take(&mut group.visits)).map_err(|error| {
         let problems = group.problems.join("\n    ");
         anyhow!(
             "{error:#}\n  last look:\n    {problems}\n  schedule:\n    {}\n ",
@@ -142,8 +253,8 @@ pub fn run(
     })
 }
 
-fn create_cluster(ctx: &mut Context) -> Result<Fleet> {
-    let mut fleet = Fleet::create(ctx, SERVERS)?;
+fn create_cluster(ctx: &mut Context, options: &Options) -> Result<Fleet> {
+    let mut fleet = Fleet::create(ctx, SERVERS, !options.runs_only_site)?;
     fleet.cloud.account().has_hooks = true;
     for _ in 0..SERVERS {
         fleet.launch(ctx, Launch::default())?;

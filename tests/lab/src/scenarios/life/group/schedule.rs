@@ -33,6 +33,30 @@ pub enum Kind {
     Workers,
     /// End all machines, then launch three.
     Zero,
+    /// Change settings of k3s, and replace one machine after the other.
+    NewSettings,
+    /// The same with a newer k3s. A real one needs --next-k3s.
+    NewK3s,
+    /// The same with another Muster. Needs --next-muster.
+    NewMuster,
+    /// The same with the token of `muster token rotate`.
+    NewToken,
+    /// Begin a refresh with a mistyped flag of k3s, and give it up.
+    BadFlag,
+    /// Begin a refresh with other settings and a newer k3s, and go back halfway.
+    GoBack,
+    /// Replace every machine while the cluster is paused.
+    Paused,
+    /// Let every machine ask for a reboot.
+    Reboots,
+    /// Cut the power of a machine with Traefik, or of a server, until the site is back.
+    PowerCut,
+    /// Stop all instances, launch three more, and start the first ones again.
+    Stopped,
+    /// End all machines, damage the newest backups, and launch three.
+    DamagedBackup,
+    /// Launch a second stack with the same name, token and store.
+    SecondStack,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -11,17 +11,18 @@ use rand::seq::SliceRandom;
 use super::Group;
 use super::fleet::{Image, Launch, Machine};
 use super::schedule::{Kind, Step};
+use super::template::Template;
 use crate::cloud::Lifecycle;
 use crate::scenarios::life::client::WEB_PODS;
 
-const SERVERS: usize = super::SERVERS as usize;
+pub(super) const SERVERS: usize = super::SERVERS as usize;
 const MOST_MACHINES: usize = 5;
 /// How many workers run at the same time.
 const WORKER_BATCH: usize = 10;
 /// How long a machine that must stay out is watched.
-const WATCH_TIME: Duration = Duration::from_secs(30);
+pub(super) const WATCH_TIME: Duration = Duration::from_secs(30);
 /// How long the last write gets to reach every server.
-const REPLICATION_TIME: Duration = Duration::from_secs(8);
+pub(super) const REPLICATION_TIME: Duration = Duration::from_secs(8);
 
 impl Group<'_> {
     pub(super) fn play(&mut self, step: Step) -> Result<()> {
@@ -29,7 +30,10 @@ impl Group<'_> {
         let has_spares_in_time = match step.kind {
             Kind::ScaleOut | Kind::ScaleIn | Kind::LaunchFirst => true,
             Kind::BrokenImage | Kind::WarmPool | Kind::Workers => true,
+            Kind::NewSettings | Kind::NewK3s | Kind::NewMuster | Kind::NewToken | Kind::GoBack => true,
+            Kind::BadFlag | Kind::Paused | Kind::Reboots | Kind::SecondStack => true,
             Kind::TerminateFirst => step.has_hooks,
+            Kind::PowerCut | Kind::Stopped | Kind::DamagedBackup => false,
             Kind::Spot | Kind::LostZone | Kind::LostQuorum | Kind::Reuse | Kind::Zero => false,
         };
         self.min_voters = if has_spares_in_time { SERVERS } else { 0 };
@@ -58,7 +62,35 @@ impl Group<'_> {
                 self.shrink_to(0)?;
                 self.grow_to(SERVERS)
             }
+            Kind::NewSettings => self.change_settings(),
+            Kind::NewK3s => self.change_k3s(),
+            Kind::NewMuster => self.change_muster(),
+            Kind::NewToken => self.change_token(),
+            Kind::BadFlag => self.try_bad_flag(),
+            Kind::GoBack => self.go_back_halfway(),
+            Kind::Paused => self.refresh_in_pause(),
+            Kind::Reboots => self.reboot_all(),
+            Kind::PowerCut => self.cut_power(),
+            Kind::Stopped => self.stop_instances(),
+            Kind::DamagedBackup => self.damage_backups(),
+            Kind::SecondStack => self.launch_second_stack(),
         }
+    }
+
+    /// Ends the machines that a failed step has left halfway. If one has not arrived, the group goes back to the
+    /// earlier template.
+    pub(super) fn clean_up(&mut self, earlier: Template) -> Result<()> {
+        self.min_voters = 0;
+        self.is_writing.store(true, Ordering::Relaxed);
+        if self.fleet.machines.iter().any(|machine| self.fleet.is_in(machine, Lifecycle::Pending)) {
+            self.fleet.template = earlier;
+        }
+
+        let mut halfway = self.fleet.machines.clone();
+        halfway.retain(|machine| !self.fleet.is_in(machine, Lifecycle::InService));
+        self.terminate(&halfway)?;
+        self.grow_to(SERVERS)?;
+        self.await_health()
     }
 
     fn scale_out(&mut self) -> Result<()> {
@@ -110,7 +142,13 @@ impl Group<'_> {
 
         let new = self.launch(Launch::default())?;
         self.await_termination(std::slice::from_ref(&victim))?;
-        ensure!(!self.is_server(&victim), "{} still voted when its notice ran out", victim.host.name);
+        // An outage can keep the successor away for longer than the notice.
+        let may_vote = self.options.has_outages;
+        ensure!(
+            may_vote || !self.is_server(&victim),
+            "{} still voted when its notice ran out",
+            victim.host.name
+        );
         self.await_arrival(&[new])
     }
 
@@ -184,8 +222,8 @@ impl Group<'_> {
 
     /// Half of the workers end in order, and the others are destroyed.
     fn cycle_workers(&mut self) -> Result<()> {
-        for done in (0..self.agents).step_by(WORKER_BATCH) {
-            let workers = self.add_machines(WORKER_BATCH.min(self.agents - done), Image::Worker)?;
+        for done in (0..self.options.agents).step_by(WORKER_BATCH) {
+            let workers = self.add_machines(WORKER_BATCH.min(self.options.agents - done), Image::Worker)?;
             let (destroyed, ended) = workers.split_at(workers.len() / 2);
             destroyed.iter().try_for_each(|worker| self.destroy(worker))?;
             self.terminate(ended)?;
@@ -197,56 +235,57 @@ impl Group<'_> {
         self.voters.contains(&machine.host.name)
     }
 
-    fn pick_servers(&mut self, count: usize) -> Result<Vec<Machine>> {
+    pub(super) fn pick_servers(&mut self, count: usize) -> Result<Vec<Machine>> {
         let mut servers = self.fleet.machines.clone();
         servers.retain(|machine| self.is_server(machine));
         servers.shuffle(&mut self.ctx.dice);
         Ok(servers.get(..count).context("too few machines vote")?.to_vec())
     }
 
-    fn grow_to(&mut self, size: usize) -> Result<()> {
+    pub(super) fn grow_to(&mut self, size: usize) -> Result<()> {
         self.add_machines(size.saturating_sub(self.fleet.machines.len()), Image::Usual).map(drop)
     }
 
     /// Ends the oldest machines together.
-    fn shrink_to(&mut self, size: usize) -> Result<()> {
+    pub(super) fn shrink_to(&mut self, size: usize) -> Result<()> {
         let surplus = self.fleet.machines.len().saturating_sub(size);
         let oldest = self.fleet.machines[..surplus].to_vec();
         self.terminate(&oldest)
     }
 
-    fn add_machines(&mut self, count: usize, image: Image) -> Result<Vec<Machine>> {
+    pub(super) fn add_machines(&mut self, count: usize, image: Image) -> Result<Vec<Machine>> {
         let launches = (0..count).map(|_| self.launch(Launch { image, ..Launch::default() }));
         let machines = launches.collect::<Result<Vec<_>>>()?;
         self.await_arrival(&machines)?;
         Ok(machines)
     }
 
-    fn launch(&mut self, launch: Launch) -> Result<Machine> {
+    pub(super) fn launch(&mut self, launch: Launch) -> Result<Machine> {
         let machine = self.fleet.launch(self.ctx, launch)?;
         self.say(&format!("  {} is launched at {}", machine.host.name, machine.host.address()));
         Ok(machine)
     }
 
-    fn destroy(&mut self, machine: &Machine) -> Result<()> {
+    pub(super) fn destroy(&mut self, machine: &Machine) -> Result<()> {
         self.say(&format!("  {} is destroyed", machine.host.name));
         self.fleet.destroy(machine)
     }
 
-    fn terminate(&mut self, machines: &[Machine]) -> Result<()> {
+    pub(super) fn terminate(&mut self, machines: &[Machine]) -> Result<()> {
         machines.iter().for_each(|machine| self.begin_termination(machine));
         self.await_termination(machines)
     }
 
     fn begin_termination(&self, machine: &Machine) {
         // The group may have abandoned its launch.
-        if matches!(self.fleet.instance(machine).state, Lifecycle::Pending | Lifecycle::InService) {
+        let state = self.fleet.instance(machine).state;
+        if matches!(state, Lifecycle::Warming | Lifecycle::Warm | Lifecycle::Pending | Lifecycle::InService) {
             self.say(&format!("  the group ends {}", machine.host.name));
             self.fleet.set_state(machine, Lifecycle::Held);
         }
     }
 
-    fn await_arrival(&mut self, machines: &[Machine]) -> Result<()> {
+    pub(super) fn await_arrival(&mut self, machines: &[Machine]) -> Result<()> {
         self.until("the new machines have arrived", |group| {
             Ok(machines.iter().all(|machine| group.fleet.has_arrived(machine)))
         })
@@ -259,7 +298,7 @@ impl Group<'_> {
     }
 
     /// Repeats a check for some time, to show that something does not happen.
-    fn watch(&mut self, time: Duration, check: impl Fn(&Self) -> Result<()>) -> Result<()> {
+    pub(super) fn watch(&mut self, time: Duration, check: impl Fn(&Self) -> Result<()>) -> Result<()> {
         let began = Instant::now();
         self.until("the time is over", |group| check(group).map(|()| began.elapsed() >= time))
     }

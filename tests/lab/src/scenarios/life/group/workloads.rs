@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::Group;
 use super::fleet::locate_volume;
 use crate::scenarios::life::client;
+use crate::site;
 use crate::workloads::{Workloads, manifests};
 
 /// The database, and the number of the instance that has its volume.
@@ -22,6 +23,12 @@ impl Group<'_> {
             return Ok(());
         }
         self.apply_objects(&client::workload())?;
+        if self.visitor.is_some() {
+            self.apply_objects(&site::build_objects())?;
+        }
+        if self.options.runs_only_site {
+            return Ok(());
+        }
         self.apply_objects(&[manifests::build_slow_pods()])?;
 
         if self.ctx.dice.random() {
@@ -33,7 +40,7 @@ impl Group<'_> {
 
     /// A local volume ends with its machine. The database then begins again on another server.
     pub(super) fn verify_workloads(&mut self) -> Result<()> {
-        if !self.ctx.binaries.real {
+        if !self.ctx.binaries.real || self.options.runs_only_site {
             return Ok(());
         }
         let database = match self.database.take() {
@@ -96,5 +103,6 @@ fn locate_collection(object: &Value) -> Result<String> {
     let root = if version == "v1" { "api" } else { "apis" };
     let is_global = matches!(kind, "PersistentVolume" | "ValidatingWebhookConfiguration");
     let namespace = if is_global { "" } else { "namespaces/default/" };
-    Ok(format!("/{root}/{version}/{namespace}{}s", kind.to_lowercase()))
+    let plural = if kind.ends_with('s') { "es" } else { "s" };
+    Ok(format!("/{root}/{version}/{namespace}{}{plural}", kind.to_lowercase()))
 }
