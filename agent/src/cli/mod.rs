@@ -17,9 +17,7 @@ mod host;
 mod image;
 mod invite;
 mod local_k3s;
-mod order;
 mod pause;
-mod reboot;
 mod recover;
 mod relay;
 mod remove;
@@ -43,11 +41,12 @@ use clap::FromArgMatches;
 use muster_client::cli::context::{Invocation, is_root, require_root, required, unconfirmed};
 pub use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, PARKED, USAGE, WAITING};
 use muster_client::cli::{
-    exit_code, kubeconfig, output, print_json, record, remote, runtime, ssh, status, terminal, user_data,
-    wants_json, workstation,
+    exit_code, kubeconfig, order, output, print_json, reboot, record, remote, runtime, ssh, status, terminal,
+    user_data, wants_json, workstation,
 };
 
 use crate::config::{K3sOnDisk, with_texts};
+use crate::edge::http::Http;
 
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
@@ -161,7 +160,7 @@ fn execute(cli: Cli) -> ExitCode {
         Command::Remove(args) => remove::remove(ctx, &args),
         Command::Uninstall(args) => uninstall::uninstall(ctx, args),
         Command::Pause(args) => pause::pause(ctx, &args),
-        Command::Reboot(args) => reboot::reboot(ctx, &args),
+        Command::Reboot(args) => reboot_machines(ctx, &args),
         Command::Retry(args) => retry::retry(ctx, args),
         Command::Resume => pause::resume(ctx),
         Command::Support(args) => support::support(ctx, args),
@@ -215,6 +214,15 @@ fn execute(cli: Cli) -> ExitCode {
     let code = exit_code(code, only_shows);
     remote::explain_commands(ctx);
     code
+}
+
+fn reboot_machines(ctx: &Invocation, args: &reboot::RebootArgs) -> anyhow::Result<u8> {
+    if let Some(remote) = &ctx.remote {
+        return reboot::reboot_by_kubeconfig(ctx, remote, args);
+    }
+
+    let server = rollout::ServingServer::here(ctx, "muster reboot")?;
+    reboot::reboot(ctx, server.reach_cluster(&Http::new())?, args)
 }
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
+use muster_client::cli::cluster::Cluster;
 
 use super::order::{Follow, follow_order};
+use super::recover::destroyed::ready_api;
 use super::status::current;
-use super::{Invocation, backup, record, require_root};
+use super::{Invocation, backup, record, require_root, runtime};
 use crate::config::Settings;
 use crate::decide::admission::Operation;
 use crate::decide::heal::quorum;
+use crate::edge::http::Http;
 use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::order::check::machines::refuse_old;
@@ -34,6 +37,14 @@ impl<'a> ServingServer<'a> {
         let (record, status) = (record(&settings.state_dir)?, ctx.status()?);
         let cluster = own::serving_server(&record, current(&status)).map_err(anyhow::Error::msg)?.clone();
         Ok(Self { ctx, settings, record, status, cluster })
+    }
+
+    pub(super) fn reach_cluster(self, http: &Http) -> anyhow::Result<Cluster<'_>> {
+        let runtime = runtime()?;
+        let api = runtime
+            .block_on(ready_api(self.ctx, http))
+            .context("the API of this server takes no requests. Nothing was changed. See: muster why")?;
+        Ok(Cluster { status: self.status, record: self.record, api, runtime })
     }
 
     pub(super) fn restart_stops_api(&self) -> bool {

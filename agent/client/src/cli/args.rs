@@ -4,6 +4,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use super::OutputKind;
 use super::kubeconfig::KubeconfigArgs;
+use super::reboot::RebootArgs;
+use super::remove::RemoveArgs;
 use super::status::StatusArgs;
 use super::status::by_token::ServerArg;
 use super::status::log::LogArgs;
@@ -61,6 +63,10 @@ pub(super) enum Command {
     },
     /// Show what happened to the cluster. It needs --kubeconfig.
     Log(LogArgs),
+    /// Take a machine out of the cluster: move its pods away, stop k3s there, and delete its Node. It needs --kubeconfig.
+    Remove(RemoveArgs),
+    /// Reboot machines one at a time, after their pods have moved away. It needs --kubeconfig.
+    Reboot(RebootArgs),
     /// Print the version.
     Version,
 }

@@ -2,13 +2,15 @@
 
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::FromArgMatches;
 use clap::error::ErrorKind;
 
 use super::args::{self, Cli, Command, TokenCommand};
 use super::remote::{self, Remote};
 use super::{
-    DONE, Invocation, USAGE, exit_code, kubeconfig, ssh, status, user_data, wants_json, workstation,
+    DONE, Invocation, USAGE, exit_code, kubeconfig, reboot, remove, ssh, status, user_data, wants_json,
+    workstation,
 };
 use crate::config::NoK3sFiles;
 
@@ -29,8 +31,9 @@ pub fn main() -> ExitCode {
     };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
+    let only_shows = !matches!(cli.command, Command::Remove(_) | Command::Reboot(_));
     match wants_json(cli.output) {
-        Ok(json) => exit_code(run(cli, json, remote::read_flags(&matches)), true),
+        Ok(json) => exit_code(run(cli, json, remote::read_flags(&matches)), only_shows),
         Err(error) => {
             eprintln!("muster: {error}");
             ExitCode::from(USAGE)
@@ -56,6 +59,8 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
         Command::Why { explain: None, server } => status::why(ctx, &server),
         Command::Health { .. } => status::cluster::cluster(ctx),
         Command::Log(args) => status::log::log(ctx, &args),
+        Command::Remove(args) => remove::remove_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),
+        Command::Reboot(args) => reboot::reboot_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             ctx.print(&serde_json::json!({ "version": version }), || format!("muster {version}\n"))
@@ -64,4 +69,8 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
     };
     remote::explain_commands(ctx);
     code
+}
+
+fn require_kubeconfig(ctx: &Invocation) -> anyhow::Result<&Remote> {
+    ctx.remote.as_ref().context("name the cluster: add --kubeconfig FILE, or --ssh USER@MACHINE")
 }

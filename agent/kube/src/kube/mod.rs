@@ -9,6 +9,7 @@ pub mod former_server;
 pub mod heal;
 pub mod local_volumes;
 pub mod objects;
+pub mod orders;
 pub mod quotes;
 pub mod reports;
 pub mod snapshots;

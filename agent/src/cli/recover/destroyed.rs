@@ -41,9 +41,6 @@ pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<
 
 /// The API of this server, if it takes requests.
 pub(crate) async fn ready_api<'a>(ctx: &Invocation, http: &'a Http) -> Option<KubeApi<'a>> {
-    if let Some(remote) = &ctx.remote {
-        return Some(remote.api(http));
-    }
     let (paths, loopback) = ctx.local_k3s();
     let at = SocketAddr::new(loopback, 6443);
     let Known::Yes(api) = KubeApi::local(http, K3sRole::Server, &paths, at) else { return None };

@@ -1,300 +1,35 @@
-//! `muster remove NAME`: takes any machine out of the cluster, from a server. The submodules have
-//! `muster leave`, `muster reset` and `muster discarded`.
-//!
-//! ```text
-//! order on its Node --> the machine leaves, as after muster leave --> its Node is deleted
-//! ```
+//! `muster remove NAME` on a server. The submodules have `muster leave`, `muster reset` and `muster discarded`.
 
 pub(super) mod discarded;
 pub(super) mod leave;
 pub(super) mod reset;
 pub(super) mod wipe_check;
 
-use anyhow::{anyhow, bail};
-use serde_json::json;
+pub(super) use muster_client::cli::remove::RemoveArgs;
+use muster_client::cli::remove::{self, consequence, remove_by_kubeconfig};
 
-use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
-use super::recover::destroyed::ready_api;
+use super::order::{Wait, reserve_stdout};
 use super::rollout::ServingServer;
 use super::terminal::screen;
-use super::{DONE, FAILED, Invocation, required, runtime};
-use crate::decide::admission::wipe::admit_removal;
-use crate::decide::admission::{Admitted, to};
-use crate::decide::heal::LeaveRequest;
-use crate::edge::clock;
+use super::{FAILED, Invocation};
 use crate::edge::http::Http;
-use crate::engine::heal::leave_order;
-use crate::gossip::Role;
-use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::ledger::Record;
-use crate::order::check::removal::{self, Removal, SilentNode, machine};
-use crate::order::leave::LeaveOrder;
-use crate::order::{Receipt, State};
-use crate::report::{Status, StatusPeer, counted};
-use crate::types::Known;
-use crate::types::labels::OUT_OF_SERVICE;
-
-#[derive(Debug, Clone, clap::Args)]
-pub(super) struct RemoveArgs {
-    /// The machine's name or address, as muster status shows it.
-    name: String,
-    /// Continue although a disruption budget protects a pod there. That pod ends.
-    #[arg(long)]
-    ignore_budgets: bool,
-    /// Do it without asking.
-    #[arg(long)]
-    yes: bool,
-}
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
+    if let Some(remote) = &ctx.remote {
+        return remove_by_kubeconfig(ctx, remote, args);
+    }
+
+    let server = ServingServer::here(ctx, "muster remove")?;
+    let own = &server.status.node;
+    if args.find_machine(&server.status)?.is_none_or(|machine| machine.id != own.id) {
+        return remove::remove(ctx, server.reach_cluster(&Http::new())?, args);
+    }
+
     reserve_stdout(ctx);
-    let (status, record) = match &ctx.remote {
-        // The ledger only tells of an adoption or a recovery, and a server publishes no status during either.
-        Some(remote) => (remote.read_status_for_order()?, Record::new("")),
-        None => ServingServer::here(ctx, "muster remove").map(|server| (server.status, server.record))?,
-    };
-    let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
-    let machine = machine(&known, &args.name).map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
-    let name = machine.map_or(&*args.name, |one| &one.name);
-    if ctx.remote.is_none() && machine.is_some_and(|one| one.id == status.node.id) {
-        paragraph!("{name} is this machine. It leaves the cluster, and its data is moved aside.");
-        paragraph!("{}", consequence(&status, name));
-        return if screen::is_confirmed(args.yes) {
-            leave::leave(ctx, "muster remove", args.ignore_budgets, true, Wait::ALWAYS)
-        } else {
-            Ok(FAILED)
-        };
-    }
-    // The name becomes part of a URL.
-    crate::config::node_name(name)
-        .map_err(|cause| anyhow!("{name:?} is not the name of a machine: {cause}"))?;
-    let (http, runtime) = (Http::new(), runtime()?);
-    let Some(api) = runtime.block_on(ready_api(ctx, &http)) else {
-        bail!("the API of this server takes no requests. Nothing was changed. See: muster why");
-    };
-    let node = match runtime.block_on(api.node(name)) {
-        Known::Yes(node) => node,
-        Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
-            println!("{name} has left the cluster already.");
-            ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
-            return Ok(DONE);
-        }
-        Known::Absent if machine.is_some_and(|one| one.live) => {
-            bail!("{name} has no Node. Nothing was changed. To take it out, on {name}: muster leave --yes")
-        }
-        Known::Absent => {
-            bail!("there is no Node {name}. Nothing was changed. To see the names: muster status")
-        }
-        Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
-    };
-    let removal = plan(&status, &record, machine, &node)
-        .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
-    let at = machine.map(|one| format!(" at {}", one.address)).unwrap_or_default();
-    screen::paragraph(&match &removal {
-        Removal::Leave(_) => format!(
-            "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
-            if node.is_server() { "a server" } else { "an agent" },
-            consequence(&status, name)
-        ),
-        Removal::DeleteNode => format!("{name}{at} has left the cluster. Its Node is deleted."),
-        Removal::DeleteSilentNode => format!(
-            "{name}{at} does not answer. Its Node is deleted. If the machine starts again, it joins again."
-        ),
-    });
-    match runtime.block_on(api.local_volumes(&node)) {
-        Known::Yes(claims) if !claims.is_empty() => {
-            paragraph!("These local volumes stay on {name}. Their pods cannot run elsewhere:");
-            claims.iter().for_each(|claim| println!("  {claim}"));
-        }
-        Known::Yes(_) | Known::Absent => {}
-        Known::Unknown(unread) => paragraph!("Muster {unread}. Any local volumes stay on {name}."),
-    }
+    paragraph!("{} is this machine. It leaves the cluster, and its data is moved aside.", own.name);
+    paragraph!("{}", consequence(&server.status, &own.name));
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-
-    let now_unix = clock::wall_seconds();
-    let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
-    if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
-        let by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
-        let annotation = leave_order::order(identity, by, now_unix, args.ignore_budgets);
-        let fields = json!({ "metadata": { "annotations": { leave_order::ANNOTATION: annotation } } });
-        let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
-        let code = order_remote_leave(ctx, &request, target, submit)?;
-        if code != DONE {
-            return Ok(code);
-        }
-    }
-
-    // A server has deleted its Node itself.
-    let now = runtime.block_on(api.node(name));
-    if !now.is_absent() {
-        let admitted = if removal == Removal::DeleteSilentNode {
-            // The machine may have returned while the question was open.
-            describe_node(&status, &required(now, "the Node is gone")?).admit_deletion(&record)
-        } else {
-            admit_removal(&record, None)
-        };
-        let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
-        runtime.block_on(delete_node(&api, &node, admitted))?;
-    }
-    println!("{name} is out of the cluster.");
-    if removal != Removal::DeleteSilentNode {
-        println!("To remove Muster and k3s from it, on {name}: muster uninstall");
-    }
-    ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
-    Ok(DONE)
-}
-
-/// The uid protects a new machine of the same name.
-async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteNode>) -> anyhow::Result<()> {
-    api.delete_node(&node.name, &node.uid).await?;
-    Ok(())
-}
-
-/// It prints the receipt only after a failure, because the removal is done when the Node is gone, too.
-fn order_remote_leave(
-    ctx: &Invocation,
-    request: &LeaveRequest,
-    target: &StatusPeer,
-    submit: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<u8> {
-    eprintln!("If you stop watching, run this command again to delete the Node.");
-    let began = clock::since_boot();
-    let mut order = LeaveOrder::new(request);
-    let follow = Follow { prints_receipt: false, ..Follow::default() };
-
-    let answer = submit_and_follow(ctx, follow, submit, |status| {
-        order.read_remotely(status, target, clock::since_boot().saturating_sub(began))
-    })?;
-    if !answer.is_done() {
-        ctx.print(&answer.receipt, String::new)?;
-    }
-    Ok(answer.code)
-}
-
-/// What the cluster is like without this machine.
-fn consequence(status: &Status, name: &str) -> String {
-    let machines = status.machines();
-    let left = machines.iter().filter(|one| one.role == Role::Server && one.live && one.name != name).count();
-    if !machines.iter().any(|one| one.role == Role::Server && one.name == name) {
-        return "The servers stay as they are.".to_owned();
-    }
-    let then = match () {
-        () if left >= status.wanted.servers => "",
-        () if status.wanted.heals && status.wanted.spares > 0 => {
-            " An agent then becomes a server in its place."
-        }
-        () if left < 3 && !status.k3s.voters.is_empty() => {
-            " No agent takes its place, so the API stops if one more server fails."
-        }
-        () => " No agent takes its place.",
-    };
-    format!("{} will be left.{then}", counted(left, "running server"))
-}
-
-fn plan(
-    status: &Status,
-    record: &Record,
-    machine: Option<&StatusPeer>,
-    node: &NodeInfo,
-) -> anyhow::Result<Removal> {
-    removal::plan(status, machine, describe_node(status, node), &node.addresses, record)
-        .map_err(anyhow::Error::msg)
-}
-
-fn describe_node<'a>(status: &Status, node: &'a NodeInfo) -> SilentNode<'a> {
-    let name = &node.name;
-    let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
-    let is_voter = status.k3s.voters.contains_key(name);
-    SilentNode { name, ready: &node.ready, is_voter, holds_volumes }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::report::testing::{cluster, peer};
-    use crate::types::NodeReady;
-
-    fn node(number: u8, ready: NodeReady) -> NodeInfo {
-        NodeInfo {
-            name: format!("node{number}"),
-            uid: "u".to_owned(),
-            ready: Known::Yes(ready),
-            addresses: vec![format!("10.0.0.{number}")],
-            ..NodeInfo::default()
-        }
-    }
-
-    fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
-        super::plan(status, &Record::new("lab"), machine(&status.peers, &node.name).unwrap(), node)
-    }
-
-    #[test]
-    fn of_two_machines_with_one_name_only_an_address_chooses() {
-        let mut status = cluster();
-        status.peers.push(StatusPeer { name: "node2".into(), ..peer("node9", "undecided") });
-        let message = machine(&status.peers, "node2").unwrap_err();
-        assert!(
-            message.contains("muster remove 10.0.0.2    server")
-                && message.contains("muster remove 10.0.0.9"),
-            "{message}"
-        );
-        let by_address = |address| {
-            let chosen = machine(&status.peers, address).unwrap();
-            super::plan(&status, &Record::new("lab"), chosen, &node(2, NodeReady::Ready))
-        };
-        assert_eq!(by_address("10.0.0.2").unwrap(), Removal::Leave("node2".to_owned()));
-        assert!(
-            by_address("10.0.0.9").unwrap_err().to_string().contains("belongs to the machine at 10.0.0.2")
-        );
-    }
-
-    #[test]
-    fn the_question_says_what_is_left() {
-        let mut status = cluster();
-        assert_eq!(consequence(&status, "node4"), "The servers stay as they are.");
-        assert!(consequence(&status, "node2").starts_with("2 running servers will be left. An agent then"));
-        status.wanted.spares = 0;
-        assert!(consequence(&status, "node2").ends_with("the API stops if one more server fails."));
-    }
-
-    fn unheard(number: u8) -> NodeInfo {
-        node(number, NodeReady::Unheard("NodeStatusUnknown".into()))
-    }
-
-    fn all_silent() -> Status {
-        let mut status = cluster();
-        status.peers.iter_mut().for_each(|peer| peer.live = false);
-        status
-    }
-
-    #[test]
-    fn a_live_machine_leaves_by_itself_unless_it_is_too_old() {
-        let mut status = cluster();
-        assert_eq!(plan(&status, &node(2, NodeReady::Ready)).unwrap(), Removal::Leave("node2".to_owned()));
-        status.peers[0].ignores_remove = true;
-        assert!(plan(&status, &node(2, NodeReady::Ready)).unwrap_err().to_string().contains("too old"));
-    }
-
-    #[test]
-    fn the_node_of_a_silent_machine_stays_while_anything_depends_on_it() {
-        let status = all_silent();
-        assert_eq!(plan(&status, &unheard(4)).unwrap(), Removal::DeleteSilentNode);
-        assert!(plan(&status, &node(4, NodeReady::Ready)).unwrap_err().to_string().contains("kubelet"));
-        assert!(
-            plan(&status, &NodeInfo { volumes: true, ..unheard(4) })
-                .unwrap_err()
-                .to_string()
-                .contains("has volumes")
-        );
-        assert!(plan(&status, &unheard(2)).unwrap_err().to_string().contains("is a server"));
-    }
-
-    #[test]
-    fn the_node_of_a_machine_that_has_left_is_deleted_at_once() {
-        let mut status = all_silent();
-        status.peers[2].why = "left-cluster".to_owned();
-        assert_eq!(plan(&status, &node(4, NodeReady::Ready)).unwrap(), Removal::DeleteNode);
-    }
+    leave::leave(ctx, "muster remove", args.ignore_budgets, true, Wait::ALWAYS)
 }

@@ -7,10 +7,9 @@ use crate::decide::heal::LeaveRequest;
 use crate::edge::fs::state::StateFile;
 use crate::engine::requests;
 use crate::k3s::kube::NodeInfo;
+use crate::k3s::kube::orders::{IGNORE_BUDGETS, LEAVE};
 use crate::types::NodeId;
 
-/// The Node annotation with the order.
-pub(crate) const ANNOTATION: &str = "muster.internal/leave";
 /// The file with the last accepted order. The annotation may outlast `muster leave --cancel`, or come back
 /// with a backup.
 pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
@@ -21,17 +20,10 @@ pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
     },
     encode: |order| Some(order.clone().into_bytes().into()),
 };
-/// Older versions accept only three words, so this is a suffix of the last one.
-const IGNORE_BUDGETS: &str = ",ignore-budgets";
-
-/// The annotation's value. It names an identity, so that a later machine of the same name stays.
-pub(crate) fn order(identity: &str, by: &str, unix: i64, ignores_budgets: bool) -> String {
-    format!("{identity} {by} {unix}{}", if ignores_budgets { IGNORE_BUDGETS } else { "" })
-}
 
 /// Turns a new order on this machine's Node into a request to leave.
 pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow::Result<()> {
-    node.annotations.get(ANNOTATION).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
+    node.annotations.get(LEAVE).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
 }
 
 fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
@@ -50,6 +42,7 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::k3s::kube::orders::write_leave_order as order;
 
     /// Whether the order leads to a request, which is then taken back.
     fn is_obeyed(order: &str, state_dir: &Path) -> bool {

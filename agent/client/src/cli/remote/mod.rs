@@ -70,7 +70,7 @@ pub fn read_flags(matches: &clap::ArgMatches) -> Option<Target> {
 pub fn explain_commands(ctx: &Invocation) {
     if ctx.remote.is_some() && !ctx.json && output::has_recommended_command() {
         eprintln!(
-            "From here, add --ssh USER@MACHINE to a muster command. status, health --all and log also take --kubeconfig."
+            "From here, add --ssh USER@MACHINE to a muster command. status, health --all, log, remove and reboot also take --kubeconfig."
         );
     }
 }

@@ -9,7 +9,7 @@ use anyhow::ensure;
 
 use super::status::{self, explain};
 use super::terminal::follow::POLL_INTERVAL;
-pub(crate) use super::terminal::follow::{Display, Wait};
+pub use super::terminal::follow::{Display, Wait};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runtime};
 use crate::edge::clock;
@@ -27,16 +27,16 @@ const DELIVERY_PERIOD: Duration = Duration::from_secs(10);
 
 /// How a command follows its order.
 #[derive(Clone, Copy)]
-pub(crate) struct Follow {
-    pub(crate) wait: Wait,
+pub struct Follow {
+    pub wait: Wait,
     /// After this time the command exits with [`WAITING`].
-    pub(crate) timeout: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// How long the order must have been done.
-    pub(crate) settle: Duration,
+    pub settle: Duration,
     /// Whether no person watches. Only a final receipt or the timeout ends the command then.
-    pub(crate) is_unattended: bool,
+    pub is_unattended: bool,
     /// Whether the last receipt is the command's JSON output.
-    pub(crate) prints_receipt: bool,
+    pub prints_receipt: bool,
 }
 
 impl Default for Follow {
@@ -52,19 +52,19 @@ impl Default for Follow {
 }
 
 /// The last receipt of an order, and the exit code that follows from it.
-pub(crate) struct Answer {
-    pub(crate) code: u8,
-    pub(crate) receipt: Receipt,
+pub struct Answer {
+    pub code: u8,
+    pub receipt: Receipt,
 }
 
 impl Answer {
-    pub(crate) fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         self.receipt.state == State::Done
     }
 
     /// Prints one text if the order is done, and the other if the command has not waited for that. Returns the
     /// exit code.
-    pub(crate) fn conclude(&self, done: &str, begun: &str) -> u8 {
+    pub fn conclude(&self, done: &str, begun: &str) -> u8 {
         if self.code == DONE {
             screen::paragraph(if self.is_done() { done } else { begun });
         }
@@ -73,14 +73,14 @@ impl Answer {
 }
 
 /// With `--output json`, sends all further text to standard error.
-pub(crate) fn reserve_stdout(ctx: &Invocation) {
+pub fn reserve_stdout(ctx: &Invocation) {
     if ctx.json {
         output::divert_text();
     }
 }
 
 /// Shows the progress on standard error, and prints the blocker of an order that fails.
-pub(crate) fn submit_and_follow(
+pub fn submit_and_follow(
     ctx: &Invocation,
     follow: Follow,
     submit: impl FnOnce() -> anyhow::Result<()>,
@@ -91,7 +91,7 @@ pub(crate) fn submit_and_follow(
 }
 
 /// The second half of [`submit_and_follow`], for work that has begun already.
-pub(crate) fn follow_order(
+pub fn follow_order(
     ctx: &Invocation,
     follow: Follow,
     read_receipt: &mut dyn FnMut(&Status) -> Receipt,
@@ -123,11 +123,7 @@ fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
 }
 
 /// Waits a few seconds for an older agent to refuse a new request under this rule.
-pub(crate) fn await_older_refusal(
-    ctx: &Invocation,
-    id: &OrderId,
-    rule: Rule,
-) -> anyhow::Result<Option<Blocker>> {
+pub fn await_older_refusal(ctx: &Invocation, id: &OrderId, rule: Rule) -> anyhow::Result<Option<Blocker>> {
     let follow = Follow { timeout: Some(older::REFUSAL_DELAY), ..Follow::default() };
     // The first status may still have the answer to an earlier request.
     let counts_from = clock::since_boot() + Duration::from_secs(1);
@@ -148,7 +144,7 @@ fn describe_unanswered(id: OrderId) -> Receipt {
 }
 
 /// Shows the receipts of one order, and decides when its command ends.
-pub(crate) struct Watcher {
+pub struct Watcher {
     follow: Follow,
     receipt: Receipt,
     display: Display,
@@ -158,7 +154,7 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn new(follow: Follow, id: OrderId, display: Display) -> Self {
+    pub fn new(follow: Follow, id: OrderId, display: Display) -> Self {
         Self {
             follow,
             receipt: describe_unanswered(id),
@@ -169,7 +165,7 @@ impl Watcher {
         }
     }
 
-    pub(crate) fn watch(
+    pub fn watch(
         mut self,
         read_receipt: &mut dyn FnMut() -> anyhow::Result<Receipt>,
     ) -> anyhow::Result<Answer> {
@@ -184,7 +180,7 @@ impl Watcher {
 
     /// For a command that runs other tasks meanwhile, and so cannot block. Its readings are requests to other
     /// machines, so it takes fewer.
-    pub(crate) async fn watch_async(
+    pub async fn watch_async(
         mut self,
         mut read_state: impl AsyncFnMut() -> anyhow::Result<State>,
     ) -> anyhow::Result<Answer> {
@@ -221,7 +217,7 @@ impl Watcher {
     }
 }
 
-pub(crate) fn describe(blocker: &Blocker) -> String {
+pub fn describe(blocker: &Blocker) -> String {
     explain::on_this_machine(&blocker.to_string())
 }
 

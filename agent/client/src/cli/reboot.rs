@@ -6,15 +6,15 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
 
+use super::cluster::Cluster;
 use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
-use super::recover::destroyed::ready_api;
-use super::rollout::ServingServer;
+use super::remote::Remote;
 use super::terminal::screen;
-use super::{DONE, FAILED, Invocation, runtime};
+use super::{DONE, FAILED, Invocation};
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::engine::restart::reboot_order::{ANNOTATION, is_open};
-use crate::k3s::kube::NodeInfo;
+use crate::kube::NodeInfo;
+use crate::kube::orders::{REBOOT, has_open_reboot};
 use crate::order::check::machines::reboots;
 use crate::order::reboot::{RebootNode, read_receipt};
 use crate::order::{Blocker, Cause, Receipt, State};
@@ -26,7 +26,7 @@ use crate::types::labels::{CORDONED, ORDER};
 const LIST_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, clap::Args)]
-pub(super) struct RebootArgs {
+pub struct RebootArgs {
     /// The machines, as muster status names them.
     #[arg(value_name = "NAME", required_unless_present_any = ["all", "cancel"])]
     names: Vec<String>,
@@ -43,25 +43,22 @@ pub(super) struct RebootArgs {
     wait: Wait,
 }
 
-pub(super) fn reboot(ctx: &Invocation, args: &RebootArgs) -> anyhow::Result<u8> {
-    let status = match &ctx.remote {
-        // A reboot can be withdrawn whatever the state of the cluster.
-        Some(remote) if args.cancel => remote.read_status()?,
-        Some(remote) => remote.read_status_for_order()?,
-        None => ServingServer::here(ctx, "muster reboot")?.status,
-    };
-    let (http, runtime) = (Http::new(), runtime()?);
-    let api = runtime
-        .block_on(ready_api(ctx, &http))
-        .context("the API of this server takes no requests. Nothing was changed. See: muster why")?;
+pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs) -> anyhow::Result<u8> {
+    // A reboot can be withdrawn whatever the state of the cluster.
+    let status = if args.cancel { remote.read_status()? } else { remote.read_status_for_order()? };
+    reboot(ctx, Cluster::of_kubeconfig(remote, status, &Http::new())?, args)
+}
+
+pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
+    let Cluster { status, api, runtime, .. } = cluster;
     let nodes = runtime.block_on(api.nodes(""))?;
     let annotate = |node: &NodeInfo, boot: Option<&str>| {
-        let fields = json!({ "metadata": { "annotations": { ANNOTATION: boot } } });
+        let fields = json!({ "metadata": { "annotations": { REBOOT: boot } } });
         runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
     };
     let named = named(&nodes, &args.names)?;
     if args.cancel {
-        let open: Vec<NodeInfo> = named.into_iter().filter(is_open).collect();
+        let open: Vec<NodeInfo> = named.into_iter().filter(has_open_reboot).collect();
         open.iter().try_for_each(|node| annotate(node, None))?;
         match &*open {
             [] => println!("No machine waits for a reboot from muster reboot."),
@@ -142,7 +139,7 @@ fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) ->
         };
         RebootNode {
             name,
-            is_ordered: is_open(node),
+            is_ordered: has_open_reboot(node),
             is_cordoned: node.labels.contains_key(CORDONED),
             has_turn: node.labels.contains_key(ORDER),
             has_booted: node.boot_id != before.boot_id,
@@ -173,7 +170,8 @@ mod tests {
     fn node(number: u8, boot: &str, labels: &[&str]) -> NodeInfo {
         let labels: serde_json::Map<_, _> =
             labels.iter().map(|label| ((*label).to_owned(), json!("x"))).collect();
-        let metadata = json!({ "name": format!("node{number}"), "labels": labels, "annotations": { ANNOTATION: "old" } });
+        let metadata =
+            json!({ "name": format!("node{number}"), "labels": labels, "annotations": { REBOOT: "old" } });
         let object = json!({ "metadata": metadata, "status": { "nodeInfo": { "bootID": boot } } });
         serde_json::from_value(object).unwrap()
     }
