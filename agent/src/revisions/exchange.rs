@@ -41,7 +41,6 @@ fn for_workers(revisions: &Revisions) -> Revisions {
         let all: Vec<String> = revision.values.keys().cloned().collect();
         revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
         revision.files.retain(|name, _| agents_need(name));
-        revision.sources.clear();
     }
     for change in &mut copy.history {
         change.lines.clear();

@@ -54,5 +54,5 @@ impl Server {
 
 pub(crate) fn revision(values: &str, files: &[(&str, &str)]) -> Revision {
     let files = files.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
-    Revision { number: 1, values: values_of(Path::new(""), values).unwrap(), files, ..Revision::default() }
+    Revision { number: 1, values: values_of(Path::new(""), values).unwrap(), files }
 }

@@ -56,9 +56,6 @@ pub struct Revision {
     pub values: BTreeMap<String, Value>,
     /// By names such as `manifests/app.yaml`.
     pub files: BTreeMap<String, String>,
-    /// The path from which `muster config put` has read each manifest. Older programs drop these.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub sources: BTreeMap<String, String>,
 }
 
 /// Only the number, because the rest may hold secrets.

@@ -154,7 +154,6 @@ fn make_proposal(
 
     let mut draft = Draft { checker: &checker, before: &before, revision: before.revision.clone() };
     edit(&mut draft)?;
-    draft.revision.sources.retain(|name, _| draft.revision.files.contains_key(name));
     if before.revision.differences(&draft.revision).is_empty() {
         return Ok(None);
     }

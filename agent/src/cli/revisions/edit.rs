@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
 use crate::config::revisions::Revision;
@@ -12,7 +12,6 @@ use crate::edge::fs::{self, text};
 use crate::k3s::config::cluster_files::MAX_BYTES;
 use crate::k3s::config::config_file::items;
 use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
-use crate::report::listed;
 use crate::revisions::check::Checker;
 use crate::revisions::content::{check_content, check_shared_flag, detect_kind, list_objects};
 use crate::revisions::named_files::{is_carried, list_named};
@@ -126,32 +125,27 @@ impl Draft<'_> {
         let path = path_of(paths, &name)?;
         check_content(&name, &text, &self.revision)?;
 
-        let is_manifest = FileKind::of(&name) == Some(FileKind::Manifest);
-        let source = put.origin()?.display().to_string();
-        if is_manifest && put.name.is_none() && !self.may_be_update(&name, &source) {
-            let old = read_placed(paths, &self.revision, &name).unwrap_or_default();
-            let old = list_objects(&old).unwrap_or_default();
-            ensure!(
-                old.is_empty() || !old.is_disjoint(&list_objects(&text)?),
-                "it would replace {name}, and k3s would delete {}. To keep both, add --name OTHER.yaml. To replace it, \
-                 add --name {}",
-                listed(&Vec::from_iter(old.iter().map(String::as_str))),
-                path.file_name().unwrap_or_default().to_string_lossy()
-            );
+        if put.name.is_none()
+            && let Some(warning) = self.doubt_replacement(&name, &text)
+        {
+            paragraph!("{warning}");
         }
 
         self.revision.files.retain(|other, _| !path_of(paths, other).is_ok_and(|other| other == path));
-        if is_manifest {
-            self.revision.sources.insert(name.clone(), source);
-        }
         self.revision.files.insert(name, text);
         Ok(())
     }
 
-    /// Whether the cluster has a manifest of this name, and it is not known to come from another file.
-    fn may_be_update(&self, name: &str, source: &str) -> bool {
-        let Revision { files, sources, .. } = &self.revision;
-        files.contains_key(name) && sources.get(name).is_none_or(|known| known == source)
+    /// Two unrelated manifests may have one name. The preview lists the objects that k3s would delete.
+    fn doubt_replacement(&self, name: &str, text: &str) -> Option<String> {
+        if FileKind::of(name) != Some(FileKind::Manifest) {
+            return None;
+        }
+
+        let old = list_objects(&read_placed(self.checker.paths, &self.revision, name)?).ok()?;
+        (!old.is_empty() && old.is_disjoint(&list_objects(text).ok()?)).then(|| {
+            format!("Warning: this replaces {name}, and keeps none of its objects. To keep both, add --name OTHER.yaml.")
+        })
     }
 
     fn choose_name(&self, put: &PutArgs, text: &str) -> anyhow::Result<String> {
@@ -259,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_does_not_replace_an_unrelated_one_and_goes_by_the_name_that_it_was_given() {
+    fn a_manifest_goes_by_the_name_that_it_was_given() {
         let server = Server::with_settings("");
         let put = |file: &str, name: Option<&str>| {
             server.write(file, &format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {}}}", &file[..4]));
@@ -268,11 +262,8 @@ mod tests {
 
         let revision = edit(&server, |draft| {
             draft.put_file(&put("shop/app.yaml", None)).unwrap();
-            for (file, cause) in
-                [("blog/app.yaml", "delete Secret shop"), ("blog/my app.yaml", "letters, digits")]
-            {
-                assert!(format!("{:#}", draft.put_file(&put(file, None)).unwrap_err()).contains(cause));
-            }
+            let refusal = draft.put_file(&put("blog/my app.yaml", None)).unwrap_err();
+            assert!(format!("{refusal:#}").contains("letters, digits"));
             draft.put_file(&put("blog/app.yaml", Some("blog.yaml"))).unwrap();
             draft.remove_entry("shop/app.yaml").unwrap();
         });
@@ -294,21 +285,24 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_replaces_its_own_earlier_version_whatever_its_objects() {
+    fn a_manifest_replaces_the_one_of_its_name_with_a_warning_if_no_object_stays() {
         let server = Server::with_settings("");
-        let put = |object: &str| {
-            server.write("job.yaml", &format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {object}}}"));
-            PutArgs { file: server.paths.root.join("job.yaml"), ..PutArgs::default() }
+        let secret = |name: &str| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}");
+        let put = |file: &str, object: &str| {
+            server.write(file, &secret(object));
+            PutArgs { file: server.paths.root.join(file), ..PutArgs::default() }
         };
 
         let revision = edit(&server, |draft| {
-            draft.put_file(&put("first")).unwrap();
-            draft.put_file(&put("second")).unwrap();
-            // As an older Muster leaves it.
-            draft.revision.sources.clear();
-            draft.put_file(&put("third")).unwrap();
+            assert_eq!(draft.doubt_replacement("manifests/job.yaml", &secret("first")), None);
+            draft.put_file(&put("monday/job.yaml", "first")).unwrap();
+            assert_eq!(draft.doubt_replacement("manifests/job.yaml", &secret("first")), None);
+            assert!(draft.doubt_replacement("manifests/job.yaml", &secret("second")).is_some());
+
+            draft.put_file(&put("monday/job.yaml", "second")).unwrap();
+            draft.put_file(&put("tuesday/job.yaml", "third")).unwrap();
         });
-        assert!(revision.files["manifests/job.yaml"].contains("third"));
+        assert_eq!(revision.files["manifests/job.yaml"], secret("third"));
     }
 
     #[test]

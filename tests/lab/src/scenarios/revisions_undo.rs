@@ -112,10 +112,11 @@ fn change_around_a_pause(ctx: &mut Context, server: &Host) -> Result<()> {
 
     let backups: Value = serde_json::from_str(&server.shell("muster backup list --output json")?)?;
     let history: Value = serde_json::from_str(&server.shell("muster config history --output json")?)?;
-    let id = backups[0]["id"].as_str().context("no backup")?;
-    server.shell(&format!("grep 'Backup {id} is from before' /root/said"))?;
-    let taken = backups[0]["taken_unix"].as_i64().context("the backup has no time")?;
-    ensure!(Some(taken) <= history[0]["at_unix"].as_i64(), "the latest backup has the change: {backups}");
+    let [after, before] = [&backups[0], &backups[1]].map(|backup| backup["id"].as_str().unwrap_or("none"));
+    server.shell(&format!("grep 'Backup {before} is from before' /root/said"))?;
+    server.shell(&format!("grep 'Backup {after} has the change' /root/said"))?;
+    let taken = backups[1]["taken_unix"].as_i64().context("the backup has no time")?;
+    ensure!(Some(taken) <= history[0]["at_unix"].as_i64(), "the earlier backup has the change: {backups}");
 
     let preview = server.shell("muster recover --from latest; true")?;
     ensure!(preview.contains("What stays: the settings") && preview.contains("etcd revision"), "{preview}");
