@@ -13,7 +13,7 @@ use crate::cli::status::current;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation, backup, print_json, require_root};
 use crate::config::revisions::Revisions;
-use crate::config::{Env, Loaded};
+use crate::config::{Env, Loaded, Settings};
 use crate::decide::admission::Operation;
 use crate::decide::heal::quorum::restart_stops_api;
 use crate::edge::clock;
@@ -108,12 +108,17 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
         roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)?;
 
     if code == DONE && !args.no_wait {
-        match backup::taken(ctx, &proposal.after.settings) {
-            Ok(about) => println!("Backup {} has the change.", about.id),
-            Err(cause) => paragraph!("The change is complete, although {cause:#}."),
-        }
+        back_up_result(ctx, &proposal.after.settings);
     }
     Ok(code)
+}
+
+/// Scripts expect the latest backup to have their change.
+pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
+    match backup::taken(ctx, settings) {
+        Ok(about) => println!("Backup {} has the change.", about.id),
+        Err(cause) => paragraph!("The change is complete, although {cause:#}."),
+    }
 }
 
 /// The advice of some hazards is for requests that wait.
@@ -181,7 +186,7 @@ fn make_proposal(
     Ok(Some(Proposal { copy, before, after, effects }))
 }
 
-fn is_healthy(status: &Status) -> bool {
+pub(super) fn is_healthy(status: &Status) -> bool {
     status.phase == Phase::Serving && status.vitals.etcd.as_ref().is_none_or(|etcd| etcd.alarms.is_empty())
 }
 

@@ -3,14 +3,14 @@
 
 use anyhow::Context;
 
-use super::change::{ChangeArgs, add_unchanged, print_effects, require_server};
+use super::change::{ChangeArgs, add_unchanged, back_up_result, is_healthy, print_effects, require_server};
 use super::progress::roll_out;
 use super::state::{find_highest_number, read_overview, read_stored};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::order::reserve_stdout;
 use crate::cli::status::current;
 use crate::cli::terminal::screen;
-use crate::cli::{FAILED, Invocation};
+use crate::cli::{DONE, FAILED, Invocation};
 use crate::config::Env;
 use crate::config::revisions::{Revision, Revisions, Stage};
 use crate::edge::clock;
@@ -60,7 +60,12 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }
-    roll_out(ctx, &copy, args.no_wait)
+
+    let code = roll_out(ctx, &copy, args.no_wait)?;
+    if code == DONE && !args.no_wait && ctx.status().is_ok_and(|status| is_healthy(&status)) {
+        back_up_result(ctx, &ctx.settings()?);
+    }
+    Ok(code)
 }
 
 pub(super) fn describe_target(number: u64) -> String {
