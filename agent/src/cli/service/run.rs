@@ -11,6 +11,7 @@ use crate::config::for_older;
 use crate::config::{ConfigWatcher, Env, Flags, K3sOnDisk, Loaded, load_making_token};
 use crate::edge::clock;
 use crate::engine;
+use crate::engine::report::console;
 use crate::engine::report::metrics::Metrics;
 use crate::engine::report::status_endpoint::serve_while_parked;
 use crate::revisions::rescue::Rescue;
@@ -46,6 +47,9 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
 
 /// Runs the agent. The world that it creates stays in `made` when this ends.
 async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<()> {
+    if let Err(cause) = console::allow_in_older_unit().await {
+        tracing::warn!("Muster cannot write to the console until you run muster up: {cause:#}");
+    }
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);

@@ -6,12 +6,42 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::edge::fs;
+use crate::edge::{exec, fs};
 use crate::report::Status;
 use crate::report::status::console::ConsoleHistory;
 
 /// A console that takes nothing must not fill the memory.
 const MAX_UNWRITTEN_BYTES: usize = 16 << 10;
+
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
+const PERMISSION: &str = "DeviceAllow=/dev/console w";
+
+/// `muster upgrade muster` keeps the unit, and one of 0.4.0 or earlier forbids the console. This lifts that
+/// until the next boot. It leaves a newer unit alone, whose drop-ins may forbid the console on purpose.
+pub(crate) async fn allow_in_older_unit() -> anyhow::Result<()> {
+    let unit =
+        fs::known_text(Path::new(super::reporter::UNIT.0)).assume_absent("only the console stays silent");
+    if !is_systemd_service() || unit.is_none_or(|unit| unit.contains(PERMISSION)) {
+        return Ok(());
+    }
+
+    // Under another policy, one allowed device would forbid all others.
+    let show = ["show", "--property=DevicePolicy", "muster.service"];
+    if exec::run("systemctl", &show, SYSTEMD_TIMEOUT).await?.stdout.trim() == "DevicePolicy=closed" {
+        let allow = ["set-property", "--runtime", "muster.service", PERMISSION];
+        exec::run("systemctl", &allow, SYSTEMD_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+fn is_systemd_service() -> bool {
+    has_variable("RUNTIME_DIRECTORY", "/run/muster")
+}
+
+#[expect(clippy::disallowed_methods, reason = "the service manager sets these, and they are no settings")]
+fn has_variable(name: &str, value: &str) -> bool {
+    std::env::var(name).is_ok_and(|found| found == value)
+}
 
 pub(crate) struct Console {
     device: PathBuf,
@@ -24,10 +54,8 @@ pub(crate) struct Console {
 
 impl Console {
     /// `None` unless this process is the service: `muster run` in a terminal or a test must not write there.
-    #[expect(clippy::disallowed_methods, reason = "the service manager sets these, and they are no settings")]
     pub(crate) fn of_service(run_dir: &Path) -> Option<Self> {
-        let has = |name: &str, value: &str| std::env::var(name).is_ok_and(|found| found == value);
-        let is_service = has("RUNTIME_DIRECTORY", "/run/muster") || has("RC_SVCNAME", "muster");
+        let is_service = is_systemd_service() || has_variable("RC_SVCNAME", "muster");
         is_service.then(|| Self::open(Path::new("/dev/console"), run_dir))
     }
 

@@ -135,7 +135,7 @@ impl Reporter {
 }
 
 /// The unit as this version installs it.
-const UNIT: (&str, &str) =
+pub(super) const UNIT: (&str, &str) =
     ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));
 
 /// The unit of a package or an image, which one in /etc hides.

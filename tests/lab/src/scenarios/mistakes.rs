@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::Scenario;
 use super::context::Context;
+use super::first_boot::replaced;
 use super::unattended::Workstation;
 use crate::conf::{DROP_IN, TOKEN_FILE};
 use crate::faults;
@@ -19,6 +20,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     mistakes,
 )];
 
+const UNIT: &str = "/etc/systemd/system/muster.service";
+/// The unit of 0.4.0 lacks this line.
+const CONSOLE_PERMISSION: &str = "DeviceAllow=/dev/console w\n";
+
 fn mistakes(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).default_waits().without_muster().off()?;
     let [waiting, without_k3s, cut_off, desk] = &lab.hosts[..] else { bail!("four hosts") };
@@ -27,6 +32,8 @@ fn mistakes(ctx: &mut Context) -> Result<()> {
 
     waiting.write(DROP_IN, "api.floating-address = \"10.78.0.100\"\n")?;
     without_k3s.write(DROP_IN, format!("k3s.sources = [\"http://{}:81\"]\n", desk.address()))?;
+    let unit = String::from_utf8(cut_off.read(UNIT).context("there is no unit")?)?;
+    cut_off.write(UNIT, replaced(&unit, CONSOLE_PERMISSION, "")?)?;
     lab.set_faults(&faults::partition(&[vec![waiting.index, without_k3s.index], vec![cut_off.index]]))?;
 
     lab.start(machines)?;
@@ -51,6 +58,13 @@ fn mistakes(ctx: &mut Context) -> Result<()> {
         wait_for_console(ctx, host, &format!("{} at {}: {rule}: ", host.name, host.address()))?;
         expect_output(ctx, &user, &ask("why", host), &[rule, "code 3"])?;
     }
+
+    // The lab's consoles are pseudo-terminals, which every unit may open. So only systemd shows the difference.
+    let allowed = cut_off.shell("systemctl show --property=DeviceAllow muster")?;
+    ensure!(
+        allowed.contains(CONSOLE_PERMISSION) && allowed.contains("block-*"),
+        "an older unit has {allowed}"
+    );
 
     let wait = format!("{} --ask {} --wait 0", ask("kubeconfig", waiting), cut_off.address());
     expect_output(ctx, &user, &wait, &["waiting-for-founders", "no-peer-answers", "code 3"])?;
