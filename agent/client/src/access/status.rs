@@ -62,6 +62,10 @@ impl MachineAddress {
         let port = url.port().filter(|port| !is_api_url && *port != API_PORT);
         Ok(Self(format!("{host}:{}", port.or(gossip_port).unwrap_or(DEFAULT_PORT))))
     }
+
+    pub fn host(&self) -> &str {
+        self.0.rsplit_once(':').map_or(&*self.0, |(host, _)| host).trim_matches(['[', ']'])
+    }
 }
 
 impl std::fmt::Display for MachineAddress {

@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow};
 use tokio::task::JoinSet;
 
 use crate::access::status::{MachineAddress, StatusError, fetch_status};
-use crate::cli::{runtime, workstation};
+use crate::cli::{Invocation, output, runtime, workstation};
 use crate::config::Flags;
 use crate::report::Status;
 use crate::report::status::console::{describe_reason, open_reasons};
@@ -61,6 +61,13 @@ impl AskedMachine {
             }
         });
         fetched.map_err(|error| anyhow!("{}: {error}. {}", self.address, advise(&error)))
+    }
+
+    /// A machine's advice names commands as they are typed there.
+    pub fn explain_commands(&self, ctx: &Invocation) {
+        if !ctx.json && output::has_recommended_command() {
+            eprintln!("To run a muster command on that machine, add --ssh USER@{}", self.address.host());
+        }
     }
 }
 

@@ -80,6 +80,9 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
         return watch(ctx.json, shown);
     }
     print!("{}", shown()?);
+    if let Some(machine) = &machine {
+        machine.explain_commands(ctx);
+    }
     Ok(DONE)
 }
 
@@ -116,7 +119,8 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
 }
 
 pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
-    let status = match server.open(&ctx.flags)? {
+    let machine = server.open(&ctx.flags)?;
+    let status = match &machine {
         Some(machine) => machine.read_status()?,
         None => ctx.status()?,
     };
@@ -128,6 +132,10 @@ pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
         println!("{}: {}", status.node.name, status.phase);
         print!("{}", screen::fitted(&explain::on_this_machine(&why_text(&status))));
     }
+    if let Some(machine) = &machine {
+        machine.explain_commands(ctx);
+    }
+
     // An old status says nothing of now: the agent has ended since, or hangs.
     let old = age(&status).abs() > OLD;
     Ok(if old { FAILED } else { code(status.phase) })
