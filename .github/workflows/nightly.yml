@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [real, lab-long, sim-fresh, "deny,store", other-stores, "lab,lab-rest,deliver", "qemu,pxe", golden, terraform, cgroup2]
+        stages: [real, lab-long, sim-fresh, "deny,store", other-stores, windows, "lab,lab-rest,deliver", "qemu,pxe", golden, terraform, cgroup2]
     uses: ./.github/workflows/stages.yml
     with:
       arguments: --only packages,${{ matrix.stages }}

@@ -19,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 )
 .nightly()];
 
-/// Fetches a package and the dependencies that the host lacks. The hosts cannot reach a mirror, so apt runs
+/// Fetches packages, separated by blanks, and the dependencies that the host lacks. The hosts cannot reach a mirror, so apt runs
 /// outside, against the host's own package list.
 pub(super) fn hand(host: &Host, package: &str) -> Result<()> {
     let dir = tempfile::tempdir().context("a place for packages")?;
@@ -32,7 +32,8 @@ pub(super) fn hand(host: &Host, package: &str) -> Result<()> {
             .args(["-qq", "-y", "install", "--no-install-recommends", "--download-only"])
             .args(["-o", "APT::Sandbox::User=root", "-o"])
             .arg(format!("Dir::Cache::archives={}", dir.path().display()))
-            .args(["-o", &format!("Dir::State::status={}", status.display()), package])
+            .args(["-o", &format!("Dir::State::status={}", status.display())])
+            .args(package.split(' '))
             .within(Duration::from_secs(300))
             .ok()
     };

@@ -91,18 +91,23 @@ fn ask(command: &str, host: &Host) -> String {
     format!("muster {command} --server {} --token-file token", host.address())
 }
 
-fn expect_output(ctx: &mut Context, user: &Workstation<'_>, line: &str, words: &[&str]) -> Result<()> {
+pub(super) fn expect_output(
+    ctx: &mut Context,
+    user: &Workstation<'_>,
+    line: &str,
+    words: &[&str],
+) -> Result<()> {
     let output = user.run(ctx, &format!("{line} 2>&1; echo code $?"))?;
     ensure!(words.iter().all(|word| output.contains(word)), "{line} lacks one of {words:?}: {output}");
     ctx.fact(line, output);
     Ok(())
 }
 
-fn read_console(host: &Host) -> String {
+pub(super) fn read_console(host: &Host) -> String {
     String::from_utf8_lossy(&fs::read(host.console()).unwrap_or_default()).into_owned()
 }
 
-fn wait_for_console(ctx: &Context, host: &Host, words: &str) -> Result<()> {
+pub(super) fn wait_for_console(ctx: &Context, host: &Host, words: &str) -> Result<()> {
     ctx.until(&format!("the console has \"{words}\""), 60, || {
         Ok(read_console(host).contains(words).then_some(()))
     })
@@ -123,6 +128,10 @@ impl Monitor {
             format!("{}{}?status=up&msg=OK&ping=\n", shelf.url, Self::PATH),
         )?;
         Ok(Self(shelf))
+    }
+
+    pub(super) fn find_alert(&self, word: &str) -> Option<String> {
+        self.0.asked().into_iter().find(|request| request.contains("status=down") && request.contains(word))
     }
 }
 

@@ -24,6 +24,8 @@ mod etcd_space;
 mod expiry;
 mod firewall;
 mod first_boot;
+mod first_day;
+mod first_year;
 mod form;
 mod golden;
 mod gone;
@@ -71,6 +73,7 @@ mod unreadable;
 mod upgrade;
 mod uplink;
 mod volumes;
+mod windows;
 mod workload;
 
 pub use context::Context;
@@ -274,6 +277,8 @@ const FILES: &[&[Scenario]] = &[
     divide::SCENARIOS,
     unattended::SCENARIOS,
     ssh::SCENARIOS,
+    first_year::SCENARIOS,
+    windows::SCENARIOS,
     terraform::SCENARIOS,
     first_boot::SCENARIOS,
     golden::SCENARIOS,
@@ -287,6 +292,7 @@ const FILES: &[&[Scenario]] = &[
     packages::SCENARIOS,
     firewall::SCENARIOS,
     mistakes::SCENARIOS,
+    first_day::SCENARIOS,
     bad_input::SCENARIOS,
     bad_host::SCENARIOS,
 ];
@@ -442,6 +448,7 @@ mod tests {
                 "token-new-cas",
                 "budgets",
                 "cuts-image",
+                "windows-client",
                 "terraform-aws"
             ]
         );

@@ -1,10 +1,12 @@
-//! Commands with `--ssh` on a running cluster. The hosts have no sshd, so the server is its own workstation, and a
-//! script plays ssh.
+//! Commands with `--ssh` on a running cluster. In the short scenario here, the server is its own workstation, and a
+//! script plays ssh. The long ones install OpenSSH.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::Scenario;
 use super::context::Context;
+use super::firewall::hand;
+use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "ssh",
@@ -15,6 +17,24 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
 /// As under sshd, the command has another directory, and is not a child that ends with the client.
 const SSH: &str = "#!/bin/sh\nfor last; do :; done\ncd / && setsid --wait sh -c \"$last\"\n";
 const MANIFEST: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: by-ssh, namespace: default}\n";
+
+/// The user that cloud-init creates on Debian.
+pub(super) const LOGIN: &str = "debian";
+
+/// Gives hosts that are off what a cloud image has: OpenSSH and sudo.
+pub(super) fn install_openssh(ctx: &Context, hosts: &[Host]) -> Result<()> {
+    let (first, others) = hosts.split_first().context("no hosts")?;
+    first.start()?;
+    first.booted(ctx.limit(60))?;
+    hand(first, "openssh-server sudo")?;
+    first.power_off()?;
+
+    first.write("/etc/machine-id", "")?;
+    first.write("/etc/cloud/cloud.cfg.d/91-ssh.cfg", "ssh_genkeytypes: [ed25519]\n")?;
+    // The hosts lack the unit that ends the ban on logins during a boot.
+    first.write("/etc/tmpfiles.d/systemd-nologin.conf", "")?;
+    others.iter().try_for_each(|host| host.clone_disk(first))
+}
 
 fn through_ssh(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(1).unwatched().up()?;

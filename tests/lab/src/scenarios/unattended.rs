@@ -2,6 +2,7 @@
 //! user on another host types the commands.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -14,7 +15,7 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::run::Done;
 use crate::setup::layer;
-use crate::shelf::Shelf;
+use crate::shelf::{Files, Shelf};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -32,8 +33,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const HOME: &str = "/home/user";
-const KUBECTL: &str = "KUBECONFIG=admin.yaml /opt/muster/k3s/k3s kubectl";
-const KUBECONFIG: &str = "muster kubeconfig --server https://10.77.0.100:6443";
+pub(super) const KUBECTL: &str = "KUBECONFIG=admin.yaml /opt/muster/k3s/k3s kubectl";
+pub(super) const KUBECONFIG: &str = "muster kubeconfig --server https://10.77.0.100:6443";
 
 /// A host with the program, but without a configuration.
 pub(super) struct Workstation<'a>(&'a Host);
@@ -76,16 +77,25 @@ impl<'a> Workstation<'a> {
         self.run(ctx, &format!("{repeat}; cat out; grep -q '{words}' out"))
     }
 
-    fn read(&self, name: &str) -> Result<String> {
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<()> {
+        self.0.write(&format!("{HOME}/{name}"), text)
+    }
+
+    pub(super) fn read(&self, name: &str) -> Result<String> {
         Ok(String::from_utf8(self.0.read(&format!("{HOME}/{name}")).context(name.to_owned())?)?)
     }
 
-    fn kubectl(&self, ctx: &mut Context, arguments: &str) -> Result<String> {
+    pub(super) fn kubectl(&self, ctx: &mut Context, arguments: &str) -> Result<String> {
         self.run(ctx, &format!("{KUBECTL} {arguments}"))
     }
 
-    fn write_user_data(&self, ctx: &mut Context, mirror: &Mirror, options: &str) -> Result<String> {
-        self.0.write(&format!("{HOME}/lab.toml"), &mirror.settings)?;
+    pub(super) fn write_user_data(
+        &self,
+        ctx: &mut Context,
+        mirror: &Mirror,
+        options: &str,
+    ) -> Result<String> {
+        self.write("lab.toml", &mirror.settings)?;
         let url = &mirror.shelf.url;
         let command =
             format!("muster user-data --token-file token --from {url}/muster --floating-address 10.77.0.100");
@@ -103,9 +113,16 @@ pub(super) struct Mirror {
 
 impl Mirror {
     pub(super) fn open(ctx: &Context, lab: &Lab) -> Result<Self> {
-        let k3s = format!("/k3s/{}/{}", lab.version, layer::k3s_names().0);
-        let files = [("/muster".to_owned(), ctx.binaries.muster.clone()), (k3s, ctx.binaries.k3s.clone())];
-        let shelf = Shelf::open(&lab.net(), files.into())?;
+        Self::open_with(ctx, lab, &[])
+    }
+
+    /// It also has these releases of k3s.
+    pub(super) fn open_with(ctx: &Context, lab: &Lab, releases: &[(&str, &Path)]) -> Result<Self> {
+        let mut files = Files::from([("/muster".to_owned(), ctx.binaries.muster.clone())]);
+        for (release, program) in [(&*lab.version, &*ctx.binaries.k3s)].iter().chain(releases) {
+            files.insert(format!("/k3s/{release}/{}", layer::k3s_names().0), program.to_path_buf());
+        }
+        let shelf = Shelf::open(&lab.net(), files)?;
 
         let sum = layer::sha256(&ctx.binaries.k3s)?;
         let source = format!(
@@ -114,6 +131,10 @@ impl Mirror {
         );
         let surroundings = ctx.conf().surroundings().unwrap_or_default();
         Ok(Self { shelf, settings: source + surroundings.trim_start_matches("[k3s]\n") })
+    }
+
+    pub(super) fn program_url(&self) -> String {
+        format!("{}/muster", self.shelf.url)
     }
 }
 
