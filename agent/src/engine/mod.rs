@@ -95,6 +95,7 @@ pub struct Real {
     web_ports: tasks::Probe<address::traffic::WebPortCheck>,
     vitals: tasks::Probe<report::vitals::Vitals>,
     etcd_space: etcd_space::EtcdSpace,
+    add_ons: heal::add_ons::AddOns,
     local_volumes: heal::local_volumes::LocalVolumes,
     pruning: prune::Pruning,
     check: tasks::Job<crate::decide::change::Check>,

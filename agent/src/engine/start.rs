@@ -141,6 +141,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         web_ports: Probe::new(&wake),
         vitals: Probe::new(&wake),
         etcd_space: super::etcd_space::EtcdSpace::new(&wake),
+        add_ons: super::heal::add_ons::AddOns::new(&wake),
         local_volumes: super::heal::local_volumes::LocalVolumes::new(&wake),
         pruning: super::prune::Pruning::new(&wake),
         check: Job::default(),

@@ -7,6 +7,7 @@
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
 //! | local volumes | `heal/local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
+//! | add-ons | `heal/add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
 //! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |

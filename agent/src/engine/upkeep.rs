@@ -5,7 +5,7 @@ use super::heal::survey::Questions;
 use super::report::vitals::Vitals;
 use crate::decide::change::{KeysRequest, first_key_request, keys_are_rotated, passwords, wants_turn};
 use crate::decide::heal::{ended, instances_to_look_up, is_missed};
-use crate::decide::{Observed, bar, tasks, token};
+use crate::decide::{Observed, add_ons, bar, tasks, token};
 use crate::engine::requests;
 use crate::k3s::service::permit;
 use crate::types::chain;
@@ -62,6 +62,7 @@ impl Real {
         self.steer_traffic(seen);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
         self.etcd_space.steer_probe(seen, &surveyor);
+        self.add_ons.steer(add_ons::find_mandate(seen, &self.settings), &surveyor);
         self.local_volumes.steer(seen, &surveyor);
         self.survey.run_if(surveys, surveyor, questions);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);

@@ -32,7 +32,7 @@ const COMPARED: [&str; 8] =
 /// How many of them, at the beginning, a machine with a worker token lacks.
 const OF_SERVERS: usize = 2;
 /// Muster 0.3.0 lacks these keys, so their defaults are no difference.
-const NEWER_KEYS: [&str; 2] = ["healing.forget-agents-s", "healing.pod-test"];
+const NEWER_KEYS: [&str; 3] = ["healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
 
 /// The digests of [`COMPARED`]. They are too short to reveal a secret, and settings are masked first.
 pub(crate) fn digests(shown: &[ShownSetting], registries: &str) -> String {

@@ -236,7 +236,18 @@ pub struct Healing {
     pub notices: bool,
     /// Whether a machine must show that it runs a pod.
     pub tests_pods: bool,
+    pub spreading: Spreading,
     pub reboots: Reboots,
+}
+
+/// Whether CoreDNS and Traefik get two pods each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Spreading {
+    /// Only in a cluster that has had this feature since its creation.
+    #[default]
+    Auto,
+    On,
+    Off,
 }
 
 /// How this machine is rebooted when its system needs a reboot.
@@ -263,6 +274,7 @@ impl Default for Healing {
             forget_agents: None,
             notices: true,
             tests_pods: true,
+            spreading: Spreading::Auto,
             reboots: Reboots::ByHand,
         }
     }

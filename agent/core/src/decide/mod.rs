@@ -4,6 +4,7 @@
 //! there is a cluster, `join/joining.rs` on the way into one, `member.rs` and `leaves.rs` in it. Every rule
 //! reads the world through `view.rs`, and no rule calls another one.
 
+pub mod add_ons;
 pub mod address;
 pub mod admission;
 pub mod adoption;

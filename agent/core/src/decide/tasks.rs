@@ -1,4 +1,5 @@
-//! Which background tasks run. They probe, and renew Leases; every other change is a step of a plan.
+//! Which background tasks run. They probe, renew Leases, test pods and spread the add-ons. Every other
+//! change is a step of a plan.
 
 use super::{K3sSeen, Observed};
 use crate::config::Settings;

@@ -4,6 +4,7 @@
 //! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an
 //! agent, each with the cluster's CA as the only authority.
 
+pub mod add_ons;
 pub mod drain;
 pub mod former_server;
 pub mod heal;

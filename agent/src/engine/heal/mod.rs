@@ -1,5 +1,6 @@
 //! Takes the readings for healing.
 
+pub(super) mod add_ons;
 mod census;
 pub(super) mod cluster;
 pub(super) mod instances;

@@ -25,7 +25,7 @@ use super::merge::Merged;
 use super::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use super::settings::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
-    Seed, Settings, StoreService, StoreSettings, Timing,
+    Seed, Settings, Spreading, StoreService, StoreSettings, Timing,
 };
 use super::show::{key_of, masked_text};
 use crate::founding::FoundingDays;
@@ -337,6 +337,11 @@ impl<'a> Checker<'a> {
                 })
                 .filter(|limit| !limit.is_zero()),
             tests_pods: self.keyword(Key::HealingPodTest) == "auto",
+            spreading: match self.keyword(Key::HealingSpreadAddOns) {
+                "on" => Spreading::On,
+                "off" => Spreading::Off,
+                _ => Spreading::Auto,
+            },
             notices: self.keyword(Key::HealingNotices) == "leave",
             reboots: match self.keyword(Key::HostReboots) {
                 word @ ("in-turn" | "forced") if is_off => {

@@ -372,6 +372,8 @@ keys! {
         "What to do when the cloud says that it will terminate this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
     HealingPodTest "healing.pod-test" ["auto", "off"] Cluster Workers Text text("auto"),
         "Whether a machine must [show that it runs a pod](maintenance.md#the-pod-test) after each start of k3s: `auto` or `off`.";
+    HealingSpreadAddOns "healing.spread-add-ons" ["auto", "on", "off"] Cluster Workers Text text("auto"),
+        "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with Muster 0.5.0 or later.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Cluster Servers Whole whole(BackupSettings::default().every.as_secs() / 60),

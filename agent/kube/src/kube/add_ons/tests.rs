@@ -1,0 +1,70 @@
+use super::*;
+
+#[test]
+fn any_change_makes_the_chart_config_the_users() {
+    let author_of = |spec: Value| find_chart_author(Some(&json!({ "spec": spec })));
+
+    assert_eq!(find_chart_author(None), Author::K3s);
+    assert_eq!(
+        author_of(json!({ "valuesContent": TRAEFIK_VALUES, "failurePolicy": "retry" })),
+        Author::Muster
+    );
+    assert_eq!(author_of(json!({ "valuesContent": format!("{TRAEFIK_VALUES}logs: {{}}") })), Author::User);
+    assert_eq!(author_of(json!({ "valuesContent": TRAEFIK_VALUES, "values": { "logs": {} } })), Author::User);
+}
+
+#[test]
+fn only_a_budget_that_selects_the_pods_counts() {
+    let template = json!({ "metadata": { "labels": { "k8s-app": "kube-dns" } } });
+    let among = |values: Value| json!({ "matchExpressions": [{ "key": "k8s-app", "operator": "In", "values": values }] });
+
+    for (selector, selects) in [
+        (json!({ "matchLabels": { "k8s-app": "kube-dns" } }), true),
+        (json!({ "matchLabels": { "app": "storage" } }), false),
+        (among(json!(["kube-dns", "other"])), true),
+        (among(json!(["other"])), false),
+        (json!({}), true),
+        (Value::Null, false),
+    ] {
+        assert_eq!(
+            selects_pods(&json!({ "spec": { "selector": selector } }), &template),
+            selects,
+            "{selector}"
+        );
+    }
+}
+
+#[test]
+fn a_machine_counts_only_if_the_scheduler_would_use_it() {
+    let pod_spec = json!({
+        "nodeSelector": { "kubernetes.io/os": "linux" },
+        "tolerations": [{ "key": "CriticalAddonsOnly", "operator": "Exists" }],
+    });
+    let takes = |os: &str, ready: &str, spec: Value| {
+        let node = json!({
+            "metadata": { "labels": { "kubernetes.io/os": os } }, "spec": spec,
+            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+        });
+        takes_pod(&node, &pod_spec)
+    };
+    let tainted =
+        |key: &str, effect: &str| json!({ "taints": [{ "key": key, "value": "true", "effect": effect }] });
+
+    assert!(takes("linux", "True", tainted("CriticalAddonsOnly", "NoExecute")));
+    assert!(takes("linux", "True", tainted("gpu", "PreferNoSchedule")));
+    assert!(!takes("linux", "True", tainted("gpu", "NoSchedule")));
+    assert!(!takes("linux", "True", json!({ "unschedulable": true })));
+    assert!(!takes("linux", "Unknown", json!({})));
+    assert!(!takes("windows", "True", json!({})));
+}
+
+#[test]
+fn a_users_own_lifecycle_of_coredns_stays() {
+    let patch_for = |container: Value| {
+        build_coredns_patch(&json!({ "spec": { "template": { "spec": { "containers": [container] } } } }))
+    };
+
+    let patch = patch_for(json!({ "name": "coredns" }));
+    assert!(patch["spec"]["template"]["spec"]["containers"][0]["lifecycle"]["preStop"].is_object());
+    assert_eq!(patch_for(json!({ "name": "coredns", "lifecycle": {} }))["spec"], json!({ "replicas": 2 }));
+}
