@@ -17,6 +17,7 @@ use crate::host::{
     self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
 };
 use crate::k3s::config::spec::server_url;
+use crate::k3s::service::network_probe;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::ledger::{self, Data};
 use crate::report::discarded;
@@ -244,6 +245,11 @@ fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
 /// Prints the kernel's clock state for the agent.
 pub(super) fn clock() -> anyhow::Result<u8> {
     print_json(&crate::edge::clock::discipline()?)?;
+    Ok(DONE)
+}
+
+pub(super) fn probe_network(namespace: &Path, probes: &str) -> anyhow::Result<u8> {
+    print_json(&network_probe::enter_and_send(namespace, probes)?)?;
     Ok(DONE)
 }
 

@@ -204,6 +204,7 @@ fn execute(cli: Cli) -> ExitCode {
         }
         Command::EndPods(work) => run_async(async { work.run_here().await.map(|()| DONE) }),
         Command::Relay { connection } => return relay::relay(&connection),
+        Command::ProbeNetwork { namespace, probes } => host::probe_network(&namespace, &probes),
         Command::Clock => host::clock(),
         Command::Image(ImageCommand::Seal { image, this_machine }) => image::seal(ctx, &image, this_machine),
         Command::Image(ImageCommand::Verify { image }) => image::verify(ctx, &image),

@@ -15,7 +15,8 @@
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
 //! | redundant data | `prune.rs` | on a Ready member | 1 h | |
-//! | k3s's repeated error | `pod_test/mod.rs` | while the pod test fails | 30 s | |
+//! | clues in k3s's log | `pod_test/mod.rs` | while the pod test fails | 30 s | |
+//! | the pods' network | `pod_test/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |

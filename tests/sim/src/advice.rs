@@ -239,6 +239,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::ApiCertificateLarge, REPORT),
     (Rule::PodTest, Looks),
     (Rule::PodsDoNotStart, Outside("there are no pods in the simulator")),
+    (Rule::PodNetwork, Outside("there are no pods in the simulator")),
     (Rule::SettingsStalled, Restores),
     (Rule::FileMissing, FILES),
     (Rule::FilesDiffer, FILES),

@@ -3,10 +3,13 @@
 //! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods: it asks in its
 //! claim, and a server answers. The result never changes the phase, so no repair of a quorum waits for it.
 
+pub mod network;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::network::{NetworkSeen, NetworkTest, Reach, Round};
 use super::Observed;
 use crate::gossip::{Claim, PodTestClaim, Role};
 use crate::ledger::Data;
@@ -15,6 +18,7 @@ use crate::types::{Rule, Why, brief};
 /// How long a machine waits for a first answer. A later one still counts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
 const MOST_REPORTED: usize = 7;
+const KUBELET_PORT: u16 = 10250;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -28,11 +32,25 @@ pub enum PodResult {
     Failed(String),
 }
 
+/// The part of a server's test that has failed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Part {
+    /// The API's connection to the kubelet.
+    Kubelet,
+    /// The pod's start. Older servers name no part.
+    #[default]
+    #[serde(other)]
+    Start,
+}
+
 /// A server's answer to the request with this [`PodTestClaim::since`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodAnswer {
     pub since: i64,
     pub result: PodResult,
+    #[serde(default)]
+    pub part: Part,
 }
 
 /// The containerd that k3s has configured.
@@ -51,8 +69,19 @@ pub struct PodReading {
     pub answer: Option<PodAnswer>,
     /// Names a taint or a stuck pod. Each new one opens another test.
     pub suspect: Option<String>,
-    pub repeated_error: Option<String>,
+    pub log: LogClues,
+    /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
+    pub flannel_backend: Option<String>,
+    pub round: Option<Round>,
     pub now_unix: i64,
+}
+
+/// From k3s's log, while the test fails.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogClues {
+    pub repeated_error: Option<String>,
+    /// Whether this server's k3s calls the machines through a proxy.
+    pub is_proxied: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,8 +89,10 @@ pub struct PodsSeen {
     pub result: PodResult,
     /// Open until the test passes or is skipped.
     pub request: Option<PodTestClaim>,
-    /// From k3s's log, while the test fails.
-    pub repeated_error: Option<String>,
+    /// `None` unless a server's test fails.
+    pub failed_part: Option<Part>,
+    pub log: LogClues,
+    pub network: NetworkSeen,
 }
 
 /// The memory of one start of k3s.
@@ -72,6 +103,8 @@ pub(super) struct PodTest {
     open_since_unix: Option<i64>,
     opened: Duration,
     suspect: Option<String>,
+    part: Part,
+    network: NetworkTest,
 }
 
 impl PodTest {
@@ -101,14 +134,23 @@ impl PodTest {
             PodResult::Failed(cause) => Some(brief(cause)),
             _ => None,
         };
+        let network = match reading.flannel_backend {
+            Some(backend) if seen.is_ready(*role) => {
+                self.network.observe(seen, &backend, reading.round.as_ref())
+            }
+            _ => self.network.suspend(),
+        };
+
         PodsSeen {
-            result: self.result.clone(),
+            result: add_network(&self.result, &network),
+            failed_part: failure.is_some().then_some(self.part),
             request: self.open_since_unix.map(|since| PodTestClaim {
                 since,
                 image: runtime.pause_image,
                 failure,
             }),
-            repeated_error: reading.repeated_error,
+            log: reading.log,
+            network,
         }
     }
 
@@ -120,10 +162,20 @@ impl PodTest {
                 self.open_since_unix = None;
             }
             self.result = answer.result;
+            self.part = answer.part;
         } else if self.result == PodResult::Pending && seen.age(self.opened) >= ANSWER_TIMEOUT {
             // A test that nobody ran must not roll a release back.
             self.result = PodResult::Skipped;
         }
+    }
+}
+
+/// A pod that has started must also reach the rest of the cluster.
+fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
+    match (result, network.reach, &network.fault) {
+        (PodResult::Passed, Reach::Unproven, _) => PodResult::Pending,
+        (PodResult::Passed, Reach::CutOff, Some(fault)) => PodResult::Failed(fault.claim.failure.clone()),
+        _ => result.clone(),
     }
 }
 
@@ -172,13 +224,9 @@ pub fn list_assignments(seen: &Observed) -> Vec<Assignment> {
 
 /// The test of this machine, and the failures of the others.
 pub(super) fn report_tests(seen: &Observed) -> Vec<Why> {
-    let others = seen.live_in_own().filter(|claim| claim.ready == Some(true)).filter_map(|claim| {
-        let cause = claim.restart.pod_test.as_ref()?.failure.as_ref()?;
-        let next = format!("run muster why on {}", claim.name);
-        Some(Why::new(Rule::PodsDoNotStart, describe_failure(&claim.name, cause), next).about(&claim.name))
-    });
-
+    let others = seen.live_in_own().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
     let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
+
     own.into_iter().chain(others).take(MOST_REPORTED).collect()
 }
 
@@ -186,26 +234,69 @@ fn describe_failure(node: &str, cause: &str) -> String {
     format!("{node} fails its pod test: {}", brief(cause))
 }
 
+fn describe_network_fault(node: &str, failure: &str) -> String {
+    format!("on {node}, {}", brief(failure))
+}
+
+fn report_other_test(claim: &Claim) -> Option<Why> {
+    let name = &claim.name;
+    let (rule, detail) = match claim.restart.pod_test.as_ref().and_then(|test| test.failure.as_ref()) {
+        Some(cause) => (Rule::PodsDoNotStart, describe_failure(name, cause)),
+        None => {
+            (Rule::PodNetwork, describe_network_fault(name, &claim.restart.pod_network.as_ref()?.failure))
+        }
+    };
+
+    Some(Why::new(rule, detail, format!("run muster why on {name}")).about(name))
+}
+
 fn report_own_test(seen: &Observed) -> Option<Why> {
     let pods = &seen.heal.restart.wellness.pods;
     let name = &seen.node.name;
-    let mut detail = match &pods.result {
-        PodResult::Skipped | PodResult::Passed => return None,
-        PodResult::Pending => {
-            let detail = format!("{name} has yet to show that it can start a pod");
-            return Some(Why::new(Rule::PodTest, detail, "continues by itself"));
+
+    match (&pods.result, &pods.network.fault) {
+        (PodResult::Failed(cause), Some(fault)) if pods.failed_part.is_none() => {
+            Some(Why::new(Rule::PodsDoNotStart, describe_failure(name, cause), fault.advice.clone()))
         }
-        PodResult::Failed(cause) => describe_failure(name, cause),
-    };
-    if let Some(line) = &pods.repeated_error {
+        (PodResult::Failed(cause), _) => Some(report_failed_part(seen, cause)),
+        (PodResult::Pending, _) => {
+            let detail = format!("{name} has yet to show that a pod starts there, and reaches the cluster");
+            Some(Why::new(Rule::PodTest, detail, "continues by itself"))
+        }
+        (PodResult::Skipped | PodResult::Passed, fault) => fault.as_ref().map(|fault| {
+            Why::new(
+                Rule::PodNetwork,
+                describe_network_fault(name, &fault.claim.failure),
+                fault.advice.clone(),
+            )
+        }),
+    }
+}
+
+fn report_failed_part(seen: &Observed, cause: &str) -> Why {
+    let pods = &seen.heal.restart.wellness.pods;
+    let name = &seen.node.name;
+    let mut detail = describe_failure(name, cause);
+    if let Some(line) = &pods.log.repeated_error {
         detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
     }
 
-    let next = format!(
-        "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
-         Ignore until its pod runs. For more: kubectl describe node {name}"
-    );
-    Some(Why::new(Rule::PodsDoNotStart, detail, next))
+    let next = match pods.failed_part.unwrap_or_default() {
+        Part::Start => format!(
+            "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
+             Ignore until its pod runs. For more: kubectl describe node {name}"
+        ),
+        Part::Kubelet if pods.log.is_proxied => format!(
+            "k3s has HTTPS_PROXY here, and NO_PROXY lacks {}: {}",
+            seen.node.address,
+            Rule::K3sProxy.advice().unwrap_or_default().replace('`', "")
+        ),
+        Part::Kubelet => format!(
+            "allow TCP port {KUBELET_PORT} on {name}. If k3s has a proxy on the servers, add the network of the nodes \
+             to NO_PROXY there. To check the host: muster doctor"
+        ),
+    };
+    Why::new(Rule::PodsDoNotStart, detail, next)
 }
 
 #[cfg(test)]

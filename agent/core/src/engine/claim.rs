@@ -113,6 +113,7 @@ pub(super) fn claimed_role(record: &Record) -> Role {
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
+    let network_fault = seen.heal.restart.wellness.pods.network.fault.as_ref();
     RestartClaim {
         due: change::is_due(seen),
         next: seen.heal.restart.release.next.clone(),
@@ -120,6 +121,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         halted: release::halted(record, &seen.peers).cloned(),
         unwell: change::unwell_claim(seen, role),
         pod_test: seen.heal.restart.wellness.pods.request.clone().map(Box::new),
+        pod_network: network_fault.map(|fault| Box::new(fault.claim.clone())),
         agents_wait: change::agents_wait_claim(seen),
         images: seen.heal.restart.images.clone(),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.

@@ -181,6 +181,8 @@ pub struct RestartClaim {
     pub unwell: Option<Unwell>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_test: Option<Box<PodTestClaim>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_network: Option<Box<PodNetworkClaim>>,
     /// The agent that the other agents wait for. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents_wait: Option<AgentsWait>,
@@ -223,6 +225,15 @@ pub struct PodTestClaim {
     pub image: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+}
+
+/// A lasting fault of the pods' network, as one machine sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodNetworkClaim {
+    pub failure: String,
+    /// Whether its pods reach none of the machines that it probes.
+    pub is_isolated: bool,
 }
 
 /// An agent whose turn left it unhealthy, or that tries a release before the others.

@@ -71,7 +71,7 @@ pub(super) fn is_ready(object: &Value) -> bool {
 }
 
 /// A map of labels, as the value of `labelSelector` in a URL.
-pub(super) fn encode_selector(labels: &Value) -> String {
+fn encode_selector(labels: &Value) -> String {
     let pairs = labels.as_object().into_iter().flatten().map(|(key, value)| format!("{key}={}", text(value)));
     url_encoded(&pairs.collect::<Vec<_>>().join(","))
 }

@@ -9,6 +9,7 @@ pub mod drain;
 pub mod former_server;
 pub mod heal;
 pub mod local_volumes;
+pub mod network_targets;
 pub mod objects;
 pub mod orders;
 pub mod quotes;

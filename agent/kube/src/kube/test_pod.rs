@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::objects::{Condition, List, Object};
 use super::{KubeApi, KubeError, refused};
-use crate::decide::pod_test::{Assignment, PodAnswer};
+use crate::decide::pod_test::{Assignment, Part, PodAnswer};
 use crate::edge::clock;
 use crate::edge::http::WriteMode;
 use crate::types::labels::CORDONED;
@@ -29,7 +29,7 @@ pub enum Progress {
     /// The test does not apply, for this reason.
     Skipped(String),
     /// Kubernetes reports this obstacle.
-    Blocked(String),
+    Blocked(Part, String),
     /// Kubernetes reports no obstacle, and this step is missing.
     Waiting(&'static str),
 }
@@ -100,7 +100,7 @@ fn judge_node(node: &Value) -> Option<Progress> {
     }
 
     let taint = list_taints(node).find(|key| is_fault_taint(key))?;
-    Some(Progress::Blocked(format!("its Node has the taint {taint}")))
+    Some(Progress::Blocked(Part::Start, format!("its Node has the taint {taint}")))
 }
 
 fn has_ended(pod: &Pod) -> bool {
@@ -141,8 +141,8 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     }
 
     match warning {
-        Some(warning) => Progress::Blocked(warning),
-        None if !reason.is_empty() => Progress::Blocked(format!("{reason}: {message}")),
+        Some(warning) => Progress::Blocked(Part::Start, warning),
+        None if !reason.is_empty() => Progress::Blocked(Part::Start, format!("{reason}: {message}")),
         None if pod.spec.node_name.is_empty() => Progress::Waiting("the scheduler has not placed the pod"),
         None => Progress::Waiting("the kubelet has not started the pod"),
     }
@@ -156,7 +156,7 @@ fn judge_refusal(status: u16, message: String) -> Progress {
     if is_policy && !is_new_cluster {
         return Progress::Skipped(message);
     }
-    Progress::Blocked(format!("the API creates no pod: {message}"))
+    Progress::Blocked(Part::Start, format!("the API creates no pod: {message}"))
 }
 
 pub struct TestPod<'a> {
@@ -243,9 +243,10 @@ impl TestPod<'_> {
             Ok(answer) => super::message(&answer),
             Err(error) => chain(&error),
         };
-        Progress::Blocked(format!(
-            "pods start, but the API does not reach the kubelet for logs and exec: {cause}"
-        ))
+        Progress::Blocked(
+            Part::Kubelet,
+            format!("pods start, but the API does not reach the kubelet for logs and exec: {cause}"),
+        )
     }
 
     async fn create(&self, node: &Value) -> Result<Progress, KubeError> {

@@ -341,6 +341,16 @@ pub(super) enum Command {
     /// End all pods of a stopped k3s: the service calls this outside its sandbox, before a repair.
     #[command(hide = true)]
     EndPods(crate::k3s::service::end_pods::EndPods),
+    /// Probe addresses from a pod's network namespace: the service calls this outside its sandbox.
+    #[command(hide = true)]
+    ProbeNetwork {
+        /// Path of the namespace.
+        #[arg(long)]
+        namespace: PathBuf,
+        /// The probes, as JSON.
+        #[arg(long)]
+        probes: String,
+    },
     /// Prepare or check a machine image before it is copied.
     #[command(subcommand)]
     Image(ImageCommand),
@@ -492,7 +502,15 @@ impl Command {
     /// Whether a service runs this command. A wrongly set variable must not stop it, because nobody would
     /// read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
-        matches!(self, Self::Run | Self::Gate { .. } | Self::Clock | Self::EndPods(_) | Self::Relay { .. })
+        matches!(
+            self,
+            Self::Run
+                | Self::Gate { .. }
+                | Self::Clock
+                | Self::EndPods(_)
+                | Self::ProbeNetwork { .. }
+                | Self::Relay { .. }
+        )
     }
 
     /// Whether the command changes k3s or the membership, which Muster does only where it runs k3s itself.

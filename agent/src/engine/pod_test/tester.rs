@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use crate::decide::pod_test::{Assignment, PodAnswer, PodResult};
+use crate::decide::pod_test::{Assignment, Part, PodAnswer, PodResult};
 use crate::edge::clock;
 use crate::engine::heal::survey::Surveyor;
 use crate::k3s::kube::test_pod::{Progress, TestPod};
@@ -66,7 +66,7 @@ impl Tester {
 
         // The clean-up of an earlier test may remove the answer.
         loop {
-            self.send_answer(result.clone()).await;
+            self.send_answer(result.clone(), Part::default()).await;
             sleep(REPEAT_INTERVAL).await;
         }
     }
@@ -90,15 +90,17 @@ impl Tester {
                     tracing::info!(node = %self.assignment.node, "the pod test is skipped: {}", brief(&reason));
                     break Some(PodResult::Skipped);
                 }
-                Ok(Progress::Blocked(cause)) if lasted >= BLOCKED_TIMEOUT => Some(brief(&cause)),
+                Ok(Progress::Blocked(part, cause)) if lasted >= BLOCKED_TIMEOUT => {
+                    Some((part, brief(&cause)))
+                }
                 Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
-                    Some(step.to_owned())
+                    Some((Part::Start, step.to_owned()))
                 }
                 Ok(_) | Err(_) => None,
             };
 
-            if let Some(cause) = failure.filter(|cause| reported.as_ref() != Some(cause))
-                && self.send_answer(PodResult::Failed(cause.clone())).await
+            if let Some((part, cause)) = failure.filter(|(_, cause)| reported.as_ref() != Some(cause))
+                && self.send_answer(PodResult::Failed(cause.clone()), part).await
             {
                 tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
                 reported = Some(cause);
@@ -115,8 +117,8 @@ impl Tester {
     }
 
     /// Returns whether the machine can read the answer.
-    async fn send_answer(&self, result: PodResult) -> bool {
-        let answer = PodAnswer { since: self.assignment.since, result };
+    async fn send_answer(&self, result: PodResult, part: Part) -> bool {
+        let answer = PodAnswer { since: self.assignment.since, result, part };
         if self.is_own {
             self.answers.send_replace(Some(answer));
             self.surveyor.wake.notify_one();

@@ -1,3 +1,4 @@
+use super::network::{ProbeResult, Target};
 use super::*;
 use crate::decide::heal::tests::healer;
 use crate::decide::tests::{decide, heal_of, hears, record, server, settings};
@@ -12,7 +13,7 @@ fn reading(start: i64, now_unix: i64) -> PodReading {
 }
 
 fn answered(start: i64, since: i64, result: PodResult) -> PodReading {
-    PodReading { answer: Some(PodAnswer { since, result }), ..reading(start, since + 5) }
+    PodReading { answer: Some(PodAnswer { since, result, part: Part::Start }), ..reading(start, since + 5) }
 }
 
 #[test]
@@ -54,7 +55,7 @@ fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_th
     let healthy = decide(&seen, &ours);
 
     let mut failed = answered(1, 100, PodResult::Failed("no sandbox".into()));
-    failed.repeated_error = Some("failed calling webhook \"nodes.example\"".into());
+    failed.log.repeated_error = Some("failed calling webhook \"nodes.example\"".into());
     heal_of(&mut seen).restart.wellness.pods = test.observe(&seen, failed);
 
     let plan = decide(&seen, &ours);
@@ -80,5 +81,59 @@ fn an_older_server_is_not_expected_to_test_agents() {
         record(&mut seen).data = Data::member(Role::Agent, &born);
         let result = PodTest::default().observe(&seen, reading(1, 100)).result;
         assert_eq!(result == PodResult::Pending, tests, "{version}");
+    }
+}
+
+#[test]
+fn an_unreachable_kubelet_points_at_the_proxy_and_not_at_webhooks() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = PodTest::default();
+    test.observe(&seen, reading(1, 100));
+
+    for (is_proxied, check) in [(true, "NO_PROXY lacks"), (false, "10250")] {
+        let answer =
+            PodAnswer { since: 100, result: PodResult::Failed("Forbidden".into()), part: Part::Kubelet };
+        let log = LogClues { is_proxied, ..LogClues::default() };
+        let pods = test.observe(&seen, PodReading { answer: Some(answer), log, ..reading(1, 105) });
+        heal_of(&mut seen).restart.wellness.pods = pods;
+
+        let why = report_tests(&seen).remove(0);
+        assert!(why.next.contains(check) && !why.next.contains("webhook"), "{why:?}");
+    }
+}
+
+#[test]
+fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_machines() {
+    for (target, backend, expected, runs_pods) in [
+        (Target::Service, Some("vxlan"), Some(Rule::PodsDoNotStart), false),
+        (Target::Dns, Some("vxlan"), Some(Rule::PodNetwork), true),
+        (Target::Service, None, None, true),
+    ] {
+        let (mut seen, _) = healer(&settings(&[]));
+        let mut test = PodTest::default();
+        test.observe(&seen, reading(1, 100));
+        let failure =
+            ProbeResult { target, address: ([10, 43, 0, 1], 443).into(), error: Some("no answer".into()) };
+
+        for _ in 0..5 {
+            seen.now += Duration::from_secs(20);
+            let reading = PodReading {
+                flannel_backend: backend.map(str::to_owned),
+                round: Some(Round { began: seen.now, results: vec![failure.clone()], ..Round::default() }),
+                ..answered(1, 100, PodResult::Passed)
+            };
+            heal_of(&mut seen).restart.wellness.pods = test.observe(&seen, reading);
+            assert_eq!(seen.heal.restart.wellness.runs_pods(), runs_pods);
+        }
+
+        let rule = report_tests(&seen).pop().map(|why| why.rule);
+        assert_eq!(rule, expected.map(Into::into));
+    }
+}
+
+#[test]
+fn an_answer_of_another_version_is_read() {
+    for text in [r#"{"since":1,"result":"passed"}"#, r#"{"since":1,"result":"passed","part":"newer"}"#] {
+        assert_eq!(serde_json::from_str::<PodAnswer>(text).unwrap().part, Part::Start);
     }
 }

@@ -175,13 +175,17 @@ rules! {
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
             | "see [after a restart](maintenance.md#after-a-restart)";
         PodTest "pod-test" Muster:
-            "k3s has started, and this machine has yet to show that it can start a pod"
+            "k3s has started, and this machine has yet to show that a pod starts there, and reaches the cluster"
             | "waits for a new pod there, or runs a short-lived one"
             | "nothing";
         PodsDoNotStart "pods-do-not-start" Person:
-            "a machine's Node is Ready, but a new pod does not start there, or the API does not reach its kubelet"
+            "a machine's Node is Ready, but a new pod does not start there, the API does not reach its kubelet, or its pods are cut off from Services or from all other machines"
             | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
             | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
+        PodNetwork "pod-network" Person:
+            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine"
+            | "reports it, and keeps probing"
+            | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
         WorkloadDown "workload-down" Person:
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"

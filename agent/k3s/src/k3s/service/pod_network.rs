@@ -1,4 +1,5 @@
-//! Frees the addresses, packet rules and namespaces of pods that have ended and that containerd has forgotten.
+//! Finds a pod's network namespace. Frees the addresses, packet rules and namespaces of pods that have ended and
+//! that containerd has forgotten.
 //!
 //! The CNI library keeps each pod's network configuration in a file. With it, Muster gives the network plug-ins
 //! the same `DEL` command that containerd would have given.
@@ -120,6 +121,22 @@ impl Plugins {
         }
         answer.map(drop).with_context(|| format!("the network plug-in {name} has failed"))
     }
+}
+
+/// The path of a running pod's network namespace. Files of its earlier sandboxes may be left.
+pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
+    const REASON: &str = "the machine then sends the probes itself";
+    let results = root.join(RESULTS);
+    let is_wanted = |attachment: &Attachment| {
+        attachment.cni_args.iter().any(|[key, value]| key == "K8S_POD_UID" && value == pod_uid)
+            && fs::known_there(Path::new(&attachment.netns)).assume_absent(REASON).is_some()
+    };
+
+    let names = fs::known_names(&results).assume_absent(REASON)?;
+    let mut attachments = names
+        .iter()
+        .filter_map(|name| fs::known_json::<Attachment>(&results.join(name)).assume_absent(REASON));
+    attachments.find(is_wanted).map(|attachment| attachment.netns)
 }
 
 /// No pod may run. A plug-in's failure does not stop the rest, and the first one is returned.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper_util::client::proxy::matcher::Matcher;
 
+use super::logtext::GATE_OPENED;
 use crate::k3s::Paths;
 use crate::k3s::config::config_file::musters_keys;
 
@@ -17,6 +18,11 @@ pub fn line(paths: &Paths) -> Option<String> {
     let keys = musters_keys(paths)?;
     let address = keys.get("node-ip")?.as_str()?.split(',').next()?.parse().ok()?;
     is_proxied(address, |name| std::env::var(name).ok()).then(|| format!("{PROXIED} {address}"))
+}
+
+/// Whether the gate has logged its line at the last start in this log.
+pub fn is_logged(log: &str) -> bool {
+    log.rsplit(GATE_OPENED).next().is_some_and(|this_run| this_run.contains(PROXIED))
 }
 
 /// As in Go, the name in capitals wins unless it is empty, and `ALL_PROXY` means nothing.

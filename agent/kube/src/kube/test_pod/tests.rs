@@ -12,7 +12,7 @@ fn is_skipped(progress: &Progress) -> bool {
 fn only_the_taints_of_faults_block_and_only_a_persons_cordon_skips() {
     let tainted = |key: &str| judge_node(&json!({ "spec": { "taints": [{ "key": key }] } }));
     assert_eq!(tainted("gpu"), None);
-    assert!(matches!(tainted("node.kubernetes.io/disk-pressure"), Some(Progress::Blocked(_))));
+    assert!(matches!(tainted("node.kubernetes.io/disk-pressure"), Some(Progress::Blocked(..))));
 
     let mut node = json!({ "spec": { "unschedulable": true } });
     assert!(is_skipped(&judge_node(&node).unwrap()));
