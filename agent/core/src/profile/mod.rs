@@ -163,8 +163,8 @@ pub enum Check {
     FlannelInterface,
     /// The files that the control plane's arguments name.
     ServerFiles,
-    /// At least one of these modules: loaded, built in, or loadable on demand.
-    AnyLoadable(&'static [&'static str]),
+    /// The modules that the iptables rules of kube-proxy and flannel need.
+    Iptables,
     /// A port that nobody else has.
     Port(Protocol, u16),
     /// The configured gossip port.
@@ -348,10 +348,9 @@ impl Check {
             Check::Vxlan => "`vxlan` loaded, built in, or in `modules.dep`".into(),
             Check::ServerFiles => "the files that the control plane's arguments name are there".into(),
             Check::FlannelInterface => "the interface that `flannel-iface` names has an address".into(),
-            Check::AnyLoadable(names) => {
-                let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
-                format!("{} loaded, built in, or in `modules.dep`", names.join(" or "))
-            }
+            Check::Iptables => "`nft_compat` or `ip_tables`, `xt_comment`, `xt_conntrack` and `br_netfilter` loaded, built in, or in \
+                `modules.dep`; blocks only with flannel, outside a container, and where the kernel lists its modules"
+                .into(),
             Check::Port(Protocol::Tcp, port) => format!("TCP {port} free while k3s does not run"),
             Check::Port(Protocol::Udp, port) => format!("UDP {port} free while k3s does not run"),
             Check::GossipPort => "the configured UDP port free while Muster does not hold it".into(),

@@ -88,11 +88,12 @@ pub const ROWS: &[Row] = &[
         Everything,
         "k3s exits if flannel's default backend cannot load it; some distributions ship it in an extra package",
     ),
-    wished(
+    needed(
         "module.iptables",
-        check(AnyLoadable(&["nf_tables", "ip_tables"])),
+        check(Iptables),
         K3s,
-        "kube-proxy and flannel write their rules with the iptables that k3s brings, which needs one of the two and loads it on demand",
+        Everything,
+        "k3s starts without the modules for the rules of kube-proxy and flannel, but pods then reach no service",
     ),
     wished(
         "persist.modules",

@@ -22,6 +22,7 @@ mod kernel;
 mod machine;
 mod managed_file;
 mod measured;
+mod modules;
 mod networks;
 mod runtime;
 mod step;

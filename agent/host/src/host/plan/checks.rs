@@ -1,10 +1,10 @@
 //! Rows that are checked and never changed.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{
-    AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, networks, runtime,
+    AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
+    networks, runtime,
 };
 use crate::decide::standstill::{ADD_A_ROUTE, NAME_THE_NODE, unfit_name};
 use crate::host::facts::network::reaches_pods;
@@ -57,7 +57,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Clock => Some(clock(live?)),
         Check::CgroupControllers => Some(controllers(live?)),
         Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
-        Check::Vxlan => vxlan(files, live?, wanted),
+        Check::Vxlan => modules::vxlan(files, live?, wanted),
         Check::FlannelInterface => networks::flannel_interface(live?, wanted),
         Check::ServerFiles => live.filter(|_| !wanted.lacking_files.is_empty()).map(|_| {
             RowResult::missing(
@@ -65,10 +65,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
                 "copy that from a server, or set role = \"agent\"",
             )
         }),
-        Check::AnyLoadable(names) => {
-            let next = "install the distribution's extra modules package, or a kernel that has one of them";
-            Some(loadable(names, files, live?, next))
-        }
+        Check::Iptables => Some(modules::iptables(files, live?, wanted)),
         // If another k3s holds several ports, that is reported once.
         Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
         Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
@@ -261,45 +258,6 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
 }
 
-/// With flannel's default backend, k3s exits on a kernel without VXLAN.
-fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
-        return None;
-    }
-    let next = "install the distribution's extra modules package (Ubuntu on a Raspberry Pi: \
-                linux-modules-extra-raspi), or choose another k3s.flannel-backend for a new cluster";
-    // Without the list of built-in modules, or with other settings for flannel, k3s may still run.
-    let is_certain = !files.builtin.is_absent()
-        && !wanted.options.is_set("flannel-conf")
-        && !wanted.options.is_set("flannel-backend");
-    let judged = loadable(&["vxlan"], files, live, next);
-    Some(if is_certain { judged } else { judged.harmless() })
-}
-
-/// A module, or one of several, that is loaded on demand.
-fn loadable(names: &[&str], files: &FileFacts, live: &LiveFacts, next: &str) -> RowResult {
-    let found = |set: &Known<BTreeSet<String>>| {
-        let set = set.yes()?;
-        names.iter().find(|name| set.contains(**name)).copied()
-    };
-    let places =
-        [(&live.loaded, "loaded"), (&files.builtin, "built in"), (&files.loadable, "loaded on demand")];
-    if let Some((name, how)) = places.into_iter().find_map(|(set, how)| Some((found(set)?, how))) {
-        // The name matters only if there are several.
-        return RowResult::ok(if names.len() == 1 { how.to_owned() } else { format!("{name}: {how}") });
-    }
-    match (&files.loadable, &live.loaded) {
-        (Known::Yes(_), Known::Yes(_)) => {
-            RowResult::missing(format!("this kernel has no module {}", names.join(" and none ")), next)
-        }
-        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
-        // A kernel without module files: the module is built in or missing, and only its use shows which.
-        (Known::Absent, _) | (_, Known::Absent) => {
-            RowResult::ok("cannot be told before it is used: no module files here")
-        }
-    }
-}
-
 fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     let mut listeners = try_fact!(live.listeners).into_iter().flatten();
     let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
@@ -478,17 +436,5 @@ mod tests {
         assert_eq!(minor("v1.33.1+k3s1"), Some(33));
         assert_eq!(minor("1.35.0+k3s1"), Some(35));
         assert_eq!(minor("latest"), None);
-    }
-
-    #[test]
-    fn a_kernel_without_vxlan_blocks_only_that_backend() {
-        let mut facts = probe_as(&Tree::new(copy_of("debian-12.cloud-vm.by-hand").path()), Scope::Live);
-        let none = || Known::Yes(BTreeSet::new());
-        (facts.files.loadable, facts.files.builtin, facts.live.as_mut().unwrap().loaded) =
-            (none(), none(), none());
-        for (backend, blocks) in [("vxlan", Blocks::Everything), ("host-gw", Blocks::Nothing)] {
-            let wanted = HostWanted { flannel_backend: backend.into(), ..HostWanted::default() };
-            assert_eq!(plan(&facts, &wanted).blocks(), blocks, "{backend}");
-        }
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::forwarding::{closed, off_at_boot};
 use super::managed_file::managed_file;
+use super::modules::advise_extra_modules;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, few};
 use crate::edge::fs::mounts::Mount;
 use crate::host::facts::sysctl::{key_path, plain};
@@ -32,11 +33,7 @@ fn to_load(name: &'static str, files: &FileFacts) -> RowResult {
         (Known::Yes(loadable), builtin)
             if !loadable.contains(name) && !builtin.yes().is_some_and(|builtin| builtin.contains(name)) =>
         {
-            RowResult::missing(
-                format!("this kernel has no module {name}"),
-                "install the distribution's extra modules package for the running kernel, or reboot into the kernel whose \
-                 modules are installed",
-            )
+            RowResult::missing(format!("this kernel has no module {name}"), advise_extra_modules(files))
         }
         _ => RowResult::with_steps(format!("{name} is not loaded"), vec![HostAct::LoadModule { name }]),
     }

@@ -162,14 +162,15 @@ fn a_kernel_needs_one_of_the_two_iptables_modules() {
     let tree = copy_of(VM);
     let root = tree.path();
     const RELEASE: &str = "/lib/modules/6.1.0-56-cloud-amd64";
-    put(root, &format!("{RELEASE}/modules.builtin"), "kernel/fs/ext4/ext4.ko\n");
+    const MET: &str = "this kernel has the modules";
+    put(root, &format!("{RELEASE}/modules.builtin"), "xt_comment.ko\nxt_conntrack.ko\nbr_netfilter.ko\n");
     for (modules, verdict, words) in [
-        ("kernel/net/netfilter/nf_tables.ko:\n", HostVerdict::Ok, "nf_tables: loaded on demand"),
-        ("kernel/net/ipv4/netfilter/ip_tables.ko.xz:\n", HostVerdict::Ok, "ip_tables: loaded on demand"),
+        ("kernel/net/netfilter/nft_compat.ko:\n", HostVerdict::Ok, MET),
+        ("kernel/net/ipv4/netfilter/ip_tables.ko.xz:\n", HostVerdict::Ok, MET),
         (
-            "kernel/fs/ext4/ext4.ko:\n",
+            "kernel/net/netfilter/nf_tables.ko:\n",
             HostVerdict::Missing,
-            "this kernel has no module nf_tables and none ip_tables",
+            "this kernel has no module nft_compat or ip_tables",
         ),
     ] {
         put(root, &format!("{RELEASE}/modules.dep"), modules);
@@ -180,7 +181,7 @@ fn a_kernel_needs_one_of_the_two_iptables_modules() {
     }
     put(root, "/proc/modules", "ip_tables 1 0 - Live 0x0\n");
     let said = row_of(&plan_of(root, &wanted()), "module.iptables");
-    assert_eq!(said, Some((HostVerdict::Ok, "ip_tables: loaded".to_owned())));
+    assert_eq!(said, Some((HostVerdict::Ok, MET.to_owned())));
 }
 
 #[test]
