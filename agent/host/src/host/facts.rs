@@ -179,6 +179,8 @@ pub struct LiveFacts {
     /// Wall clock, seconds since 1970.
     pub clock: Known<i64>,
     pub cgroups: Known<Cgroups>,
+    /// The file with the kernel's command line on a Raspberry Pi. Only advice uses it.
+    pub command_line_file: Option<&'static str>,
     /// The addresses of all interfaces; absent for a captured machine.
     pub addresses: Known<Vec<Address>>,
     /// The routes of both families.

@@ -85,6 +85,8 @@ pub enum Cgroups {
     V2(BTreeSet<String>),
     /// The old hierarchies, or a mixture of both.
     V1(BTreeSet<String>),
+    /// Nothing is mounted, so the version is not chosen yet.
+    Unmounted,
 }
 
 /// Parses `/sys/fs/cgroup/cgroup.controllers`.

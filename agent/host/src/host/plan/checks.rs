@@ -222,6 +222,12 @@ fn controllers(live: &LiveFacts) -> RowResult {
     let (version, seen) = match try_fact!(live.cgroups) {
         Some(Cgroups::V2(seen)) => (2, seen),
         Some(Cgroups::V1(seen)) => (1, seen),
+        Some(Cgroups::Unmounted) => {
+            return RowResult::missing(
+                "no control groups are mounted at /sys/fs/cgroup",
+                "with OpenRC, run: rc-update add cgroups && rc-service cgroups start. Otherwise: mount -t cgroup2 none /sys/fs/cgroup",
+            );
+        }
         None => {
             return RowResult::missing(
                 "this kernel has no control groups",
@@ -234,9 +240,13 @@ fn controllers(live: &LiveFacts) -> RowResult {
         return RowResult::ok(format!("version {version}"));
     }
     let next = if lacking.contains(&"memory") {
-        "add cgroup_memory=1 cgroup_enable=memory to the kernel command line and reboot"
+        let place = match live.command_line_file {
+            Some(file) => format!("the end of the one line in {file},"),
+            None => "the kernel command line".to_owned(),
+        };
+        format!("add cgroup_memory=1 cgroup_enable=memory to {place} and reboot")
     } else {
-        "switch them on in the kernel, or delegate them to this container"
+        "switch them on in the kernel, or delegate them to this container".to_owned()
     };
     RowResult::missing(format!("version {version} without {}", lacking.join(", ")), next)
 }
@@ -253,7 +263,9 @@ fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
              set k3s.version to a release before v1.35, if the cluster is new or its servers run that release",
         ),
         (Known::Yes(Cgroups::V1(_)), None) => RowResult::ok("version 1; the version of k3s is not known"),
-        (Known::Absent, _) => RowResult::ok("no control groups: see cgroup.controllers"),
+        (Known::Absent | Known::Yes(Cgroups::Unmounted), _) => {
+            RowResult::ok("no control groups: see cgroup.controllers")
+        }
         (Known::Unknown(unread), _) => RowResult::unknown(unread),
     }
 }
@@ -413,7 +425,7 @@ fn apparmor(files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::testing::copy_of;
+    use crate::host::testing::{copy_of, put};
     use crate::host::{Scope, Tree, plan, probe_as};
     use crate::profile::Blocks;
 
@@ -429,6 +441,42 @@ mod tests {
         crate::edge::fs::remove(&tree.path().join("dev/kmsg")).unwrap();
         assert_eq!(judged(false), Some(Blocks::Everything));
         assert_eq!(judged(true), None, "a member's k3s says itself how it is");
+    }
+
+    /// The rows about cgroups that keep k3s 1.36 from running, each with its observation and its advice.
+    fn list_blockers(root: &Path) -> Vec<String> {
+        let wanted = HostWanted { k3s_version: "v1.36.3+k3s1".into(), ..HostWanted::default() };
+        let findings = plan(&probe_as(&Tree::new(root), Scope::Live), &wanted).findings;
+        let blocking =
+            findings.iter().filter(|one| one.row.starts_with("cgroup.") && one.blocks == Blocks::Everything);
+        blocking.map(|one| format!("{}: {}; {}", one.row, one.why.detail, one.why.next)).collect()
+    }
+
+    #[test]
+    fn unmounted_cgroups_are_not_taken_for_version_1() {
+        let tree = copy_of("alpine-3.20.by-hand");
+        put(
+            tree.path(),
+            "/proc/cgroups",
+            include_str!("../../../../testdata/host/proc-cgroups.debian-12.txt"),
+        );
+        assert_eq!(list_blockers(tree.path()), Vec::<String>::new());
+
+        crate::edge::fs::remove(&tree.path().join("sys/fs/cgroup/cgroup.controllers")).unwrap();
+        let blockers = list_blockers(tree.path());
+        assert_eq!(blockers.len(), 1, "{blockers:?}");
+        assert!(blockers[0].starts_with("cgroup.controllers: no control groups are mounted"), "{blockers:?}");
+    }
+
+    #[test]
+    fn a_raspberry_pi_is_told_which_file_its_firmware_reads() {
+        let tree = copy_of("raspbian-12.dphys.by-hand");
+
+        for file in ["/boot/cmdline.txt", "/boot/firmware/cmdline.txt"] {
+            put(tree.path(), file, "console=tty1 rootwait\n");
+            let blockers = list_blockers(tree.path()).concat();
+            assert!(blockers.contains(&format!("the one line in {file}, and reboot")), "{blockers}");
+        }
     }
 
     #[test]

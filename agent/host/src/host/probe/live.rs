@@ -71,12 +71,8 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             kernel::parse_cpu_list(text).ok_or_else(|| format!("not a list of processors: {text:?}"))
         }),
         clock: Known::Yes(clock::wall_seconds()),
-        cgroups: tree
-            .text("/sys/fs/cgroup/cgroup.controllers")
-            .map(|text| Cgroups::V2(kernel::parse_controllers(&text)))
-            .or_else(|| {
-                tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text)))
-            }),
+        cgroups: cgroups(tree),
+        command_line_file: command_line_file(tree),
         route4: default_route(&routes4),
         route6: default_route(&routes6),
         routes: match (routes4, routes6) {
@@ -92,6 +88,22 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         links: links(tree),
         product_uuid: tree.text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
     }
+}
+
+fn cgroups(tree: &Tree) -> Known<Cgroups> {
+    if tree.names("/sys/fs/cgroup").yes().is_some_and(Vec::is_empty) {
+        return Known::Yes(Cgroups::Unmounted);
+    }
+    tree.text("/sys/fs/cgroup/cgroup.controllers")
+        .map(|text| Cgroups::V2(kernel::parse_controllers(&text)))
+        .or_else(|| tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text))))
+}
+
+/// The newer places come first: Raspberry Pi OS 12 leaves a note in the oldest one.
+fn command_line_file(tree: &Tree) -> Option<&'static str> {
+    ["/boot/firmware/current/cmdline.txt", "/boot/firmware/cmdline.txt", "/boot/cmdline.txt"]
+        .into_iter()
+        .find(|path| tree.there(path).yes().is_some())
 }
 
 pub(in crate::host) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {

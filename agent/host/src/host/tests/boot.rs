@@ -189,6 +189,7 @@ fn the_kubelet_of_1_35_refuses_control_groups_of_version_1() {
     let tree = copy_of(VM);
     let root = tree.path();
     take_away(root, "/sys/fs/cgroup/cgroup.controllers");
+    put(root, "/sys/fs/cgroup/memory/tasks", "");
     let groups = "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t1\t1\t1\ncpu\t2\t1\t1\nmemory\t3\t1\t1\npids\t4\t1\t1\n";
     put(root, "/proc/cgroups", groups);
     for (version, verdict, blocks) in [
