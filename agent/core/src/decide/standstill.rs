@@ -53,10 +53,9 @@ impl Standstill {
             Self::AddressNotHere => {
                 (Rule::NoNodeAddress, "give the machine that address, or change or delete node-ip")
             }
-            Self::InterfaceLate => (
-                Rule::NoNodeAddress,
-                "continues when the interface is up, or a minute after the boot. Or set interface",
-            ),
+            Self::InterfaceLate => {
+                (Rule::NoNodeAddress, "continues when the interface is up. To use another one, set interface")
+            }
             Self::NoAddress => (
                 Rule::NoNodeAddress,
                 "set interface or node-ip in the configuration, or give the machine the address; Muster \

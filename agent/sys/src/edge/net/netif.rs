@@ -110,6 +110,11 @@ pub enum AddressError {
     /// The machine has just booted, and the interface with the node's address is not up yet.
     #[error("{0}: the interface may not be up yet")]
     Late(String),
+    /// The interface of the private network may come at any time, and a node keeps its first address.
+    #[error(
+        "the peer {peer} has a private address, and this machine would join with the public {own}: its private interface may not be up"
+    )]
+    OnlyPublic { peer: IpAddr, own: IpAddr },
     #[error("the addresses of this machine cannot be read: {0}")]
     Unreadable(String),
 }
@@ -336,7 +341,31 @@ pub fn node_address(
         return Err(late);
     }
     let choice = choose(facts, settings)?;
-    undecided(peers, facts, settings).map_or(Ok(choice), Err)
+    undecided(peers, facts, settings)
+        .or_else(|| only_public(peers, &choice, settings))
+        .map_or(Ok(choice), Err)
+}
+
+/// Refuses a public address that nobody has asked for, if all given peers have private ones.
+fn only_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>) -> Option<AddressError> {
+    let own = choice.ip;
+    let is_named = settings.interface.is_some()
+        || [settings.ips, settings.kept, settings.founders, settings.for_k3s]
+            .iter()
+            .any(|list| list.contains(&own));
+    let is_public = !is_private(own) && !is_shared(own) && kind_of(&choice.interface) == LinkKind::Machine;
+    if is_named || !is_public {
+        return None;
+    }
+
+    let peer = peers.addresses.first()?.ip();
+    let are_private = peers.addresses.iter().chain(&peers.resolved).all(|peer| is_private(peer.ip()));
+    (are_private && peer.is_ipv4() == own.is_ipv4()).then_some(AddressError::OnlyPublic { peer, own })
+}
+
+/// Whether an address is in 100.64.0.0/10, which VPNs such as Tailscale use.
+fn is_shared(ip: IpAddr) -> bool {
+    shares(ip, Ipv4Addr::new(100, 64, 0, 0).into(), 10)
 }
 
 /// The address that is missing while the machine boots: the address that k3s is set up with, or one of the
@@ -360,10 +389,8 @@ fn late(
         return None;
     }
     // No other network uses the addresses of such a VPN.
-    let in_vpn =
-        |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64);
-    if let Some(founder) = settings.founders.iter().find(|ip| in_vpn(ip))
-        && !facts.addresses.iter().any(|address| in_vpn(&address.ip))
+    if let Some(founder) = settings.founders.iter().find(|ip| is_shared(**ip))
+        && !facts.addresses.iter().any(|address| is_shared(address.ip))
     {
         return Some(AddressError::Late(format!(
             "the founder {founder} has the address of a VPN such as Tailscale, and no interface has one"
@@ -813,6 +840,36 @@ mod tests {
         );
         let both = addresses(&CLOUD);
         assert!(!late(&near, AddressFacts { addresses: &both, ..facts }, member));
+    }
+
+    #[test]
+    fn a_public_address_is_not_chosen_for_private_peers_unless_it_is_named() {
+        let waits = |all: &[(&str, &str, u8)], seeds: &[&str], settings: AddressSettings<'_>| {
+            let all = addresses(all);
+            let peers = peers(seeds, &[], &[]);
+            let toward_peers = toward(&peers, &all, source_towards(&all));
+            let facts = AddressFacts { addresses: &all, route: Some("eth0"), toward_peers: &toward_peers };
+            only_public(&peers, &choose(facts, settings).unwrap(), settings).is_some()
+        };
+        let plain = AddressSettings::default();
+        let public = &CLOUD[..1];
+
+        assert!(waits(public, &["10.0.1.6"], plain));
+        assert!(waits(public, &["10.0.1.6"], AddressSettings { kept: &[ip("10.0.1.5")], ..plain }));
+        assert!(!waits(&CLOUD, &["10.0.1.6"], plain), "the private card has come");
+        assert!(!waits(public, &["10.0.1.6", "203.0.113.10"], plain), "a peer is public, too");
+        assert!(!waits(public, &[], plain));
+        assert!(!waits(&[("eth0", "100.64.3.4", 16)], &["10.0.1.6"], plain), "a cloud's second range");
+
+        let own = [ip("203.0.113.9")];
+        for named in [
+            AddressSettings { ips: &own, ..plain },
+            AddressSettings { kept: &own, ..plain },
+            AddressSettings { for_k3s: &own, ..plain },
+            AddressSettings { interface: Some("eth0"), ..plain },
+        ] {
+            assert!(!waits(public, &["10.0.1.6"], named), "{named:?}");
+        }
     }
 
     #[test]
