@@ -93,7 +93,7 @@ impl Originals {
             own::kept_file(paths),
             paths.token_file(K3sRole::Server),
             paths.token_file(K3sRole::Agent),
-            render::shutdown_file(paths).path,
+            render::shutdown_path(paths),
             crate::k3s::provider_id::path(paths),
             foreign_service::copy_path(paths),
             gate_drop_in(paths, role, false).path,

@@ -62,6 +62,10 @@ pub enum CloudKind {
     DigitalOcean,
 }
 
+/// How long the kubelet may delay a shutdown on Google. A machine leaves only after that, and Google cuts the
+/// power about 90 s after the shutdown began.
+pub const GCP_KUBELET_GRACE: Duration = Duration::from_secs(30);
+
 impl CloudKind {
     /// Its name in the configuration.
     pub fn word(self) -> &'static str {

@@ -84,6 +84,7 @@ pub(super) struct K3s {
     checked: Option<(Duration, Scope)>,
     runtime_repair: repair::RuntimeRepair,
     only_reports: bool,
+    shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
     facts: Option<(Duration, K3sFacts)>,
     /// How long the last plan waited.
@@ -153,6 +154,7 @@ impl K3s {
             checked: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             only_reports: settings.healing.mode == crate::config::HealingMode::Off,
+            shutdown_grace: crate::k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,
             tick: Duration::ZERO,
             certificates: None,

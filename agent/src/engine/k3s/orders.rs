@@ -62,7 +62,7 @@ impl K3s {
     /// Makes the kubelet stop pods gracefully at shutdown, but only if the host's part is in place. Otherwise
     /// the kubelet would override an operator's logind limit. k3s starts without this, too.
     fn order_shutdown(&self) {
-        let file = render::shutdown_file(&self.paths);
+        let file = render::shutdown_file(&self.paths, self.shutdown_grace);
         let waits = fs::known_there(&self.paths.root.join(LOGIND_FILE.trim_start_matches('/')));
         let done = match waits {
             Known::Yes(()) => place::put(std::slice::from_ref(&file)).map(drop),

@@ -12,14 +12,15 @@ use super::{
     Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
     OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
-use crate::config::{CloudSettings, Find};
+use crate::config::{CloudSettings, Find, GCP_KUBELET_GRACE};
 use crate::decide::group::{Answers, GroupSeen};
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
 const API: &str = "https://compute.googleapis.com";
 const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
-const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90);
+/// The part of a shutdown that is left when the kubelet has stopped its pods.
+const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90).saturating_sub(GCP_KUBELET_GRACE);
 /// The fields that are requested from a list.
 pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
     networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";

@@ -275,3 +275,18 @@ fn names_and_passwords_that_k3s_would_change_are_refused() {
     assert!(matches!(refused, SpecError::Password { whose: "agent", .. }));
     assert!(!refused.to_string().contains("K10secret"));
 }
+
+#[test]
+fn on_google_the_kubelet_leaves_most_of_a_shutdown_for_leaving() {
+    let text_on = |kind| {
+        let grace = shutdown_grace(&[CloudSettings { kind, ..crate::config::testing::cloud() }]);
+        shutdown_file(&Paths::under(Path::new("/")), grace).content.expose().to_owned()
+    };
+
+    assert!(
+        text_on(CloudKind::Gcp).ends_with("shutdownGracePeriod: 30s\nshutdownGracePeriodCriticalPods: 10s\n")
+    );
+    assert!(
+        text_on(CloudKind::Aws).ends_with("shutdownGracePeriod: 90s\nshutdownGracePeriodCriticalPods: 20s\n")
+    );
+}
