@@ -8,8 +8,9 @@ use crate::args::Parsed;
 use crate::kine::endpoint::Files;
 use crate::{clock, network, paths};
 
-/// Version the stand-in claims; `K3S_STANDIN_VERSION` replaces it (to rehearse upgrades).
-pub const VERSION: &str = "v1.36.3+k3s1";
+/// Version the stand-in claims: Muster's default, which the lab's mirrors serve. `K3S_STANDIN_VERSION` replaces
+/// it (to rehearse upgrades).
+pub const VERSION: &str = "v1.36.6+k3s1";
 
 /// The prefix of the line that turns the program into another release. An upgrade test appends `k3s-standin
 /// release v1.37.1+k3s1` to the file, followed by `never-ready` for a release whose server never becomes

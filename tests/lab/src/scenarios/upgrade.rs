@@ -37,8 +37,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("upgrade-helm-job", "the agent waits for a Helm job, also after a restart of Muster", hold_for_job).long().with_next_release(),
 ];
 
-const GOOD: &str = "v1.37.1+k3s1";
-const BAD: &str = "v1.37.2+k3s1 never-ready";
+const GOOD: &str = "v1.37.2+k3s1";
+const BAD: &str = "v1.37.3+k3s1 never-ready";
 
 /// The release to upgrade to.
 pub(super) fn good(ctx: &Context) -> String {
@@ -213,7 +213,7 @@ fn halts(ctx: &mut Context) -> Result<()> {
     }
     let old = releases(&lab)?;
     let server = address::holder(ctx, &lab, "a server has the address", 30, None)?;
-    server.shell("muster upgrade k3s v1.37.2")?;
+    server.shell("muster upgrade k3s v1.37.3")?;
     let began = Instant::now();
     let halted = ctx.until("a server went back, and the others know", 400, || {
         let says =
@@ -233,7 +233,7 @@ fn halts(ctx: &mut Context) -> Result<()> {
     ensure!(said.contains(": k3s is not ready"), "the cause is missing: {said}");
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     ensure!(releases(&lab)? == old, "somebody runs another release: {:?}", releases(&lab)?);
-    server.shell("muster upgrade k3s v1.37.1")?;
+    server.shell("muster upgrade k3s v1.37.2")?;
     let least = reaches(ctx, &lab, GOOD, 400)?;
     ensure!(least >= 2, "only {least} voted at a time");
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)

@@ -335,7 +335,7 @@ fn the_defaults_are_those_of_the_documentation() {
     assert_eq!(settings.metrics_listen, Some("127.0.0.1:7847".parse().unwrap()));
     assert_eq!(settings.state_dir.to_str(), Some("/var/lib/muster"));
     assert_eq!(settings.run_dir.to_str(), Some("/run/muster"));
-    assert_eq!((&*settings.k3s.version, settings.k3s.version_named), ("v1.36.3+k3s1", false));
+    assert_eq!((&*settings.k3s.version, settings.k3s.version_named), ("v1.36.6+k3s1", false));
     assert_eq!(settings.k3s.sources[0], BinarySource::Path("/opt/muster/k3s".into()));
     assert_eq!(settings.k3s.cluster_cidr, "10.42.0.0/16");
     assert_eq!(settings.k3s.service_cidr, "10.43.0.0/16");

@@ -184,7 +184,7 @@ keys! {
         "Directory of the ledger, the decision log and the host journal. It cannot lie inside `k3s.data-dir`.";
     RunDir "run-dir" Machine Workers Text text("/run/muster"),
         "Directory of the status file.";
-    K3sVersion "k3s.version" Upgrade Workers Text text("v1.36.3+k3s1"),
+    K3sVersion "k3s.version" Upgrade Workers Text text("v1.36.6+k3s1"),
         "Version of k3s, such as `v1.36.3` or `v1.36.3+k3s1`; channels are not supported. Without this key a cluster keeps its k3s until you [upgrade it](upgrades.md#upgrade-k3s), and a new cluster takes the release in `k3s.sources`, else the default.";
     K3sSources "k3s.sources" Cluster Workers List list(&["/opt/muster/k3s", "https://github.com/k3s-io/k3s/releases/download"]),
         "Where k3s comes from, tried in order. Each is a directory with `k3s` (`k3s-arm64`, `k3s-armhf`) and its checksum file, the binary itself, or a URL to which `/<version>/k3s` is added.";

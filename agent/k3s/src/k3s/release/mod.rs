@@ -138,8 +138,10 @@ pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
 /// Where k3s itself publishes its releases.
 pub const RELEASE_SITE: &str = "https://github.com/k3s-io/k3s/";
 
-/// The checksums of the default release, so that no mirror has to be trusted.
-const KNOWN: [(&str, Arch, &str); 2] = [
+/// The checksums of the default release and of the previous default, so that no mirror has to be trusted.
+const KNOWN: [(&str, Arch, &str); 4] = [
+    ("v1.36.6+k3s1", Arch::Amd64, "66ceb8e67edfa547195135d74783bfadc2ecc04a91059e90ae5f70a3dbc98c15"),
+    ("v1.36.6+k3s1", Arch::Arm64, "49dcecdb4f64f5e92bdc52d204d407fb39729e492f09074488125ee58b6f2895"),
     ("v1.36.3+k3s1", Arch::Amd64, "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5"),
     ("v1.36.3+k3s1", Arch::Arm64, "c9a209103f480f163b7c6a56f00862b4481927b284dc29a3716bb70d886691a8"),
 ];
