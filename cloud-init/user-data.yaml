@@ -65,6 +65,7 @@ write_files:
       fi
 
       for unit in ${units:-}; do
+        has systemctl || { echo "muster: $unit is off, because it needs systemd. See docs/host.md#distributions" >&2; continue; }
         if [ "$unit" = muster-metadata.service ] && ! has nft; then
           { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
             zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2

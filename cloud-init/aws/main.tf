@@ -68,8 +68,8 @@ resource "aws_launch_template" "muster" {
 
   lifecycle {
     precondition {
-      condition     = var.program != null || var.image != null
-      error_message = "Set program to the path of Muster, or image to an image that contains it."
+      condition     = local.installs_program || var.image != null
+      error_message = "Use the modules from a release's archive, or set program to the path of Muster, or image to an image that contains it."
     }
     precondition {
       condition     = length(local.user_data[each.key]) <= 16384

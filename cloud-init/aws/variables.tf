@@ -1,5 +1,5 @@
 variable "program" {
-  description = "Path of Muster's static program on this machine. Leave it out if the image contains Muster"
+  description = "Path of Muster's static program on this machine. Leave it out if the module is from a release's archive, or the image contains Muster"
   type        = string
   default     = null
 }

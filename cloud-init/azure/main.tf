@@ -125,8 +125,8 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
       error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."
     }
     precondition {
-      condition     = var.program != null || var.image != null
-      error_message = "Set program to the path of Muster, or image to an image that contains it."
+      condition     = local.installs_program || var.image != null
+      error_message = "Use the modules from a release's archive, or set program to the path of Muster, or image to an image that contains it."
     }
   }
 }

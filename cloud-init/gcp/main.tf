@@ -50,8 +50,8 @@ resource "google_compute_instance_template" "muster" {
   lifecycle {
     create_before_destroy = true
     precondition {
-      condition     = var.program != null || var.image != null
-      error_message = "Set program to the path of Muster, or image to an image that contains it."
+      condition     = local.installs_program || var.image != null
+      error_message = "Use the modules from a release's archive, or set program to the path of Muster, or image to an image that contains it."
     }
   }
 }

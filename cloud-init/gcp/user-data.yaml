@@ -78,6 +78,7 @@ write_files:
         url=$arm64_url sum=${arm64_sha256:-}
       fi
       [ -n "$url" ] || finish
+      if [ -n "${prefer_image:-}" ] && muster --version >/dev/null 2>&1; then finish; fi
 
       # Not in /tmp, where programs may be forbidden to run.
       work=/var/lib/muster-download
@@ -136,6 +137,7 @@ write_files:
       fi
 
       for unit in ${units:-}; do
+        has systemctl || { echo "muster: $unit is off, because it needs systemd. See docs/host.md#distributions" >&2; continue; }
         if [ "$unit" = muster-metadata.service ] && ! has nft; then
           { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
             zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2

@@ -1,5 +1,5 @@
 variable "program" {
-  description = "Path of Muster's static program on this machine. Leave it out if the image contains Muster"
+  description = "Path of Muster's static program on this machine. Leave it out if the module is from a release's archive, or the image contains Muster"
   type        = string
   default     = null
 }
@@ -108,7 +108,7 @@ variable "subnetwork" {
 }
 
 variable "backups" {
-  description = "Store backups in the module's bucket, which needs Muster 0.5.0 or later. Default: yes with program, unless settings names a bucket"
+  description = "Store backups in the module's bucket, which needs Muster 0.5.0 or later. Default: yes with program or without image, unless settings names a bucket"
   type        = bool
   default     = null
 }

@@ -43,8 +43,8 @@ resource "hcloud_server" "muster" {
     # The provider would replace or power off all machines at once for each of these. They apply to new machines only.
     ignore_changes = [user_data, image, location, ssh_keys, server_type]
     precondition {
-      condition     = var.program != null || var.image != null
-      error_message = "Set program to the path of Muster, or image to an image that contains it."
+      condition     = local.installs_program || var.image != null
+      error_message = "Use the modules from a release's archive, or set program to the path of Muster, or image to an image that contains it."
     }
     precondition {
       condition     = (var.program == null) == (var.program_url == "")

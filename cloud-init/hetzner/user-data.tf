@@ -1,8 +1,12 @@
 # Adds this deployment's values to user-data.yaml, which is generated.
 locals {
   roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
-  is_current     = var.program != null || var.image_is_current
+  is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
+
+  # Only the modules in a release's archive have this file. It tells the scripts where that release's programs are.
+  release_variables = var.program == null ? try(split("\n", trimspace(file("${path.module}/release.env"))), []) : []
+  installs_program  = var.program != null || (var.image == null && length(local.release_variables) > 0)
 
   settings = { for role in local.roles : role => concat(
     [
@@ -43,7 +47,7 @@ locals {
       { path = "/etc/muster/conf.d/15-node-ip.toml", content = "node-ip = \"${address}\"" },
       { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
-      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", local.script_variables[role]), permissions = "0600" },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[role], local.release_variables)), permissions = "0600" },
     ])
   })])] }
 }

@@ -4,6 +4,7 @@ import argparse
 import base64
 import datetime
 import functools
+import hashlib
 import json
 import logging
 import os
@@ -167,6 +168,24 @@ def google_and_azure_store_backups():
             assert "azurerm_storage_container.backups" in applies.survivors, applies.survivors
         else:
             assert not state.resources["google_storage_bucket.backups"]["force_destroy"]
+
+
+def the_modules_of_a_release_need_no_program():
+    files, url = work / "release", "https://example.com/v9.9.9"
+    files.mkdir()
+    for processor in ["amd64", "arm64"]:
+        (files / f"muster-9.9.9-linux-{processor}").write_text(processor)
+    run("images/packages/modules", files, "9.9.9", url)
+    shutil.unpack_archive(files / "muster-9.9.9-terraform.tar.gz", files)
+
+    for cloud in list_mocked_clouds():
+        place = PLACE[cloud] | ({"program_url": ""} if cloud == "hetzner" else {})
+        (state,) = Applies(Module(files / cloud), cloud, place).succeeded()
+
+        server = state.machine("server")
+        script = server.files["/var/lib/cloud/muster/20-terraform.env"]["content"] + '\necho "$download_with $program_url $program_sha256"'
+        assert run("sh", "-c", script).split() == ["download", f"{url}/muster-9.9.9-linux-amd64", hashlib.sha256(b"amd64").hexdigest()]
+        assert cloud == "hetzner" or server.settings["backup"]["restore"] == "latest"
 
 
 def check_storage_driver(server, on_host_network):
@@ -435,6 +454,7 @@ def an_aws_state_of_0_4_keeps_its_machines():
 CHECKS = [
     the_examples_are_valid,
     google_and_azure_store_backups,
+    the_modules_of_a_release_need_no_program,
     google_takes_every_input,
     azure_takes_every_input,
     hetzner_takes_every_input,

@@ -28,6 +28,7 @@ fn example(about: &str, peers: &str) -> FirstBoot {
         }],
         program: None,
         arm64_program: None,
+        prefers_image: false,
     }
 }
 

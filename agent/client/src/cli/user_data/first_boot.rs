@@ -21,6 +21,8 @@ pub(super) struct FirstBoot {
     /// `None` if the image has Muster.
     pub(super) program: Option<Download>,
     pub(super) arm64_program: Option<Download>,
+    /// Whether an image that has Muster downloads nothing, whatever its version.
+    pub(super) prefers_image: bool,
 }
 
 pub(super) enum TokenDelivery {
@@ -75,6 +77,9 @@ impl FirstBoot {
         if let Some(program) = &self.arm64_program {
             set("arm64_url", &program.url);
             set("arm64_sha256", &program.sha256);
+        }
+        if self.prefers_image {
+            set("prefer_image", "yes");
         }
         if let TokenDelivery::Stored(secret) = &self.token {
             set("secret", secret);

@@ -9,6 +9,7 @@ mod floating_address;
 mod k3s_files;
 pub mod new_machine;
 mod program;
+mod release;
 mod settings;
 mod ssh_keys;
 #[cfg(test)]
@@ -35,7 +36,7 @@ use crate::types::{Secret, Sha256, server_url};
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct UserDataArgs {
-    /// Where the machines download Muster: the program or its archive. Leave it out if the image has Muster.
+    /// Where the machines download Muster: the program or its archive. Without it: the image's Muster, or else this program's release.
     #[arg(long, value_name = "URL")]
     from: Option<String>,
     /// The checksum of that file. Without it: that of this program.
@@ -92,7 +93,7 @@ struct UserData {
 }
 
 pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
-    let UserData { text, notes } = make_user_data(args, &ctx.flags)?;
+    let UserData { text, notes } = make_user_data(args, &ctx.flags, release::own_url())?;
 
     output::hide_from_other_users();
     print!("{}", *text);
@@ -105,7 +106,7 @@ pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<
 }
 
 /// A new token is saved last, so that a refused command leaves nothing behind.
-fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData> {
+fn make_user_data(args: &UserDataArgs, flags: &Flags, release_url: Option<&str>) -> anyhow::Result<UserData> {
     let token_path = flags.token_file.as_deref().context(
         "name the file for the cluster token: --token-file token. Muster creates it if it is missing",
     )?;
@@ -131,21 +132,22 @@ fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData
     notes.extend(warnings);
     notes.extend(args.from.as_deref().and_then(program::doubt_url));
     notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NONE_GIVEN.to_owned()));
+    let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_needs(args, settings, token_path)?);
     if may_create {
         notes.push(describe_boot(settings)?);
         notes.push(describe_next_command(args, settings, token_path));
     }
 
-    let download = |url: &String| Download::new(url, args.sha256.as_ref(), args.cloud);
     let first_boot = FirstBoot {
         comment: "Made by muster user-data. Keep it secret.".to_owned(),
         cloud: args.cloud,
         leaves_on_poweroff: args.leave_on_poweroff,
         token: choose_delivery(args, &token, &settings.cluster),
         files,
-        program: args.from.as_ref().map(download).transpose()?,
-        arm64_program: None,
+        prefers_image: args.from.is_none() && program.is_some(),
+        program,
+        arm64_program,
     };
     let mut text = first_boot.render();
     cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key)?);
@@ -161,6 +163,30 @@ fn make_user_data(args: &UserDataArgs, flags: &Flags) -> anyhow::Result<UserData
         );
     }
     Ok(UserData { text, notes })
+}
+
+/// The program that machines download, and the one for arm64 if that is another file.
+fn choose_programs(
+    args: &UserDataArgs,
+    release_url: Option<&str>,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<(Option<Download>, Option<Download>)> {
+    if let Some(url) = &args.from {
+        return Ok((Some(Download::new(url, args.sha256.as_ref(), args.cloud)?), None));
+    }
+
+    if let Some(url) = release_url {
+        match release::find_programs(url) {
+            Ok(programs) => {
+                notes.push(format!("Unless the image contains Muster, the machines download it from {url}."));
+                return Ok((Some(programs.amd64), Some(programs.arm64)));
+            }
+            // An image with Muster needs no release, and its user may have no internet.
+            Err(error) => notes.push(format!("Warning: {error:#}. The machines will not download Muster.")),
+        }
+    }
+    notes.push("The image must contain Muster. For a plain image, add --from URL.".to_owned());
+    Ok((None, None))
 }
 
 fn choose_delivery(args: &UserDataArgs, token: &GroupToken, cluster: &str) -> TokenDelivery {
@@ -204,9 +230,6 @@ fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) ->
     let cluster = &settings.cluster;
     let mut needs = Vec::new();
 
-    if args.from.is_none() {
-        needs.push("The image must contain Muster. For a plain image, add --from URL.".to_owned());
-    }
     if args.from.as_ref().is_some_and(|url| !names_version(url)) {
         needs.push(
             "Never replace the file at --from: machines with this user-data install no other. Put each version at its own URL."

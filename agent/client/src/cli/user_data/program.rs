@@ -79,16 +79,29 @@ pub(super) fn doubt_url(url: &str) -> Option<String> {
 }
 
 async fn hash_download(url: &str) -> anyhow::Result<String> {
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut length = 0;
+    download(url, |chunk| {
+        length += chunk.len();
+        ensure!(length <= MAX_PROGRAM_BYTES, "it is larger than 1 GiB");
+        hash.update(chunk);
+        Ok(())
+    })
+    .await?;
+    Ok(hex::encode(hash.finish()))
+}
+
+/// Passes a file to `take`, chunk by chunk. Errors do not show the URL, which may have a signature.
+pub(super) async fn download(
+    url: &str,
+    mut take: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let hide_url = |error: reqwest::Error| anyhow::anyhow!(first_cause(&error.without_url()));
     let mut response = web::download(url, 0, STALL_TIMEOUT).await.map_err(hide_url)?;
     ensure!(response.status().is_success(), "it answers {}", response.status());
 
-    let mut hash = digest::Context::new(&digest::SHA256);
-    let mut length = 0;
     while let Some(chunk) = response.chunk().await.map_err(hide_url)? {
-        length += chunk.len();
-        ensure!(length <= MAX_PROGRAM_BYTES, "it is larger than 1 GiB");
-        hash.update(&chunk);
+        take(&chunk)?;
     }
-    Ok(hex::encode(hash.finish()))
+    Ok(())
 }

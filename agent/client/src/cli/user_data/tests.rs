@@ -10,6 +10,7 @@ use super::*;
 use crate::cli::args::{Cli, Command};
 use crate::config::{Env, NoK3sFiles, load_with};
 use crate::edge::fs;
+use crate::edge::http::testing::{Server, reply};
 
 struct Workstation(tempfile::TempDir);
 
@@ -29,12 +30,16 @@ impl Workstation {
     }
 
     fn run(&self, options: &str) -> anyhow::Result<UserData> {
+        self.run_released(None, options)
+    }
+
+    fn run_released(&self, release_url: Option<&str>, options: &str) -> anyhow::Result<UserData> {
         let home = self.0.path().display();
         let line =
             format!("muster user-data --token-file {home}/token --settings {home}/settings.toml {options}");
         let cli = Cli::try_parse_from(line.split_whitespace())?;
         let Command::UserData(args) = cli.command else { panic!("another command") };
-        make_user_data(&args, &cli.settings)
+        make_user_data(&args, &cli.settings, release_url)
     }
 
     fn refusal(&self, options: &str) -> String {
@@ -260,4 +265,61 @@ fn values_that_cannot_work_on_the_machines_are_named() {
             && program::doubt_url("http://[::1]/m").is_some()
     );
     assert_eq!(program::doubt_url("http://10.0.0.2/muster"), None);
+}
+
+/// The user-data of a released program whose site gives this answer for the list of checksums.
+fn run_with_release(status: u16, list: String, options: &str) -> (UserData, String) {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let runtime = crate::cli::runtime().unwrap();
+    let site = runtime.block_on(Server::start(None, move |seen| match seen.path.as_str() {
+        "/v1/SHA256SUMS" => reply(status, list.clone()),
+        _ => reply(404, ""),
+    }));
+
+    let url = format!("http://{}/v1", site.at);
+    (Workstation::new().run_released(Some(&url), options).unwrap(), url)
+}
+
+fn release_line(digit: &str, ending: &str) -> String {
+    format!("{}  muster-{}-linux-{ending}\n", digit.repeat(64), env!("CARGO_PKG_VERSION"))
+}
+
+fn script_variables(user_data: &UserData) -> String {
+    written_files(&user_data.text)["/var/lib/cloud/muster/10-user-data.env"].replace('\'', "")
+}
+
+#[test]
+fn a_released_program_sends_machines_to_its_release() {
+    let list =
+        [release_line("c", "amd64.tar.gz"), release_line("a", "amd64"), release_line("b", "arm64")].concat();
+    let (user_data, url) = run_with_release(200, list.clone(), "");
+
+    let files = format!("{url}/muster-{}-linux", env!("CARGO_PKG_VERSION"));
+    let wanted = format!(
+        "program_url={files}-amd64\nprogram_sha256={}\narm64_url={files}-arm64\narm64_sha256={}\nprefer_image=yes\n",
+        "a".repeat(64),
+        "b".repeat(64)
+    );
+    assert!(script_variables(&user_data).starts_with(&wanted), "{}", script_variables(&user_data));
+    assert!(!user_data.notes.concat().contains("must contain Muster"));
+
+    let own_source = format!("--cloud aws --from s3://own/muster --sha256 {}", "d".repeat(64));
+    let variables = script_variables(&run_with_release(200, list, &own_source).0);
+    assert!(variables.contains("s3://own/muster") && !variables.contains("prefer_image"), "{variables}");
+}
+
+#[test]
+fn without_the_releases_checksums_machines_download_nothing() {
+    for (status, list, cause) in [
+        (404, String::new(), "404"),
+        (200, release_line("a", "amd64"), "has no checksum"),
+        (200, release_line("$", "amd64") + &release_line("b", "arm64"), "has no checksum"),
+        (200, "x".repeat(1 << 17), "larger than"),
+    ] {
+        let (user_data, _) = run_with_release(status, list, "");
+
+        let notes = user_data.notes.concat();
+        assert!(notes.contains(cause) && notes.contains("The image must contain Muster"), "{notes}");
+        assert!(!script_variables(&user_data).contains("program_url"));
+    }
 }

@@ -8,6 +8,7 @@ if [ "$(uname -m)" = aarch64 ] && [ -n "${arm64_url:-}" ]; then
   url=$arm64_url sum=${arm64_sha256:-}
 fi
 [ -n "$url" ] || finish
+if [ -n "${prefer_image:-}" ] && muster --version >/dev/null 2>&1; then finish; fi
 
 # Not in /tmp, where programs may be forbidden to run.
 work=/var/lib/muster-download
