@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::Args;
 
 use super::{Output, Source, prepare};
+use crate::scenarios::share::Share;
 use crate::scenarios::{self, Scenario, runner};
 use crate::view;
 
@@ -18,6 +19,9 @@ pub(super) struct ScenarioArgs {
     /// List these scenarios instead of running them.
     #[arg(long)]
     list: bool,
+    /// Take only one share of them, such as 3/10. In COMMIT/10, a commit's full hash chooses the share.
+    #[arg(long, default_value = "1/1")]
+    share: Share,
     #[command(flatten)]
     source: Source,
     /// Seed of the scenarios' dice; without it one is thrown, and told.
@@ -39,7 +43,7 @@ impl ScenarioArgs {
             which => self.list.then_some(which),
         };
         if let Some(listed) = listed {
-            let listed = scenarios::select(listed)?;
+            let listed = self.share.select(&scenarios::select(listed)?);
             let about = |s: &Scenario| match s.needs_stand_in {
                 Some(reason) => format!("{} (stand-in only: {reason})", s.about),
                 None => s.about.to_owned(),
@@ -49,7 +53,7 @@ impl ScenarioArgs {
             return Ok(ExitCode::SUCCESS);
         }
         super::root_and_interrupts()?;
-        let mut chosen = scenarios::select(&self.which)?;
+        let mut chosen = self.share.select(&scenarios::select(&self.which)?);
         let (binaries, rootfs) = prepare(&self.source, &|text| eprintln!("==> {text}"))?;
         let json = self.output == Output::Json;
         chosen.retain(|scenario| {

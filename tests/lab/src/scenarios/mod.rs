@@ -61,6 +61,7 @@ mod revisions_carry;
 mod revisions_undo;
 mod routine;
 pub mod runner;
+pub mod share;
 mod ssh;
 mod stores;
 mod surroundings;
