@@ -5,6 +5,11 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      release-url:
+        description: Where the release will be published, for the clients
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -15,6 +20,17 @@ jobs:
     with:
       released: true
 
+  long-scenarios:
+    uses: ./.github/workflows/stages.yml
+    with:
+      arguments: --only packages,lab-rotating
+      released: true
+
+  rustdoc:
+    uses: ./.github/workflows/stages.yml
+    with:
+      arguments: --only rustdoc
+
   minimum-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -22,11 +38,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check the program with the rust-version of Cargo.toml
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "${version:?}" --profile minimal
-          cargo "+$version" check --locked --package muster
+      - run: .github/scripts/check-minimum-rust
 
   client:
     strategy:
@@ -51,29 +63,12 @@ jobs:
           sparse-checkout: |
             /*
             !/agent/testdata/host/
-      - run: cargo build --locked --release --package muster-client
-      - name: Make a token and user-data
+      - run: .github/scripts/build-client "$CLIENT" "$RELEASE_URL"
         env:
           CLIENT: muster-client-${{ matrix.system }}${{ matrix.suffix }}
-          SUFFIX: ${{ matrix.suffix }}
-        run: |
-          cp "target/release/muster-client$SUFFIX" "$CLIENT"
-          "./$CLIENT" user-data --token-file token --floating-address 10.0.0.100 >user-data.yaml
-          grep -qF "$(cat token)" user-data.yaml
+          RELEASE_URL: ${{ inputs.release-url }}
       - uses: actions/upload-artifact@v6
         with:
           name: client-${{ matrix.system }}
           path: muster-client-*
           if-no-files-found: error
-
-  rustdoc:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    container: rust:1.95-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: cargo doc --locked --workspace --no-deps
-        env:
-          RUSTDOCFLAGS: -D warnings

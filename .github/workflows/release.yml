@@ -9,10 +9,24 @@ permissions:
   contents: read
 
 jobs:
+  # A wrong tag fails here at once, and not after the tests.
+  tag:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: .github/scripts/release-notes "$GITHUB_REF_NAME"
+
   ci:
+    needs: tag
     uses: ./.github/workflows/ci.yml
+    with:
+      release-url: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
 
   build:
+    needs: ci
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container: rust:1.95-bookworm
@@ -23,24 +37,15 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Compare the tag with the version, and take the notes from the changelog
-        run: |
-          version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
-          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
-            echo "The tag is $GITHUB_REF_NAME, but Cargo.toml has version $version."
-            exit 1
-          fi
-          mkdir -p target/publish
-          awk -v version="$version" '/^## / { inside = ($2 == version); next } inside' CHANGELOG.md >target/publish/notes.md
-          if [ ! -s target/publish/notes.md ]; then
-            echo "CHANGELOG.md has no section for $version."
-            exit 1
-          fi
-      - name: Build programs, packages and checksums
-        run: |
-          # The packages carry the time of the commit.
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          images/packages/build --out "$PWD/target/publish/files" --twice
+      - run: .github/scripts/prepare-container
+      - uses: actions/download-artifact@v7
+        with:
+          pattern: client-*
+          merge-multiple: true
+          path: target/clients
+      - run: .github/scripts/build-release "$GITHUB_REF_NAME" "$RELEASE_URL" target/publish target/clients/*
+        env:
+          RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
       - uses: actions/upload-artifact@v6
         with:
           name: release
@@ -49,7 +54,7 @@ jobs:
 
   # Only this job may write to the repository, and it runs none of the repository's code.
   draft:
-    needs: [ci, build]
+    needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -58,15 +63,10 @@ jobs:
       - uses: actions/download-artifact@v7
         with:
           name: release
-      - uses: actions/download-artifact@v7
-        with:
-          pattern: client-*
-          merge-multiple: true
-          path: files
       - name: Make a draft release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          (cd files && sha256sum --check SHA256SUMS && sha256sum muster-client-* >>SHA256SUMS)
+          (cd files && sha256sum --check SHA256SUMS)
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Muster ${GITHUB_REF_NAME#v}" --notes-file notes.md files/*

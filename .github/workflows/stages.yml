@@ -17,7 +17,7 @@ on:
         type: boolean
         default: false
       official-k3s:
-        description: Whether the stage `real` gets k3s from its official releases
+        description: Whether the stages `real` and `life` get k3s from its official releases
         type: boolean
         default: false
 
@@ -50,11 +50,7 @@ jobs:
           # The released commits are built from the history.
           fetch-depth: 0
           persist-credentials: false
-      - name: Prepare the container
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get -qq update
-          apt-get -qq -y --no-install-recommends install python3-venv
+      - run: .github/scripts/prepare-container
       - uses: mamba-org/setup-micromamba@v2
         if: contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
         with:
@@ -69,28 +65,7 @@ jobs:
         run: tests/scripts/build-released target/released
       - name: Choose the releases of k3s
         if: inputs.official-k3s
-        env:
-          RELEASES: https://github.com/k3s-io/k3s/releases/download
-          CHANNELS: https://update.k3s.io/v1-release/channels
-        run: |
-          # The lab downloads Muster's default release itself, and checks it against the built-in checksum.
-          echo "MUSTER_LAB_K3S=$RELEASES" >>"$GITHUB_ENV"
-          # Upgrades go to the next minor release. Its channel redirects to the newest patch.
-          minor=$(sed -n 's/^| .k3s\.version. | ."v1\.\([0-9]*\)\..*/\1/p' docs/settings.md)
-          channel=v1.$((${minor:?} + 1))
-          page=$(curl -sSL --retry 3 -o /dev/null -w '%{url_effective}' "$CHANNELS/$channel")
-          next=${page##*/}
-          if [[ $next != "$channel".* ]]; then
-            echo "::warning::k3s has no release in the channel $channel, so upgrades are not tested."
-            exit 0
-          fi
-          mkdir -p target/next-k3s
-          cd target/next-k3s
-          curl -fsSL --retry 3 -O "$RELEASES/$next/k3s" -O "$RELEASES/$next/sha256sum-amd64.txt" \
-            -O "$RELEASES/$next/k3s-airgap-images-amd64.tar.zst"
-          sha256sum --check --ignore-missing sha256sum-amd64.txt
-          chmod +x k3s
-          echo "MUSTER_LAB_NEXT_K3S=$PWD/k3s" >>"$GITHUB_ENV"
+        run: .github/scripts/choose-k3s target/next-k3s >>"$GITHUB_ENV"
       - name: Run the stages
         env:
           ARGUMENTS: ${{ inputs.arguments }}
@@ -105,3 +80,5 @@ jobs:
           path: |
             target/test-logs
             target/lab-logs
+            target/mutants/logs
+            tests/fuzz/found
