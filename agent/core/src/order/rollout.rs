@@ -33,6 +33,20 @@ fn explain_standstill(
     Some(known.unwrap_or_else(|| describe_idle_machine(next)))
 }
 
+/// A Muster that has just started may not know the machines that have their work still ahead.
+fn hold_until_all_are_heard(status: &Status, receipt: Receipt) -> Receipt {
+    if receipt.state != State::Done || !status.has_just_begun() {
+        return receipt;
+    }
+    Receipt { state: State::Waiting(describe_listening(status)), ..receipt }
+}
+
+fn describe_listening(status: &Status) -> Blocker {
+    let name = &status.node.name;
+    let detail = format!("Muster has just started on {name}, and listens for the other machines");
+    Blocker::new(Cause::Machine, detail).on(name).with_advice("this takes up to half a minute")
+}
+
 /// A machine's progress towards a k3s release.
 pub fn describe_k3s_step(machine: &StatusPeer, release: &str) -> Step {
     let has_release = machine.k3s_version.as_deref() == Some(release);
@@ -73,7 +87,7 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
         explain_standstill(status, &machines, &steps, &[Rule::K3sUpgrade, Rule::MachineUnwell])
     };
     let failure = find_reported_blocker(status, |id| id.kind == OrderKind::UpgradeK3s);
-    Receipt::from_steps(id, steps, failure.or(wait))
+    hold_until_all_are_heard(status, Receipt::from_steps(id, steps, failure.or(wait)))
 }
 
 fn find_muster_progress<'a>(machine: &'a StatusPeer, order: &MusterRelease) -> Option<&'a MusterProgress> {
@@ -134,7 +148,7 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
         return Receipt::from_steps(id, steps, None);
     }
     let blocker = explain_standstill(status, &machines, &steps, &[Rule::MusterUpgrade]);
-    Receipt::from_steps(id, steps, blocker)
+    hold_until_all_are_heard(status, Receipt::from_steps(id, steps, blocker))
 }
 
 fn describe_take_over_step(machine: &StatusPeer) -> Step {
@@ -176,7 +190,7 @@ pub fn read_take_over(status: &Status, order: u64) -> Receipt {
         Some(failure) if receipt.state != State::Done => {
             Receipt { state: State::Refused(failure), ..receipt }
         }
-        _ => receipt,
+        _ => hold_until_all_are_heard(status, receipt),
     }
 }
 
@@ -222,6 +236,7 @@ pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
                 let detail = format!("{} has not received it yet", names(&shown.unaware));
                 State::Waiting(Blocker::new(Cause::Undelivered, detail).on(first))
             }
+            None if status.awaits_servers() => State::Waiting(describe_listening(status)),
             None => State::Done,
         },
     };

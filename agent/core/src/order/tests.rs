@@ -10,7 +10,7 @@ use crate::gossip::testing::{claim, signer};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::status::pause::StatusPause;
-use crate::status::{Status, testing};
+use crate::status::{PhaseTime, Status, testing};
 use crate::types::{ClusterId, Hazard, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, Why};
 
 /// The place of node4 among the peers.
@@ -150,6 +150,29 @@ fn an_upgrade_names_the_pause_and_ends_with_a_later_order() {
 
     status.wanted.k3s = Some(Upgrade::new(2, testing::K3S, cluster_id()));
     assert!(matches!(rollout::read_k3s_upgrade(&status, &order).state, State::Refused(_)));
+}
+
+#[test]
+fn a_server_that_has_just_started_and_heard_nobody_reports_no_order_as_done() {
+    let upgrade = Upgrade::new(1, testing::K3S, cluster_id());
+    let pause = Pause::after(0, 100, cluster_id(), "node1", "", 60);
+    let are_done = |seconds| {
+        let status = Status {
+            peers: Vec::new(),
+            timeline: vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.0, seconds }],
+            pause: Some(StatusPause { number: pause.number, by: pause.by.clone(), ..StatusPause::default() }),
+            ..cluster("0.4.0")
+        };
+        let receipts = [
+            rollout::read_k3s_upgrade(&status, &upgrade),
+            rollout::read_take_over(&status, 1),
+            rollout::read_pause(&status, &pause),
+        ];
+        receipts.map(|receipt| receipt.state == State::Done)
+    };
+
+    assert_eq!(are_done(1.0), [false; 3]);
+    assert_eq!(are_done(30.0), [true; 3]);
 }
 
 /// The state when node1 to node4 are at these stages of order 2. `None` is a machine that has finished order 1.

@@ -1,9 +1,11 @@
 //! Follows each procedure's order as its command would, and checks the receipts: an order that makes no progress
-//! names its blocker, and every order has a final receipt once the cluster has settled.
+//! names its blocker, one that is done has had its effect, and every order has a final receipt once the cluster has
+//! settled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_core::config::Stage;
 use muster_core::decide::heal::Order as Turn;
 use muster_core::decide::{Observed, Report, issue_receipts};
 use muster_core::order::leave::LeaveOrder;
@@ -11,7 +13,7 @@ use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
-use muster_core::types::{MusterRelease, Pause, Phase, Upgrade};
+use muster_core::types::{MusterRelease, MusterStage, Pause, Phase, Upgrade};
 
 use super::procedure::Procedure;
 use crate::control::Control;
@@ -169,9 +171,12 @@ impl World {
         let k3s = self.releases.as_mut().map(|releases| releases.said(number)).unwrap_or_default();
         let record = report.plan.commit.as_deref().unwrap_or(&seen.record);
         let settings = &self.settings[usize::from(number) - 1];
+        let mut timeline = Timeline::new(seen.watch.started);
+        timeline.note(seen.now, report.plan.phase);
+
         Status {
             receipts: self.issued_receipts(number),
-            ..status(seen, &report.plan, record, &Timeline::default(), settings, k3s)
+            ..status(seen, &report.plan, record, &timeline, settings, k3s)
         }
     }
 
@@ -204,7 +209,7 @@ impl World {
         let next_token = seen.heal.token.as_ref().and_then(|token| token.next.as_ref());
         match rotation {
             Rotation::Key => seen.heal.requests.keys.is_none(),
-            Rotation::Token => next_token.is_none_or(|next| next.stage == muster_core::config::Stage::Done),
+            Rotation::Token => next_token.is_none_or(|next| next.stage == Stage::Done),
             Rotation::Passwords => self.has_new_passwords(),
         }
     }
@@ -224,8 +229,61 @@ impl World {
             .collect()
     }
 
+    /// What the true state lacks of an order's result. No receipt speaks for a machine that is down.
+    fn find_missing_effect(&mut self, followed: &Followed) -> Option<String> {
+        let (lack, target) = match followed.order {
+            Order::Leave(_) | Order::Remove(_) => ("is still in the cluster", Some(followed.target)),
+            Order::Recover { .. } => ("has not recovered", Some(followed.target)),
+            _ => ("has not followed it", None),
+        };
+
+        let works = |number: &u8| {
+            self.machines[usize::from(*number) - 1].record.is_member()
+                && self.kubelet_reaches(*number).is_some()
+        };
+        let numbers: Vec<u8> = match target {
+            Some(number) => vec![number],
+            None => self.machines.iter().map(|machine| machine.number).filter(works).collect(),
+        };
+
+        let number = numbers.into_iter().find(|number| !self.has_effect_on(*number, followed))?;
+        Some(format!("node{number} {lack}"))
+    }
+
+    fn has_effect_on(&mut self, number: u8, followed: &Followed) -> bool {
+        let machine = &self.machines[usize::from(number) - 1];
+        let etcd = &self.etcds[self.current()];
+        let is_server = machine.record.is_member_server();
+
+        match &followed.order {
+            Order::Leave(_) | Order::Remove(_) => {
+                machine.k3s.is_none() && etcd.members.iter().all(|member| member.number != number)
+            }
+            Order::Recover { after } => {
+                is_server && machine.record.recovery.as_ref().is_some_and(|recovery| recovery.number > *after)
+            }
+            Order::Reboot => !machine.maintenance.needs_reboot,
+            Order::UpgradeK3s(order) => {
+                self.releases.as_mut().is_some_and(|all| all.said(number) == order.release)
+            }
+            Order::UpgradeMuster(_) => machine.maintenance.program.is_at(MusterStage::Done),
+            Order::TakeOver => machine.record.adopting().is_none(),
+            Order::Pause(order) => {
+                !is_server || machine.record.pause.as_ref().is_some_and(|own| own.number >= order.number)
+            }
+            Order::Rotate(Rotation::Key) => !is_server || machine.maintenance.keys_loaded == etcd.kube.keys,
+            Order::Rotate(Rotation::Passwords) => self.has_new_passwords(),
+            Order::Rotate(Rotation::Token) => self.token_of(number) == self.token_of(followed.target),
+        }
+    }
+
     /// Returns whether the order is still open.
     fn judge_receipt(&mut self, followed: &mut Followed, receipt: Receipt) -> bool {
+        if receipt.state == State::Done
+            && let Some(lack) = self.find_missing_effect(followed)
+        {
+            self.broken(|| format!("an order is done, and {lack}: {:?}", followed.order));
+        }
         if receipt.state.is_final() {
             self.coverage.fault(if receipt.state == State::Done { "order-done" } else { "order-refused" });
             return false;
