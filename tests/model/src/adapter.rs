@@ -182,6 +182,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         may_retry: true,
         permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
         is_unbounded: false,
+        restorer: None,
         fresh_cluster: ClusterId::from_digest(&[node.disk.proposal.map_or(0, |(b, _)| b.0); 32]),
     };
     let judgement = controlled(model.control, &own, &others, &terms, &Served(answers));

@@ -56,7 +56,8 @@ fn groups_of_any_size_form_a_cluster_when_the_founders_are_listed() {
 /// that had only begun to join; a ledger that was written half-way; a vote for a restorer that is destroyed;
 /// a founder that lost its data and was annulled; a founder known by its identity alone; an annulment that a
 /// reimaged founder cannot check; a quorum that is lost by one death and one new address; a survivor that was
-/// taken for a machine without data; a founder whose copy was joined.
+/// taken for a machine without data; a founder whose copy was joined; nominees that took turns while only one
+/// of them had the store's marker.
 #[test]
 fn histories_that_went_wrong_once_end_well() {
     let founding = [
@@ -74,7 +75,7 @@ fn histories_that_went_wrong_once_end_well() {
         405_741_409_246,
     ]
     .map(Script::of);
-    let restoring = [867_903_409, 601_009_618_940, 601_009_634_618]
+    let restoring = [139, 240, 867_903_409, 601_009_618_940, 601_009_634_618]
         .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
     let healing = [713_975_932_168, 561_163_391_562, 337_585_043_526, 1_239]
         .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });

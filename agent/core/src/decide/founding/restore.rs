@@ -12,7 +12,7 @@ use crate::decide::recover::ResetSeen;
 use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
-use crate::types::{Known, Phase, Rule, Why};
+use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 /// How long after the last heartbeat the agents wait for new machines, before some of them restore the cluster.
 const NEW_MACHINES_TIMEOUT: Duration = Duration::from_secs(300);
@@ -236,6 +236,18 @@ pub(super) fn seal(seen: &Observed) -> Option<Act> {
     let is_due = !seen.heal.restore.sealed && !is_contradicted(seen);
     let folder = find_marker_folder(seen, backup).filter(|_| is_due)?;
     Some(Act::Seal { backup: backup.clone(), folder })
+}
+
+/// Whether the marker rules out a second restorer. Outside a cloud, a person's restore also proceeds in a store that
+/// lacks conditional writes.
+pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool {
+    loss::has_cloud(seen, settings) || settings.backups.restores_automatically() && seen.opened().is_none()
+}
+
+/// The machine that has sealed the marker for this era.
+pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
+    let (marker, era) = loss::store(seen)?.pending_restorer()?;
+    (marker.sealed && era == seen.record.era).then(|| marker.node.parse().ok())?
 }
 
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {

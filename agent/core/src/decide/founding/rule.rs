@@ -214,9 +214,28 @@ fn propose(
     terms: &Terms,
     check: &dyn LiveCheck,
 ) -> Judgement {
+    if let Some(judgement) = give_way_to_restorer(own, voters, terms) {
+        return judgement;
+    }
+
     match &own.proposal {
         Some(proposal) => carry(own, proposal, voters, registers, terms, check),
         None => waits_for_others(own, voters, terms).unwrap_or_else(|| nominate(own, voters, registers)),
+    }
+}
+
+/// No other nominee can restore the cluster, so its ballot would only keep the restorer waiting.
+fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
+    let restorer = voters.iter().find(|other| terms.restorer.as_ref() == Some(&other.id))?;
+    let detail = format!("{} has restored the backup, and creates the cluster", restorer.name);
+    let next = "this machine votes when it has seen that cluster's CA";
+
+    match &own.proposal {
+        None => Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next)),
+        Some(Proposal { certificate: None, .. }) => {
+            Some(Judgement::go(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next))
+        }
+        Some(_) => None,
     }
 }
 
@@ -279,6 +298,9 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
         let next = "then the best machine begins to create the cluster";
         return Some(Judgement::wait(Phase::Seeking, Rule::ViewSettling, detail, next));
     }
+    if terms.restorer.as_ref() == Some(&own.id) {
+        return pause_after_ballot(terms);
+    }
     let nominee = voters
         .iter()
         .filter(|other| {
@@ -320,12 +342,16 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
             return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
         }
     }
-    if !terms.may_retry {
-        let detail = "this node's last ballot was overtaken".to_owned();
-        let next = "it tries again after a random pause";
-        return Some(Judgement::wait(Phase::Electing, Rule::BallotPause, detail, next));
+    pause_after_ballot(terms)
+}
+
+fn pause_after_ballot(terms: &Terms) -> Option<Judgement> {
+    if terms.may_retry {
+        return None;
     }
-    None
+    let detail = "this node's last ballot was overtaken".to_owned();
+    let next = "it tries again after a random pause";
+    Some(Judgement::wait(Phase::Electing, Rule::BallotPause, detail, next))
 }
 
 /// Asks for promises under a ballot above all others.

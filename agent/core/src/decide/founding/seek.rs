@@ -275,6 +275,8 @@ fn other(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
 }
 
 fn terms(seen: &Observed, settings: &Settings) -> Terms {
+    let is_restore = restore::backup(seen, settings).is_some();
+
     Terms {
         founders: settings.founders,
         servers: settings.servers,
@@ -287,7 +289,8 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         patience: choose_patience(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
-        is_unbounded: restore::backup(seen, settings).is_some() && loss::has_cloud(seen, settings),
+        is_unbounded: is_restore && restore::has_exclusive_marker(seen, settings),
+        restorer: if is_restore { restore::find_sealed_restorer(seen) } else { None },
         fresh_cluster: seen.fresh_cluster.clone(),
     }
 }

@@ -71,9 +71,10 @@ pub struct Terms {
     pub may_retry: bool,
     /// Whether a machine that has not taken part yet may start.
     pub permission: Permission,
-    /// Whether any number of machines may vote, as in a cloud's group that is restored. A marker in the store then
-    /// admits only one founder.
+    /// Whether any number of machines may vote, because a marker in the store admits only one founder.
     pub is_unbounded: bool,
+    /// The only machine that can create this era's cluster, once it has sealed that marker.
+    pub restorer: Option<NodeId>,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
 }

@@ -83,6 +83,7 @@ fn situation() -> Situation {
             may_retry: true,
             permission: Permission::Open,
             is_unbounded: false,
+            restorer: None,
             fresh_cluster: ClusterId::from_digest(&[7; 32]),
         },
         served: Served::default(),
@@ -473,4 +474,22 @@ fn a_closed_door_keeps_out_who_has_not_taken_part() {
         voter.register = Some(promised(&b, Some(vote(b.clone(), certificate(1)))));
     }
     chosen.says("certificate-chosen", Move::Store(certificate(1)));
+}
+
+#[test]
+fn a_sealed_restorer_goes_first_while_it_answers() {
+    let mut restorer = situation().nominated(&ballot(4, 1), None);
+    restorer.terms.restorer = Some(id(2));
+    restorer.says("nominating", Move::Nominate(ballot(5, 2)));
+
+    let mut nominee = situation().promised_to_me(&ballot(4, 2));
+    nominee.terms.restorer = Some(id(3));
+    nominee.says("overtaken", Move::Withdraw);
+
+    let mut best = situation().first();
+    best.terms.restorer = Some(id(3));
+    best.says("founding-elsewhere", None);
+
+    best.terms.restorer = Some(id(4));
+    best.says("nominating", Move::Nominate(ballot(1, 2)));
 }

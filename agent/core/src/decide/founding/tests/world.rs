@@ -468,6 +468,7 @@ impl<'a> World<'a> {
             may_retry,
             permission: Permission::Open,
             is_unbounded: false,
+            restorer: None,
             fresh_cluster: ClusterId::from_digest(&draw),
         }
     }
