@@ -62,6 +62,9 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
+    /// No person chose the backup that this node restores.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
 }
 
 impl PermissionClaim {

@@ -362,7 +362,7 @@ mod tests {
             voter: Some(true),
             api: Some(true),
             register: Some(muster_core::founding::Register::default()),
-            door: PermissionClaim { closed: false, opened: true },
+            door: PermissionClaim { opened: true, ..PermissionClaim::default() },
             ..claim(&id, 1, 1)
         };
         let mut humble = bold.clone();

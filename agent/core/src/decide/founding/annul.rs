@@ -464,7 +464,10 @@ pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
 pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment: &Annulment) -> Plan {
     let mut next = Record::clone(&seen.record);
     next.open_next_era(annulment.clone());
-    next.restores = restore::backup_after(seen, settings, annulment.era);
+    if let Some(choice) = restore::choose_backup_after(seen, settings, annulment.era) {
+        next.restores = Some(choice.backup);
+        next.automatic_restore = (!choice.is_by_person).then_some(next.era);
+    }
     if next.data != Data::None {
         next.data =
             Data::Discarding { reason: format!("era {} was annulled: {}", annulment.era, annulment.reason) };

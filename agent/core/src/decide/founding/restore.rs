@@ -10,7 +10,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
 use crate::founding::Certificate;
-use crate::gossip::Role;
+use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
 
@@ -83,14 +83,27 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)
     Some((era, format!("back to backup {}", automatic(seen, settings)?)))
 }
 
+/// The backup with which an era begins. A person's choice ranks above Muster's.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Choice {
+    pub(super) is_by_person: bool,
+    pub(super) backup: String,
+}
+
 /// The backup that starts the next era, chosen by a request here or on a live peer, or by the configuration.
-pub(super) fn backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<String> {
+pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64) -> Option<Choice> {
     let request = seen.permission.opened.as_ref().filter(|request| request.era > era);
-    let heard =
-        || seen.live().filter(|claim| claim.era > era).filter_map(|claim| claim.restores.clone()).max();
-    let allowed =
-        || automatic(seen, settings).filter(|_| loss::find_lost_era(seen) == Some(era)).map(str::to_owned);
-    request.and_then(|request| request.restores.clone()).or_else(heard).or_else(allowed)
+    if let Some(backup) = request.and_then(|request| request.restores.clone()) {
+        return Some(Choice { is_by_person: true, backup });
+    }
+
+    let read_choice =
+        |claim: &Claim| Some(Choice { is_by_person: !claim.door.automatic, backup: claim.restores.clone()? });
+    let heard = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
+    heard.or_else(|| {
+        let backup = automatic(seen, settings)?.to_owned();
+        (loss::find_lost_era(seen) == Some(era)).then_some(Choice { is_by_person: false, backup })
+    })
 }
 
 /// The backup that an operator named on this machine for the founding of this era, or that this machine began
@@ -111,12 +124,9 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
         return claim.restores.clone();
     }
 
-    // The era may have begun before a newer copy was heard of, or before its backup was found damaged. Only a
-    // person begins it with an older one.
+    // The era may have begun before a newer copy was heard of, or before its backup was found damaged.
     let first = seen.record.restores.as_deref();
-    let mut older =
-        loss::store(seen).into_iter().flat_map(|store| store.line.iter().skip(1).chain(&store.foreign));
-    let is_deliberate = older.any(|backup| Some(&*backup.id) == first);
+    let is_deliberate = first.is_some() && !seen.record.restores_automatically();
     let begun = match &seen.record.data {
         Data::Provisional { restores, .. } => restores.as_deref(),
         _ => None,

@@ -8,6 +8,7 @@ use crate::decide::tests::{
     address, alone, claim, etcd_voter, heal_of, hears, record, rule, server, settings, view,
 };
 use crate::decide::{Act, UnitSeen, decide, should_gossip};
+use crate::founding::PermissionClaim;
 use crate::founding::testing::{ballot, certificate};
 use crate::gossip::{BackupClaim, BackupData};
 use crate::ledger::Data;
@@ -257,6 +258,28 @@ fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
     heal_of(&mut seen).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
     heal_of(&mut seen).restore.damaged = ["b5".to_owned(), "b6".to_owned()].into();
     assert!(changes_to(&mut seen, "b4").ends_with("damaged ones: b5, b6"));
+}
+
+#[test]
+fn a_late_upload_replaces_an_automatic_choice_and_never_a_persons() {
+    let ours = restoring();
+    let find_restored = |mut seen: Observed| {
+        nominate(&mut seen);
+        store_of(&mut seen).line.insert(0, backup(6));
+        let changed = decide(&seen, &ours).commit.map_or_else(|| seen.record.data.clone(), |next| next.data);
+        let Data::Provisional { restores, .. } = changed else { panic!("{changed:?}") };
+        restores.unwrap()
+    };
+    let next_to_peer = |automatic| {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let door = PermissionClaim { automatic, ..PermissionClaim::default() };
+        hears(&mut seen, Claim { era: 2, restores: Some("b5".into()), door, ..claim(2, &ours) }, &ours);
+        seen
+    };
+
+    assert_eq!(find_restored(after_a_loss([4, 5, 6], Fate::Terminated, 600)), "b6");
+    assert_eq!(find_restored(next_to_peer(true)), "b6");
+    assert_eq!(find_restored(next_to_peer(false)), "b5");
 }
 
 #[test]
