@@ -49,13 +49,13 @@ pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Duration>);
 
 impl Waits {
     /// Remembers the reasons of a tick. Much waits for a pause, so every limit begins again after one.
-    pub fn record(&mut self, seen: &Observed, plan: &Plan) {
+    pub fn record<'a>(&mut self, seen: &Observed, reasons: impl IntoIterator<Item = &'a Why>) {
         let earlier = std::mem::take(&mut self.0);
         if seen.is_paused() {
             return;
         }
 
-        for why in &plan.why {
+        for why in reasons {
             if let Some((rule, _)) = find_limit(why) {
                 let key = (rule, why.machine.clone());
                 let since = earlier.get(&key).copied().unwrap_or(seen.now);
@@ -64,17 +64,26 @@ impl Waits {
         }
     }
 
-    /// Calls for a person if a reason has outlasted the limit of its rule, in any phase.
+    /// The call for a person, if one of these reasons has outlasted the limit of its rule.
+    pub fn find_overdue<'a>(
+        &self,
+        seen: &Observed,
+        settings: &Settings,
+        reasons: impl IntoIterator<Item = &'a Why>,
+    ) -> Option<Why> {
+        reasons.into_iter().find_map(|why| {
+            let (rule, limit) = find_limit(why)?;
+            let waited = seen.age(*self.0.get(&(rule, why.machine.clone()))?);
+            (waited >= measure(limit, settings)).then(|| call_for_person(why, waited))
+        })
+    }
+
+    /// Adds that call to a plan, in any phase.
     pub fn enforce_limits(&self, seen: &Observed, settings: &Settings, plan: &mut Plan) {
         if plan.phase == Phase::Parked || plan.why.iter().any(|why| why.rule == Rule::NoProgress) {
             return;
         }
-
-        let overdue = plan.why.iter().find_map(|why| {
-            let (rule, limit) = find_limit(why)?;
-            let waited = seen.age(*self.0.get(&(rule, why.machine.clone()))?);
-            (waited >= measure(limit, settings)).then(|| call_for_person(why, waited))
-        });
+        let overdue = self.find_overdue(seen, settings, &plan.why);
 
         // The first reason of a machine that serves says so.
         let place = if plan.phase == Phase::Serving { plan.why.len() } else { 0 };
@@ -110,6 +119,8 @@ mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{heal_of, pause, settings};
+    use crate::status::findings::person_needed;
+    use crate::status::{Status, limit_warnings, testing};
     use crate::types::{ResolvedBy, SECTIONS};
 
     const DAY: u64 = 86_400;
@@ -122,9 +133,9 @@ mod tests {
         let mut plan = waits(Phase::Serving, Why::new(rule, "", ""), STEADY_TICK);
 
         let mut waits = Waits::default();
-        waits.record(&seen, &plan);
+        waits.record(&seen, &plan.why);
         seen.now += Duration::from_secs(seconds);
-        waits.record(&seen, &plan);
+        waits.record(&seen, &plan.why);
 
         waits.enforce_limits(&seen, &ours, &mut plan);
         plan.why.iter().any(|why| why.rule == Rule::NoProgress)
@@ -152,5 +163,24 @@ mod tests {
         assert!(!calls_after(Rule::ServerSilent, 1_199, false));
         assert!(calls_after(Rule::ServerSilent, 1_200, false));
         assert!(!calls_after(Rule::ServerSilent, DAY, true));
+    }
+
+    #[test]
+    fn a_warning_that_should_pass_by_itself_needs_a_person_after_its_limit() {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        let mut waits = Waits::default();
+        let mut find_call_after = |hours: u64| {
+            seen.now += Duration::from_secs(hours * 3_600);
+            let host =
+                vec![Why::new(Rule::TokenChanging, "node4 lacks it", ""), Why::named("host.fsync", "", "")];
+            let mut status = Status { host, ..testing::cluster() };
+            limit_warnings(&mut status, &mut waits, &seen, &ours);
+            person_needed(&status)
+        };
+
+        assert_eq!(find_call_after(0), None);
+        assert_eq!(find_call_after(5), None);
+        assert!(find_call_after(1).unwrap().detail.ends_with("node4 lacks it"));
     }
 }

@@ -107,7 +107,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     }
     // Again, because a failed step has added its reason.
     world.waits().enforce_limits(&seen, settings, &mut plan);
-    world.waits().record(&seen, &plan);
+    world.waits().record(&seen, &plan.why);
 
     let report = Report { plan, done };
     world.report(&seen, &report).await;

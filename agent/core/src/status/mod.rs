@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use tick::{status, stuck};
+pub use tick::{limit_warnings, status, stuck};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
 

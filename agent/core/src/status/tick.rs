@@ -13,7 +13,7 @@ use crate::decide::admission::refused_requests;
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
-use crate::decide::{Observed, Plan, UnitSeen};
+use crate::decide::{Observed, Plan, UnitSeen, Waits};
 use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
 use crate::types::version::FIRST_VERSION;
@@ -125,6 +125,15 @@ pub fn status(
         gossip: seen.peers.counters,
         ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
     }
+}
+
+/// Calls for a person when a note or a warning that should pass by itself has outlasted the limit of its rule.
+pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, settings: &Settings) {
+    let warnings = status.host.iter().chain(&status.notes);
+    waits.record(seen, warnings.clone());
+
+    let overdue = waits.find_overdue(seen, settings, warnings);
+    status.notes.extend(overdue);
 }
 
 fn without_muster(seen: &Observed) -> Vec<String> {

@@ -15,7 +15,7 @@ use super::publisher::Publisher;
 use super::status_endpoint::StatusEndpoint;
 use crate::access::offer::Offer;
 use crate::config::ConfigWatcher;
-use crate::decide::{Fault, Observed, issue_receipts};
+use crate::decide::{Fault, Observed, Waits, issue_receipts};
 use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::address::outside::NetworkCheck;
@@ -52,6 +52,8 @@ pub(crate) struct Reporter {
     floating_network: NetworkCheck,
     /// The warnings that the edge found in this tick.
     pub(crate) warnings: Vec<Why>,
+    /// The ages of the notes and warnings.
+    waits: Waits,
     /// Whether the cluster has other settings than this agent has started with.
     pub(crate) reloads: bool,
     /// The receipts of the last tick.
@@ -287,6 +289,7 @@ impl Real {
         self.etcd_space.add_to_status(seen, &mut status.vitals);
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
+        status::limit_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);
         status
     }
 }
