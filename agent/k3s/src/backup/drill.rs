@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::pack::{self, SNAPSHOT};
 use super::rehearsal::Rehearsal;
 use super::sandbox_flags::SandboxFlags;
+use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
 use super::{Finder, sandbox_limits, snapshot};
 use crate::config::Settings;
@@ -225,7 +226,6 @@ async fn attempt(
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
-    let service = service(rehearsal);
     let rehearsal_limit = rehearsal.map(|_| find_rehearsal_timeout(settings));
     let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
@@ -245,6 +245,27 @@ async fn attempt(
     let limit = rehearsal_limit.unwrap_or_else(|| find_drill_timeout(sandbox));
     init.reload().await?;
     tracing::info!(id, free_mib = free, "a backup is tried in a sandbox");
+
+    let load = Load::read();
+    match start_and_count(init, sandbox, rehearsal, &mark, limit, free).await {
+        // A rehearsal has a control, which shows a slow machine.
+        Err(Attempt::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
+            Err(anyhow!("this machine was too busy for the sandbox: {cause}").into())
+        }
+        result => result,
+    }
+}
+
+/// `free` is the memory that was free before, in MiB.
+async fn start_and_count(
+    init: &dyn Init,
+    sandbox: &Path,
+    rehearsal: Option<&Rehearsal>,
+    mark: &str,
+    limit: Duration,
+    free: u64,
+) -> Result<u64, Attempt> {
+    let service = service(rehearsal);
     // An old result must not count for this test.
     let before = match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
@@ -272,7 +293,7 @@ async fn attempt(
         let may_have_ended = rehearsal.is_some() || this_run.is_some_and(|state| state.result == "exit-code");
         if may_have_ended
             && let Known::Yes(log) = init.tail(service, 1_000).await
-            && let Some(words) = last_words(&log, &mark)
+            && let Some(words) = last_words(&log, mark)
         {
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }

@@ -17,6 +17,7 @@ pub mod rehearsal;
 pub mod rule;
 mod sandbox_flags;
 mod sandbox_limits;
+mod sandbox_load;
 mod sandbox_lock;
 pub mod sizes;
 pub mod snapshot;
