@@ -601,6 +601,30 @@ mod tests {
         assert_eq!(contents.unreadable, [torn.id].into());
     }
 
+    #[tokio::test]
+    async fn an_archived_backup_blocks_only_a_restore_that_may_need_it() {
+        let place = Place::new();
+        let store = place.store("correct-horse-battery-staple");
+        let (old, new) = (about(2 * DAY, Reason::Schedule), about(DAY, Reason::Schedule));
+        for one in [&old, &new] {
+            place.keep(&store, one, 10).await.unwrap();
+        }
+        let (well, archived) = ((0, ""), (403, "InvalidObjectState"));
+        let read = async |answers: [(u16, &'static str); 2], named: Option<&str>| {
+            // The list is read first, then the old backup, then the new one.
+            place.bucket.stumbles(&[answers[1], answers[0], well]);
+            store.read_contents(false, named, &mut Default::default()).await
+        };
+
+        let contents = read([archived, well], None).await.unwrap();
+        assert_eq!(contents.line, [new.info()]);
+        assert_eq!(contents.unreadable, [old.id.clone()].into());
+
+        let error = read([well, archived], None).await.unwrap_err();
+        assert!(!matches!(error, StoreError::Denied(_)), "a denial may pass for an empty store: {error}");
+        assert_eq!(read([well, archived], Some(&old.id)).await.unwrap().line, [old.info()]);
+    }
+
     async fn ids(store: &Store) -> Vec<String> {
         store.list().await.unwrap().into_iter().map(|one| one.id).collect()
     }

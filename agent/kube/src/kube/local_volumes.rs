@@ -282,6 +282,28 @@ mod tests {
     }
 
     #[test]
+    fn a_freed_claim_that_a_finalizer_keeps_needs_a_person() {
+        let mut freed = volume(HOSTNAME, &["node4"]);
+        freed["metadata"] = json!({ "annotations": { REPLACEMENT: "{}" } });
+        let judge = |seconds_ago: i64| {
+            let deleted = clock::utc(clock::wall_seconds() - seconds_ago);
+            let claim = json!({ "metadata": { "uid": "u1", "deletionTimestamp": deleted } });
+            is_expendable(&freed, &json!({ "items": [claim] }), &json!({}))
+        };
+
+        assert_eq!(judge(0), None);
+        assert_eq!(judge(2 * DELETION_SECONDS), Some(false));
+    }
+
+    #[test]
+    fn the_copy_of_a_claim_keeps_a_class_in_the_old_style() {
+        let annotations = json!({ "volume.beta.kubernetes.io/storage-class": "a" });
+        let copy = unbind(&json!({ "metadata": { "annotations": annotations } }));
+
+        assert_eq!(copy["metadata"]["annotations"], annotations);
+    }
+
+    #[test]
     fn the_copy_of_a_claim_is_tied_to_no_volume_and_no_machine() {
         let annotations = json!({ "volume.kubernetes.io/selected-node": "node4", EXPENDABLE: "true" });
         let metadata = json!({ "name": "data", "uid": "u1", "annotations": annotations });

@@ -5,6 +5,7 @@ use crate::decide::Act;
 use crate::decide::change::RebootHeld;
 use crate::decide::heal::tests::{healer, node};
 use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Remedy};
+use crate::decide::local_volumes::ClaimList;
 use crate::decide::tests::{claim, decide, heal_of, hears, pause, server, settings, view};
 use crate::founding::testing::id;
 use crate::types::Known;
@@ -293,6 +294,34 @@ fn a_hook_keeps_a_server_whose_successor_has_failed() {
     let mut with_worker = Cluster::under_hook().with_spare();
     with_worker.peer(4).wants = WantedRole::Agent;
     assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Demote { .. }]));
+}
+
+#[test]
+fn a_server_that_waits_for_its_successor_names_its_volume_at_once() {
+    let mut cluster = Cluster::under_hook().with_spare();
+    heal_of(&mut cluster.seen).volumes.own = Known::Yes(vec!["shop/data".into()]);
+    cluster.plan_after(1);
+
+    assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("until a successor"));
+    assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("shop/data"));
+}
+
+#[test]
+fn a_healer_that_ends_names_claims_before_its_remedies_also_while_its_kubelet_shuts_down() {
+    for is_ready in [true, false] {
+        let mut cluster = Cluster::powering_off().with_spare();
+        cluster.seen.k3s.ready = Known::Yes(is_ready);
+        let outdated =
+            ClaimList { named: [("node2".into(), vec!["shop/data".into()])].into(), ..ClaimList::default() };
+        let heal = heal_of(&mut cluster.seen);
+        heal.instances.own = Some("aws i-1".into());
+        heal.volumes.list = Some(outdated.into());
+        cluster.plan_after(20);
+
+        let acts = decide(&cluster.seen, &cluster.settings).acts;
+        let first = acts.iter().find(|act| matches!(act, Act::LocalVolume { .. } | Act::Heal { .. }));
+        assert!(matches!(first, Some(Act::LocalVolume { .. })), "{acts:?}");
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::decide::group::may_go;
 use crate::decide::heal::LeaveRequest;
 use crate::decide::heal::tests::healer;
 use crate::decide::plan::discards;
-use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings};
+use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings, view};
 use crate::ledger::Data;
 
 const CLAIM: &str = "shop/data";
@@ -91,6 +91,17 @@ fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
 
     record(&mut seen).local_claims.clear();
     assert!(may_go(&seen));
+}
+
+#[test]
+fn without_an_api_the_advice_about_a_claim_needs_no_kubectl() {
+    let (mut seen, _) = healer(&settings(&[]));
+    record(&mut seen).local_claims = vec![CLAIM.into()];
+    assert!(object_to_end(&seen, "").unwrap().next.contains("kubectl annotate"));
+
+    view(&mut seen).peers.clear();
+    seen.k3s.api = Known::Yes(false);
+    assert!(object_to_end(&seen, "").unwrap().next.ends_with("terminate the machine in your cloud"));
 }
 
 #[test]
