@@ -323,8 +323,8 @@ pub fn commands(next: &str) -> Vec<Command> {
         .filter(|words| !shows.iter().any(|show| words.starts_with(show)))
         // Where a reset is the whole advice, it is followed by rule: see [`Does::Renews`].
         .filter(|words| !words.starts_with("reset"))
-        // The scenes decide which machines come.
-        .filter(|words| !words.starts_with("invite"))
+        // The scenes decide which machines come, and how long a pause lasts.
+        .filter(|words| !words.starts_with("invite") && !words.starts_with("resume"))
         .map(|words| match words {
             _ if words.starts_with("founding annul") => Command::Annul,
             _ if words.starts_with("founding open") => Command::Open,

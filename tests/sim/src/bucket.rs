@@ -13,6 +13,7 @@ use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::Known;
 use muster_core::types::recovery::number as recovery_number;
 
+use crate::control::Control;
 use crate::kube::Kube;
 use crate::machine::Data;
 use crate::outage::Outage;
@@ -83,7 +84,13 @@ impl World {
     pub fn back_up(&mut self, lead: Duration) -> Option<&mut Backup> {
         let is_maker = |number: &u8| self.machines[usize::from(*number) - 1].record.is_member_server();
         let mut makers = (1..=self.machines.len() as u8).filter(is_maker);
-        let (number, cluster) = makers.find_map(|number| Some((number, self.api(number)?)))?;
+        let number = makers.find(|number| self.api(*number).is_some())?;
+        self.back_up_on(number, lead)
+    }
+
+    /// Stores a backup of the data on this server's disk.
+    pub fn back_up_on(&mut self, number: u8, lead: Duration) -> Option<&mut Backup> {
+        let Data::Server { cluster, .. } = self.machine(number).disk.data else { return None };
         let record = self.machine(number).record.clone();
 
         let recovery = recovery_number(record.recovery.as_ref());
@@ -115,7 +122,10 @@ impl World {
 
         // The history decides when backups are made, so the agent is always busy.
         let mut backups = BackupsSeen { busy: true, now_unix: to_unix(self.now), ..BackupsSeen::default() };
-        if let Some(copy) = bucket.backups.iter().rfind(|backup| backup.copy_on == Some(number)) {
+        let copy = bucket.backups.iter().rfind(|backup| backup.copy_on == Some(number));
+        if let Some(copy) = copy
+            && self.control != Control::CopiesOverlooked
+        {
             let BackupInfo { id, cluster, version, .. } = copy.info.clone();
             (backups.own.newest, backups.own.data) = (id, Some(BackupData { cluster, version }.into()));
         }

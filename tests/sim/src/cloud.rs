@@ -52,6 +52,7 @@ impl World {
             readings.heal.instances.own = Some(self.instance(number));
         }
         self.read_bucket(number, readings);
+        self.read_shutdown(number, readings);
 
         if readings.heal.survey.lease.yes().is_some_and(|holder| holder.until.is_some()) {
             readings.heal.survey.census = self.take_census(number).map(Into::into);
@@ -86,6 +87,7 @@ impl World {
         self.cloud.get_or_insert_default().lookups.insert(number, own);
 
         self.run_bucket_tasks(number, seen);
+        self.follow_final_backup(number, seen);
         self.check_one_cluster_serves();
     }
 

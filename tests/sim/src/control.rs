@@ -63,6 +63,14 @@ pub enum Control {
     NoFence,
     /// Losses: a silent machine counts as terminated.
     SilenceIsProof,
+    /// Losses: a restore overlooks the copies of backups on machines.
+    CopiesOverlooked,
+    /// Losses: in a pause, a server that ends leaves without a successor.
+    PauseHoldsSuccessor,
+    /// Losses: a server that ends stores a backup only if it is the last one.
+    OnlyLastServerStores,
+    /// Losses: a machine that powers off takes that for its end.
+    PowerOffIsEnd,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
@@ -107,13 +115,22 @@ impl Control {
     /// Every control of recoveries.
     pub const RECOVERY: &[Control] = &[Control::NoSignature, Control::NoFence];
 
+    /// Every control of losses.
+    pub const LOSSES: &[Control] = &[
+        Control::SilenceIsProof,
+        Control::CopiesOverlooked,
+        Control::PauseHoldsSuccessor,
+        Control::OnlyLastServerStores,
+        Control::PowerOffIsEnd,
+    ];
+
     /// The kind of history that exposes this control.
     pub fn kind(self) -> Kind {
         if Self::HEALING.contains(&self) {
             Kind::Healing
         } else if Self::RECOVERY.contains(&self) {
             Kind::Recovery
-        } else if self == Control::SilenceIsProof {
+        } else if Self::LOSSES.contains(&self) {
             Kind::Losses
         } else if Self::RESTORING.contains(&self) {
             Kind::Restoring

@@ -13,7 +13,7 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 impl World {
     /// Adds machines until there are so many spares. Their joins have no crash points.
-    fn launch_spares(&mut self, count: usize) {
+    pub fn launch_spares(&mut self, count: usize) {
         while self.machines.len() < self.voters().len() + count {
             self.come((*self.settings[0]).clone(), None);
         }

@@ -117,6 +117,9 @@ impl One<'_> {
         }
         self.world.look_at_release(number, seen);
         self.world.look_at_adoption(number, seen);
+        if self.world.cloud.is_some() {
+            self.world.observe_pause(number, seen);
+        }
         if self.world.overlap.is_some() {
             if control == Control::HastyRestart {
                 seen.heal.restart.servers = 0;

@@ -10,6 +10,7 @@ use muster_core::ledger::Data;
 use muster_core::types::{CaHash, ClusterId, Phase};
 
 use crate::cloud::Cloud;
+use crate::control::Control;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
@@ -53,6 +54,12 @@ enum Loss {
     Grown,
     /// The machines of a restore are terminated before they have made a backup.
     RestorersEnd,
+    /// The group replaces all servers during a pause.
+    RefreshInPause,
+    /// All machines shut down, perhaps while one server is down, and the group returns the next day.
+    ScaledToZero,
+    /// A server is switched off in order and on again, perhaps during a pause.
+    PoweredOff,
 }
 
 const LOSSES: &[Loss] = &[
@@ -66,25 +73,44 @@ const LOSSES: &[Loss] = &[
     Loss::Stopped,
     Loss::Standby,
     Loss::SecondStack,
-    Loss::YoungAgentCutOff,
+    Loss::Grown,
     Loss::AgentStopped,
     Loss::StaleSurvivor,
-    Loss::Grown,
+    Loss::YoungAgentCutOff,
     Loss::RestorersEnd,
+    Loss::RefreshInPause,
+    Loss::ScaledToZero,
+    Loss::PoweredOff,
 ];
 
 impl Loss {
+    /// A control that shows in only one kind of loss gets that one.
+    fn of(script: Script) -> Self {
+        match script.control {
+            Control::CopiesOverlooked => Loss::Servers,
+            Control::PauseHoldsSuccessor => Loss::RefreshInPause,
+            Control::OnlyLastServerStores => Loss::ScaledToZero,
+            Control::PowerOffIsEnd => Loss::PoweredOff,
+            _ => LOSSES[script.seed as usize % LOSSES.len()],
+        }
+    }
+
     fn ends_all_servers(self) -> bool {
         matches!(
             self,
-            Loss::Servers | Loss::ServersUnreplaced | Loss::Everything | Loss::Grown | Loss::RestorersEnd
+            Loss::Servers
+                | Loss::ServersUnreplaced
+                | Loss::Everything
+                | Loss::Grown
+                | Loss::RestorersEnd
+                | Loss::ScaledToZero
         )
     }
 }
 
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0xd6e8_feb8_6659_fd93));
-    let loss = LOSSES[script.seed as usize % LOSSES.len()];
+    let loss = Loss::of(script);
     let servers = if loss == Loss::Quorum && dice.chance(500) { 5 } else { 3 };
     let agents =
         dice.below(2) as usize + if matches!(loss, Loss::ServersUnreplaced | Loss::Outdated) { 3 } else { 1 };
@@ -94,7 +120,9 @@ pub fn run(script: Script) -> History {
     let mut rested = None;
     if world.form_in_cloud(agents, loss, &mut dice) {
         world.fill_bucket(loss, &mut dice);
-        let crash = if dice.chance(500) { Crash::Power } else { Crash::Agent };
+        // A power cut would end a shutdown, which the other losses play.
+        let shuts_down = matches!(loss, Loss::ScaledToZero | Loss::PoweredOff);
+        let crash = if dice.chance(500) && !shuts_down { Crash::Power } else { Crash::Agent };
         let heals = world.heals.get_or_insert_default();
         heals.begun = true;
         heals.crash_at = dice.chance(600).then_some((1 + dice.below(60), crash));
@@ -156,7 +184,7 @@ impl World {
         if loss == Loss::SecondStack {
             return;
         }
-        let twist = dice.below(8);
+        let twist = if self.control == Control::CopiesOverlooked { 2 } else { dice.below(8) };
         self.back_up(Duration::from_secs(if twist == 0 { 600 } else { 0 }));
         self.pass(Duration::from_secs(3));
 
@@ -223,8 +251,8 @@ impl World {
         let all: Vec<u8> = self.machines.iter().map(|machine| machine.number).collect();
         let agent = all.iter().copied().find(|number| !voters.contains(number));
 
-        // A roster that misses a change of the servers is a known limit.
-        if loss != Loss::Outdated {
+        // A roster that misses a change of the servers is a known limit, and a final backup needs the store.
+        if !matches!(loss, Loss::Outdated | Loss::ScaledToZero) {
             self.scatter_outages(dice);
         }
         match loss {
@@ -316,7 +344,34 @@ impl World {
                 self.launch(majority.len());
             }
             Loss::RestorersEnd => self.end_restorers(&all, dice),
+            Loss::RefreshInPause => {
+                self.launch_spares(voters.len());
+                self.pause(voters[0]);
+                self.end_servers(voters.len());
+            }
+            Loss::ScaledToZero => {
+                let ending = if dice.chance(500) { majority } else { &voters[..] };
+                let down: Vec<u8> = all.iter().copied().filter(|number| !ending.contains(number)).collect();
+                self.terminate(&down);
+                self.pass(Duration::from_secs(20));
+
+                self.scale_to_zero(ending);
+                self.pass_night();
+                self.scatter_outages(dice);
+                self.launch(voters.len());
+            }
+            Loss::PoweredOff => {
+                if dice.chance(500) {
+                    self.pause(majority[0]);
+                }
+                self.shut_down(minority);
+            }
         }
+    }
+
+    fn pause(&mut self, server: u8) {
+        self.order_pause(server, false);
+        self.pass(Duration::from_secs(10));
     }
 
     /// Terminates the restorer, or all machines of the restore, at some point after it has begun.

@@ -52,6 +52,7 @@ mod run;
 mod scene;
 mod self_upgrade;
 mod settings;
+mod shutdown;
 mod store;
 mod suite;
 mod survey;

@@ -140,6 +140,11 @@ impl World {
                 format!("the Node {name} is deleted, and its cloud knows that the machine exists")
             });
         }
+        let powers_off =
+            self.machine(node.number).healer.leave.as_ref().is_some_and(|leave| leave.unattended);
+        if powers_off && self.cloud.is_some() {
+            self.broken(|| format!("the Node {name} is deleted, and its machine only powers off"));
+        }
         let members = &self.etcds[cluster].members;
         let Some(member) = node.member.and_then(|id| members.iter().find(|member| member.id == id)).cloned()
         else {

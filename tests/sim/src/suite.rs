@@ -23,7 +23,7 @@ impl Suite {
             Kind::Healing => HEALING,
             Kind::Recovery => RECOVERY,
             Kind::Losses => {
-                Self { name: "losses", command: "cargo sim --losses", failed_once: &[28], ..UPGRADING }
+                Self { name: "losses", command: "cargo sim --losses", failed_once: &[28, 69], ..UPGRADING }
             }
             Kind::Upgrading => UPGRADING,
             Kind::Overlapping => Self { name: "pairs", command: "cargo sim --overlapping", ..UPGRADING },

@@ -31,6 +31,7 @@ pub struct Healer {
     pub leave: Option<LeaveRequest>,
     /// Whether its group ends it, and waits until it has left.
     pub has_notice: bool,
+    pub final_backup: crate::shutdown::FinalBackup,
     /// When the agent last restarted k3s.
     pub restarted: Option<Duration>,
     /// Its k3s cannot run as a server, and no check shows that in advance.

@@ -14,7 +14,7 @@ const SPREAD: Duration = Duration::from_secs(10);
 
 impl World {
     /// Pauses or resumes on a server.
-    pub(super) fn order_pause(&mut self, number: u8, resumes: bool) -> Option<()> {
+    pub fn order_pause(&mut self, number: u8, resumes: bool) -> Option<()> {
         let now = self.now;
         let machine = self.machine(number);
         let known = machine.record.pause.as_ref().map_or(0, |known| known.number);
@@ -23,7 +23,9 @@ impl World {
         machine.maintenance.pause =
             Some(Pause::after(known, now.as_secs() as i64, cluster, &machine.name, "", seconds));
         machine.next = now;
-        self.overlap.as_mut()?.paused = if resumes { now..now } else { now + SPREAD..now + LENGTH - SPREAD };
+        if let Some(overlap) = &mut self.overlap {
+            overlap.paused = if resumes { now..now } else { now + SPREAD..now + LENGTH - SPREAD };
+        }
         Some(())
     }
 
