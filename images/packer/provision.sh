@@ -45,6 +45,17 @@ if [ -e /var/tmp/k3s ]; then
     install -m 0755 "/var/tmp/k3s/$file" /opt/muster/k3s/
   done
   install -m 0644 /var/tmp/k3s/sha256sum-*.txt /opt/muster/k3s/
+
+  # A cluster follows the release that the settings of all its servers name. Only one of the two programs runs here.
+  release=$({ /opt/muster/k3s/k3s --version || /opt/muster/k3s/k3s-arm64 --version || true; } 2>/dev/null |
+    sed -n '1s/^.* version \(v[^ ]*\).*$/\1/p')
+  if [ -z "$release" ]; then
+    echo "provision.sh: the k3s in /var/tmp/k3s does not run on this machine" >&2
+    exit 1
+  fi
+  install -d -m 0755 /usr/lib/muster/conf.d
+  echo "k3s.version = \"$release\"" >/usr/lib/muster/conf.d/05-k3s.toml
+  chmod 0644 /usr/lib/muster/conf.d/05-k3s.toml
 fi
 # Enabled and not started: the image's machines start it once they have a configuration.
 systemctl daemon-reload
