@@ -63,6 +63,6 @@ pub fn critical(c: &crate::settings::Critical) -> Value {
         "EncryptProvider": c.secrets_encryption_provider, "EmbeddedRegistry": c.embedded_registry,
         "FlannelBackend": c.flannel_backend, "FlannelIPv6Masq": c.flannel_ipv6_masq,
         "FlannelExternalIP": c.flannel_external_ip, "EgressSelectorMode": c.egress_selector_mode,
-        "SupervisorMetrics": c.supervisor_metrics,
+        "SupervisorMetrics": c.supervisor_metrics, "DisableServiceLB": c.disable_service_lb,
     })
 }

@@ -119,6 +119,7 @@ fn different(mine: &serde_json::Value, theirs: &serde_json::Value) -> Vec<&'stat
         ("DisableCCM", "disable-cloud-controller"),
         ("DisableHelmController", "disable-helm-controller"),
         ("DisableNPC", "disable-network-policy"),
+        ("DisableServiceLB", "disable-service-lb"),
         ("EncryptSecrets", "secrets-encryption"),
         ("EncryptProvider", "secrets-encryption-provider"),
         ("EmbeddedRegistry", "embedded-registry"),
