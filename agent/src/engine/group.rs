@@ -8,6 +8,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
+use super::neighbours::NeighbourCheck;
+use super::settings_check::SettingsCheck;
 use super::tasks::{Output, Probe, Sensor};
 use crate::config::Settings;
 use crate::decide::group::{self, Answers, GroupSeen};
@@ -52,6 +54,8 @@ pub(super) struct Group {
     has_cloud: bool,
     answers: watch::Sender<Answers>,
     link: Probe<CloudLink>,
+    pub(super) settings_check: Probe<SettingsCheck>,
+    pub(super) neighbours: NeighbourCheck,
 }
 
 impl Group {
@@ -68,12 +72,19 @@ impl Group {
             has_cloud: !settings.discovery.clouds.is_empty(),
             answers: watch::Sender::default(),
             link: Probe::new(wake),
+            settings_check: Probe::new(wake),
+            neighbours: NeighbourCheck::default(),
         }
     }
 
     pub(super) fn read(&self, now: Duration) -> GroupSeen {
         let seen = self.link.get(now).group;
-        seen.unwrap_or_else(|| GroupSeen { awaits_metadata: self.has_cloud, ..GroupSeen::default() })
+        GroupSeen {
+            is_new: !self.is_arrival_saved,
+            settings_check: self.settings_check.get(now),
+            neighbours: self.neighbours.found.clone(),
+            ..seen.unwrap_or_else(|| GroupSeen { awaits_metadata: self.has_cloud, ..GroupSeen::default() })
+        }
     }
 
     /// Publishes the answers of this tick.

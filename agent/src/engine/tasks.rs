@@ -19,6 +19,7 @@
 //! | the pods' network | `pod_test/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
+//! | check of new settings | `settings_check.rs` | on a new spare with settings that no server has | once; 15 s while it fails | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | check of the store | `backup/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backup/sources.rs` | on a server that serves, with automatic restores | a day | |
@@ -27,7 +28,8 @@
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
 //! Event (`report/events.rs`), a report to the monitor (`report/monitor.rs`), a backup step
-//! (`backup/worker.rs`), pruning (`prune.rs`), and the three downloads in `upgrade/`.
+//! (`backup/worker.rs`), pruning (`prune.rs`), asking the cloud's other machines (`neighbours.rs`), and the
+//! three downloads in `upgrade/`.
 //!
 //! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).

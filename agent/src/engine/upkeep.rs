@@ -76,6 +76,8 @@ impl Real {
         self.steer_pod_tests(seen);
         self.k3s.check_files(seen.now, &seen.record);
         self.steer_revisions(seen);
+        self.steer_settings_check(seen);
+        self.steer_neighbour_check(seen);
         self.k3s.follow_suppliers(seen, &self.settings);
         self.k3s.stage_images(seen.now);
         self.pruning.steer(seen, &self.k3s.paths);

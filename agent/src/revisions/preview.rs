@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use super::content::list_objects;
 use super::named_files::{read_drop_ins, read_registries};
 use crate::config::revisions::Revision;
-use crate::config::sources::revision::masked;
-use crate::config::{DatastoreSettings, Loaded, plain_key};
+use crate::config::{DatastoreSettings, Loaded};
 use crate::k3s::config::config_file::items;
 use crate::k3s::config::file_kinds::{FileKind, path_of};
 use crate::k3s::config::own;
@@ -110,43 +109,6 @@ fn render<'a>(paths: &Paths, ca: &CaHash, loaded: &'a Loaded, role: K3sRole) -> 
         database,
         files: revision.files.iter().filter(|(name, _)| is_read_at_start(paths, name, &text)).collect(),
     })
-}
-
-/// The masked value of a key, or of one flag in a table. `None` if it has none.
-pub(crate) fn find_value<'a>(loaded: &'a Loaded, name: &str) -> Option<&'a Value> {
-    let row_of = |key: &str| loaded.shown.iter().find(|row| row.key == key);
-    if let Some(row) = row_of(name) {
-        return Some(&row.value).filter(|value| !value.is_null());
-    }
-
-    let (table, flag) = name.rsplit_once('.')?;
-    let mut flags = row_of(table)?.value.as_object()?.iter();
-    flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
-}
-
-/// One line for each difference. A file's content is never shown, because any part of it may be a secret.
-pub(crate) fn describe_differences(
-    before: &Revision,
-    after: &Revision,
-    here: Option<&Loaded>,
-) -> Vec<String> {
-    let describe = |revision: &Revision, name: &str| {
-        let file = revision.files.get(name).map(|text| format!("{} bytes", text.len()));
-        file.or_else(|| Some(masked(name, revision.values.get(name)?)))
-    };
-
-    let line = |name: &str| {
-        let old = describe(before, name).or_else(|| Some(find_value(here?, name)?.to_string()));
-        match (old, describe(after, name)) {
-            (Some(old), Some(new)) if before.files.contains_key(name) => {
-                format!("{name}: replaced, {old} -> {new}")
-            }
-            (Some(old), Some(new)) => format!("{name}: {old} -> {new}"),
-            (None, Some(new)) => format!("{name}: {new}"),
-            (_, None) => format!("{name}: removed"),
-        }
-    };
-    before.differences(after).into_iter().map(line).collect()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::check::{self, Secrets};
 use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
-use super::overridden::find_overridden;
+use super::overridden::{Overridden, find_overridden};
 use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
 use super::settings::Settings;
 use super::show::{ShownSetting, masked_text, shown, token_row};
@@ -64,7 +64,7 @@ pub struct Loaded {
     /// The probable mistakes that concern the value of a key.
     pub doubted: Vec<Remark>,
     /// Lines that a later source overrides. That may be meant, so it is no finding.
-    pub overridden: Vec<Remark>,
+    pub overridden: Vec<Overridden>,
     /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
     /// values.
     pub kept: Option<Fault>,

@@ -23,6 +23,7 @@
 
 mod changes;
 mod check;
+pub mod compare;
 mod explicit;
 pub mod flag_files;
 pub mod for_older;
@@ -39,9 +40,9 @@ pub mod sources;
 mod tests;
 pub mod token;
 
-pub use muster_core::config::revisions;
 #[cfg(any(test, feature = "testing"))]
 pub use muster_core::config::testing;
+pub use muster_core::config::{compared, revisions};
 use muster_core::config::{discovery, k3s_changes, k3s_flags, next_token, settings};
 
 pub use changes::ConfigWatcher;
@@ -69,6 +70,7 @@ use load::load;
 pub use load::{Loaded, TokenSource, load_making_token_with, load_with, load_without_token_with};
 pub use merge::SetBy;
 pub use next_token::{NextToken, Stage};
+pub use overridden::Overridden;
 pub use problem::{ConfigError, ConfigErrors, Remark};
 pub use settings::*;
 pub use show::key_of;

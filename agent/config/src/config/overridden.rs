@@ -1,14 +1,24 @@
 //! Finds the lines of this machine's files that have no effect, because a later source sets another value.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde_json::Value as Json;
 
 use super::k3s_flags::plain_key;
 use super::keys::{Key, Value};
 use super::merge::{Merged, Set, SetBy};
-use super::problem::Remark;
 use super::show::key_of;
+
+#[derive(Debug, Clone)]
+pub struct Overridden {
+    /// The full name of a key, or of one flag in a table.
+    pub key: String,
+    pub text: String,
+    /// The file with the line.
+    pub path: PathBuf,
+    pub is_by_revision: bool,
+}
 
 /// The values by their full names. A table has one for each flag.
 fn list_values(key: Key, set: &Set) -> BTreeMap<String, Json> {
@@ -17,17 +27,18 @@ fn list_values(key: Key, set: &Set) -> BTreeMap<String, Json> {
     table.iter().map(|(flag, value)| (full_name(flag), value.clone())).collect()
 }
 
-pub(super) fn find_overridden(merged: &Merged) -> Vec<Remark> {
+pub(super) fn find_overridden(merged: &Merged) -> Vec<Overridden> {
     Key::ALL.iter().flat_map(|key| find_in_layers(*key, &merged.list_layers(*key))).collect()
 }
 
-fn find_in_layers(key: Key, layers: &[&Set]) -> Vec<Remark> {
+fn find_in_layers(key: Key, layers: &[&Set]) -> Vec<Overridden> {
     let mut remarks = Vec::new();
     let Some(last) = layers.last() else { return remarks };
 
     for (at, layer) in layers.iter().enumerate() {
+        let SetBy::File { path, .. } = &layer.origin else { continue };
         // An image's defaults are meant to be replaced.
-        if !matches!(&layer.origin, SetBy::File { path, .. } if !path.starts_with("/usr")) {
+        if path.starts_with("/usr") {
             continue;
         }
 
@@ -45,7 +56,8 @@ fn find_in_layers(key: Key, layers: &[&Set]) -> Vec<Remark> {
             };
             let text =
                 format!("{name} in {} has no effect, because {winner} overrides it. {advice}", layer.origin);
-            remarks.push(Remark { key: name, text });
+            let is_by_revision = matches!(winner, SetBy::Revision(_));
+            remarks.push(Overridden { key: name, text, path: path.clone(), is_by_revision });
         }
     }
     remarks

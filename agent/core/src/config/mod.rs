@@ -1,6 +1,7 @@
 //! Checked settings, as plain values. The program reads and checks the files that they come from.
 
 mod cidr;
+pub mod compared;
 pub mod discovery;
 pub mod k3s_changes;
 pub mod k3s_flags;

@@ -308,6 +308,12 @@ pub struct RevisionClaim {
     /// `None` from Muster 0.3.0, which knows fewer kinds of files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
+    /// The keys whose value in a server's files is newer than the revision that overrides it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ignored_keys: Vec<String>,
+    /// The release of k3s in a server's image, if its settings name none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_release: Option<String>,
 }
 
 #[cfg(test)]

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use super::count_wanted_servers;
 use super::join::give_up;
+use super::new_settings::{self, Verdict};
 use super::observed::Observed;
-pub use super::observed::{GroupFailure, GroupSeen};
+pub use super::observed::{GroupFailure, GroupSeen, Neighbours};
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::ready::{lacks_binary, lacks_host};
 use super::rules::RuleResult;
@@ -29,6 +31,10 @@ pub enum Lack {
     Vote,
     #[error("it could not replace a server: {0}")]
     Fitness(String),
+    #[error("it checks the settings that the servers do not have, and rehearses new flags in a sandbox")]
+    SettingsCheck,
+    #[error("it could not replace a server with its settings")]
+    UsableSettings,
 }
 
 /// A machine's answers at one moment.
@@ -44,7 +50,8 @@ pub struct Answers {
 
 pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
     let lack = find_lack(seen, settings, plan);
-    let is_hopeless = plan.phase == Phase::Parked || matches!(lack, Some(Lack::Fitness(_)));
+    let is_hopeless =
+        plan.phase == Phase::Parked || matches!(lack, Some(Lack::Fitness(_) | Lack::UsableSettings));
     let is_early = seen.age(seen.watch.started) < ARRIVAL_TIMEOUT;
 
     Answers {
@@ -90,11 +97,16 @@ fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Lack> 
     }
 
     // Otherwise a refresh could replace every server by a machine that cannot be one.
+    match new_settings::judge(seen, settings) {
+        Verdict::Usable => {}
+        Verdict::Pending => return Some(Lack::SettingsCheck),
+        Verdict::Unusable(_) => return Some(Lack::UsableSettings),
+    }
     if let Some(why) = give_up::unfit(seen) {
         return Some(Lack::Fitness(why.detail.into_owned()));
     }
     let stays = |claim: &&Claim| claim.votes() && !claim.is_departing();
-    let is_vacant = seen.other_servers().filter(stays).count() < settings.servers;
+    let is_vacant = seen.other_servers().filter(stays).count() < count_wanted_servers(seen, settings);
     (is_vacant && settings.healing.mode != HealingMode::Off).then_some(Lack::Vote)
 }
 
@@ -135,7 +147,9 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
     let lack = find_lack(seen, settings, plan)?;
     let next = match lack {
         Lack::Fitness(_) => "fix the group's image or machine type. For workers, set role = \"agent\"",
-        Lack::Membership | Lack::Pods | Lack::Vote => "continues by itself",
+        Lack::Membership | Lack::Pods | Lack::Vote | Lack::SettingsCheck => "continues by itself",
+        // It has a reason of its own, also without a hook.
+        Lack::UsableSettings => return None,
     };
     Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
 }

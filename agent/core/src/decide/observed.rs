@@ -92,6 +92,24 @@ pub struct GroupSeen {
     /// How long the cloud lets a shutdown take, if it has a fixed limit.
     pub shutdown_period: Option<Duration>,
     pub failure: Option<GroupFailure>,
+    /// Whether this machine has never arrived.
+    pub is_new: bool,
+    pub settings_check: super::new_settings::CheckResult,
+    pub neighbours: Neighbours,
+}
+
+/// The machines that the cloud lists next to this one, and that do not answer in gossip.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Neighbours {
+    /// None is known to be a server of k3s.
+    #[default]
+    NoServer,
+    /// They are being asked for the first time.
+    Unknown,
+    Server {
+        address: IpAddr,
+        ca: CaHash,
+    },
 }
 
 /// Why the group gets no answer.

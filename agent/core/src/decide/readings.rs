@@ -226,7 +226,12 @@ impl Memory {
             self.settings_verdict = self.settings_trial.observe(&seen, &heal.restart, trial.untried);
             heal.restart.settings.tried = self.settings_trial.began();
         }
-        self.since.update(&seen, &mut heal, settings.servers, settings.healing.grace);
+        // The number of servers depends on the healing facts, and their ages depend on that number.
+        *Arc::make_mut(&mut seen.heal) = heal;
+        let servers = super::count_wanted_servers(&seen, settings);
+        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
+
+        self.since.update(&seen, &mut heal, servers, settings.healing.grace);
         heal.departed = self.departures.announce(&seen, &heal);
         if !heal.needs_own_drain() {
             heal.drained.take_if(|name| *name == seen.node.name);

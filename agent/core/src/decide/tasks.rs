@@ -43,6 +43,16 @@ pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
     !is_agent || super::loss::count_candidates_ahead(seen, settings) < settings.founders
 }
 
+/// Whether it asks the machines that its cloud lists for a cluster. One that is about to join does not.
+pub fn asks_neighbours(seen: &Observed, settings: &Settings) -> bool {
+    const LISTEN_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
+
+    let knows_cluster =
+        seen.record.certificate.is_some() || seen.heard().any(|claim| claim.certificate.is_some());
+    let could_vote = settings.founders == 1 || seen.live().next().is_some();
+    !knows_cluster && (could_vote || seen.age(seen.watch.started) >= LISTEN_PERIOD)
+}
+
 /// Whether it inspects the external database: it is a server, or may become one.
 pub fn inspects_database(record: &Record, settings: &Settings) -> bool {
     record.role() != Some(Role::Agent) && settings.role != WantedRole::Agent

@@ -41,6 +41,12 @@ impl Observed {
         self.claims().map(|(claim, _)| claim)
     }
 
+    /// Whether a peer has this address, or had it.
+    pub fn hears_from(&self, address: IpAddr) -> bool {
+        let mut peers = self.peers.peers.values();
+        peers.any(|peer| peer.claim.address == address || peer.gossip_address.ip() == address)
+    }
+
     /// The claims of live peers.
     pub(super) fn live(&self) -> impl Iterator<Item = &Claim> {
         self.peers.live()

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::config::Settings;
+use crate::decide::new_settings::{self, Verdict};
 use crate::decide::{
     Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
 };
@@ -43,6 +44,7 @@ pub fn build_claim(
     let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
     let certified = record.certificate.is_some();
     let asks = plan.asks;
+    let verdict = new_settings::judge(seen, settings);
     Claim {
         v: 1,
         owner: seen.node.id.clone(),
@@ -94,6 +96,8 @@ pub fn build_claim(
         ending: seen.heal.requests.notice.is_some(),
         departure: crate::decide::hand_over::claim_departure(seen, settings),
         hands_over: true,
+        checks_settings: verdict == Verdict::Pending,
+        unusable: verdict.into_unusable().map(Box::new),
         traffic: crate::decide::traffic::claim_traffic(seen),
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),

@@ -319,6 +319,14 @@ pub struct RefusalClaim {
     pub detail: String,
 }
 
+/// Why a new machine could not replace a server with its settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Unusable {
+    pub detail: String,
+    pub advice: String,
+}
+
 /// Everything a node publishes about itself in one signed value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Claim {
@@ -430,6 +438,11 @@ pub struct Claim {
     pub hands_over: bool,
     #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]
     pub traffic: TrafficClaim,
+    /// Whether it is new, and has yet to check that it could replace a server with its settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checks_settings: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unusable: Option<Box<Unusable>>,
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
@@ -506,6 +519,8 @@ impl Claim {
             ending: false,
             departure: None,
             hands_over: false,
+            checks_settings: false,
+            unusable: None,
             traffic: TrafficClaim::default(),
             balances: false,
             answers: false,

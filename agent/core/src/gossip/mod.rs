@@ -12,8 +12,8 @@ mod view;
 
 pub use claim::{
     AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Fitness, KeysClaim, NoVote,
-    PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, Role, TokenClaim, TrafficClaim, Unwell,
-    WantedRole, role_or_unknown,
+    PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, Role, TokenClaim, TrafficClaim, Unusable,
+    Unwell, WantedRole, role_or_unknown,
 };
 pub use departure::Departure;
 pub use service::Service;

@@ -98,7 +98,7 @@ pub fn status(
                 FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
                 FoundingMode::Never => Vec::new(),
             },
-            servers: settings.servers,
+            servers: crate::decide::count_wanted_servers(seen, settings),
             heals: settings.healing.mode == HealingMode::Auto && record.adopting().is_none(),
             grace_seconds: settings.healing.grace.as_secs(),
             backup_seconds: if settings.backups.on { settings.backups.every.as_secs() } else { 0 },

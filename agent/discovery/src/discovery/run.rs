@@ -128,6 +128,15 @@ impl Discovery {
             sources: sources.collect(),
         }
     }
+
+    /// The other machines that a cloud lists.
+    pub fn list_cloud_addresses(&self) -> Vec<std::net::IpAddr> {
+        let states = lock(&self.states);
+        let listed =
+            states.iter().filter(|state| state.origin == Origin::Cloud).flat_map(|state| &state.addresses);
+
+        listed.map(SocketAddr::ip).filter(|address| *address != self.own.ip()).collect()
+    }
 }
 
 /// Polls one source.

@@ -44,6 +44,8 @@ const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Memory that must be free, in MiB: a server of 50 MB takes 800.
 const FREE_MIB: u64 = 1_500;
+/// The same for a k3s without data.
+const FREE_MIB_IF_EMPTY: u64 = 700;
 /// Room for the programs that a release unpacks, which are about 250 MB.
 const PROGRAMS_BYTES: u64 = 400 << 20;
 /// Objects that are counted, by the kind that etcd has and the path of the API.
@@ -76,6 +78,14 @@ pub struct DrillResult {
 pub const LAST: StateFile<DrillResult> =
     StateFile::json("drill.json", "the next test of a backup writes it again");
 
+/// The backup on which a sandbox starts.
+#[derive(Clone, Copy)]
+struct Backup<'a> {
+    finder: &'a Finder,
+    id: &'a str,
+    peers: &'a [SocketAddr],
+}
+
 /// Tests a backup, and saves the result.
 ///
 /// # Errors
@@ -90,7 +100,7 @@ pub async fn run(
     let _lock = lock_sandbox(&settings.state_dir, SERVICE).await?;
 
     let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
-    let tried = in_sandbox(settings, finder, id, peers, init, None).await;
+    let tried = in_sandbox(settings, Some(Backup { finder, id, peers }), init, None).await;
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
@@ -112,21 +122,61 @@ pub async fn rehearse(
     finder: &Finder,
     id: &str,
     init: &dyn Init,
-    [changed, today]: [&Rehearsal; 2],
+    rehearsals: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
     let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
 
-    let play = async |rehearsal| {
-        let began = clock::since_boot();
-        let failure = match in_sandbox(settings, finder, id, &[], init, Some(rehearsal)).await {
-            Ok(_) => None,
-            Err(Attempt::Bad(cause)) => Some(cause),
-            Err(Attempt::Unfit(cause)) => return Err(cause),
-        };
-        Ok((failure, clock::since_boot().saturating_sub(began)))
+    compare_rehearsals(settings, Some(Backup { finder, id, peers: &[] }), init, rehearsals).await
+}
+
+/// Starts a k3s with a machine's flags for servers and without data, so that it needs no backup. Returns the cause
+/// if the flags make it fail.
+///
+/// # Errors
+/// Why the rehearsal has no result.
+pub async fn rehearse_flags(
+    settings: &Settings,
+    init: &dyn Init,
+    flags: &Rehearsal,
+) -> anyhow::Result<Option<String>> {
+    let whole = flags.with_local_arguments();
+    if !whole.starts_k3s() {
+        return Ok(None);
+    }
+    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
+
+    let (Some(cause), _) = play(settings, None, init, &whole).await? else { return Ok(None) };
+    if logtext::classify(&cause).is_some_and(|found| found.rule == Rule::K3sComponentArgument) {
+        return Ok(Some(cause));
+    }
+    ensure!(flags.starts_k3s(), "the sandbox lacks this machine's files and network: {cause}");
+    compare_rehearsals(settings, None, init, [flags, &Rehearsal::default()]).await
+}
+
+/// The cause of a failure, and how long it took.
+async fn play(
+    settings: &Settings,
+    backup: Option<Backup<'_>>,
+    init: &dyn Init,
+    rehearsal: &Rehearsal,
+) -> anyhow::Result<(Option<String>, Duration)> {
+    let began = clock::since_boot();
+    let failure = match in_sandbox(settings, backup, init, Some(rehearsal)).await {
+        Ok(_) => None,
+        Err(Attempt::Bad(cause)) => Some(cause),
+        Err(Attempt::Unfit(cause)) => return Err(cause),
     };
-    let (Some(cause), took) = play(changed).await? else { return Ok(None) };
-    let (failure, usual) = play(today).await?;
+    Ok((failure, clock::since_boot().saturating_sub(began)))
+}
+
+async fn compare_rehearsals(
+    settings: &Settings,
+    backup: Option<Backup<'_>>,
+    init: &dyn Init,
+    [changed, today]: [&Rehearsal; 2],
+) -> anyhow::Result<Option<String>> {
+    let (Some(cause), took) = play(settings, backup, init, changed).await? else { return Ok(None) };
+    let (failure, usual) = play(settings, backup, init, today).await?;
     failure.map_or(Ok(()), |cause| Err(anyhow!("the sandbox fails without the change, too: {cause}")))?;
     let limit = find_rehearsal_timeout(settings);
     ensure!(took < limit || usual * 2 < limit, "this machine is too slow for it: {cause}");
@@ -152,9 +202,7 @@ fn service(rehearsal: Option<&Rehearsal>) -> &'static str {
 
 async fn in_sandbox(
     settings: &Settings,
-    finder: &Finder,
-    id: &str,
-    peers: &[SocketAddr],
+    backup: Option<Backup<'_>>,
     init: &dyn Init,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
@@ -164,7 +212,7 @@ async fn in_sandbox(
     let sandbox = settings.state_dir.join(if rehearsal.is_some() { "rehearsal" } else { "drill" });
     // An interrupted command leaves its sandbox running. There may be no such unit.
     let _ = init.stop(service(rehearsal), Duration::from_secs(30)).await;
-    let tried = attempt(settings, finder, id, peers, init, &sandbox, rehearsal).await;
+    let tried = attempt(settings, backup, init, &sandbox, rehearsal).await;
     // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
     // A stop before the count has exited fails the unit, and systemd would call the machine degraded.
@@ -219,26 +267,34 @@ fn bad(cause: impl std::fmt::Display) -> Attempt {
 
 async fn attempt(
     settings: &Settings,
-    finder: &Finder,
-    id: &str,
-    peers: &[SocketAddr],
+    backup: Option<Backup<'_>>,
     init: &dyn Init,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
 ) -> Result<u64, Attempt> {
     let rehearsal_limit = rehearsal.map(|_| find_rehearsal_timeout(settings));
+    let id = backup.map_or("none", |backup| backup.id);
     let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
     // After a disaster the copies count, not the file on this disk.
-    let file = match rehearsal {
-        None => finder.find_copy(id, peers, sandbox).await.map_err(bad)?,
-        Some(_) => finder.find(id, peers, sandbox).await?,
+    let found = match (backup, rehearsal) {
+        (Some(Backup { finder, id, peers }), None) => {
+            Some((finder.clone(), finder.find_copy(id, peers, sandbox).await.map_err(bad)?))
+        }
+        (Some(Backup { finder, id, peers }), Some(_)) => {
+            Some((finder.clone(), finder.find(id, peers, sandbox).await?))
+        }
+        (None, _) => None,
     };
     let (tried, start_line) = (rehearsal.cloned(), mark.clone());
-    let (settings, finder, place) = (settings.clone(), finder.clone(), sandbox.to_owned());
+    let (settings, place) = (settings.clone(), sandbox.to_owned());
     let laid = tokio::task::spawn_blocking(move || {
-        lay_out(&settings, &finder, &file, &place, tried.as_ref(), &start_line)
+        let data = match found {
+            Some((finder, file)) => unpack(&settings, &finder, &file, &place, tried.as_ref())?,
+            None => SandboxData::empty()?,
+        };
+        lay_out(&settings, data, &place, tried.as_ref(), &start_line)
     })
     .await;
     let free = laid??;
@@ -308,29 +364,45 @@ async fn start_and_count(
     Err(Attempt::Bad(format!("its API did not answer within {} s", limit.as_secs())))
 }
 
-fn lay_out(
+/// The data on which k3s starts in a sandbox.
+#[derive(Default)]
+struct SandboxData {
+    /// The length of the snapshot, if there is one.
+    snapshot_bytes: Option<u64>,
+    objects: BTreeMap<String, u64>,
+    flags: SandboxFlags,
+    needed_mib: u64,
+    free_mib: u64,
+}
+
+impl SandboxData {
+    fn empty() -> anyhow::Result<Self> {
+        let free_mib = require_memory(FREE_MIB_IF_EMPTY)?;
+        Ok(Self { needed_mib: FREE_MIB_IF_EMPTY, free_mib, ..Self::default() })
+    }
+}
+
+/// Returns how many MiB are free.
+fn require_memory(needed: u64) -> anyhow::Result<u64> {
+    let free = free_mib().context("Muster cannot tell how much memory is free")?;
+    ensure!(free >= needed, "{free} MiB of memory are free, and {needed} are needed");
+    Ok(free)
+}
+
+fn unpack(
     settings: &Settings,
     finder: &Finder,
     file: &Path,
     sandbox: &Path,
     rehearsal: Option<&Rehearsal>,
-    mark: &str,
-) -> Result<u64, Attempt> {
-    let mut paths = Paths::of(settings);
-    if let Some(binary) = rehearsal.and_then(|rehearsal| rehearsal.binary.clone()) {
-        // Another release unpacks its programs into the sandbox.
-        (paths.binary, paths.data_dir) = (binary, sandbox.join("none"));
-    }
+) -> Result<SandboxData, Attempt> {
     let open = sandbox.join("open");
     fs::create_directory(&open, 0o700)?;
     let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
     let from = open.join(SNAPSHOT);
     let length = snapshot::checked(&from).map_err(bad)?;
     let needed = FREE_MIB.max(1_000 + (length >> 20));
-    let free = free_mib().context("Muster cannot tell how much memory is free")?;
-    if free < needed {
-        return Err(anyhow!("{free} MiB of memory are free, and {needed} are needed").into());
-    }
+    let free = require_memory(needed)?;
     let unpacks = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
     finder.backup_dir.has_room(length * 3 + if unpacks { PROGRAMS_BYTES } else { 0 })?;
     let target = sandbox.join("snapshot");
@@ -343,13 +415,33 @@ fn lay_out(
     let length = snapshot::checked(&target).map_err(bad)?;
     let snapshot::Summary { objects, encryption, .. } = snapshot::summary(&target, length).map_err(bad)?;
     let flags = SandboxFlags::read(&open, &manifest, encryption)?;
+    Ok(SandboxData { snapshot_bytes: Some(length), objects, flags, needed_mib: needed, free_mib: free })
+}
+
+/// Writes the files of the sandbox. Returns how many MiB of memory are free.
+fn lay_out(
+    settings: &Settings,
+    data: SandboxData,
+    sandbox: &Path,
+    rehearsal: Option<&Rehearsal>,
+    mark: &str,
+) -> Result<u64, Attempt> {
+    let SandboxData { snapshot_bytes, objects, flags, needed_mib, free_mib } = data;
+    let mut paths = Paths::of(settings);
+    if let Some(binary) = rehearsal.and_then(|rehearsal| rehearsal.binary.clone()) {
+        // Another release unpacks its programs into the sandbox.
+        (paths.binary, paths.data_dir) = (binary, sandbox.join("none"));
+    }
+    let history = PasswordHistory::of(settings);
+    let passwords = history.newest();
     let api = SocketAddr::new(loopback(&settings.k3s.service_cidr), SUPERVISOR_PORT);
     fs::write_json(&sandbox.join("expected.json"), &Expected { api, objects })?;
     let file = |path, text, mode| WantedFile { path, content: Secret::new(text), mode };
     let secret = |name: &str, text: &Secret| file(sandbox.join(name), format!("{}\n", text.expose()), 0o600);
     let program = std::env::current_exe()?;
-    let unit =
-        unit(&paths, sandbox, &program, settings, sandbox_limits::choose_memory_mib(needed, free), mark);
+    let memory_mib = sandbox_limits::choose_memory_mib(needed_mib, free_mib);
+    let unit = unit(&paths, sandbox, &program, settings, memory_mib, mark, snapshot_bytes.is_some());
+    let length = snapshot_bytes.unwrap_or_default();
     let files = [
         secret("token", &passwords.server),
         secret("k3s/server/token", &passwords.server),
@@ -359,7 +451,7 @@ fn lay_out(
     ];
     place::put(&files)?;
     place::put(flags.provider.as_slice())?;
-    Ok(free)
+    Ok(free_mib)
 }
 
 fn free_mib() -> Option<u64> {
@@ -435,6 +527,7 @@ fn unit(
     settings: &Settings,
     memory_mib: u64,
     mark: &str,
+    has_snapshot: bool,
 ) -> String {
     let (k3s, muster, at) = (unit_path(&paths.binary), unit_path(program), unit_path(sandbox));
     // k3s chooses where to unpack its programs before it reads the file of `--config`.
@@ -449,6 +542,13 @@ fn unit(
             )
         })
         .collect();
+    let restore = format!(
+        "ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
+# As in a restore: if the reset has not replaced these files, k3s does so at its start.
+ExecStartPre=-/usr/bin/env find {at}/k3s/server/tls {at}/k3s/server/cred -type f -exec touch -d @0 {{}} +
+"
+    );
+    let restore = if has_snapshot { restore.as_str() } else { "" };
     format!(
         "# Written by muster, which starts it to try a backup. Nothing in it reaches the cluster.
 [Unit]
@@ -476,10 +576,7 @@ TimeoutStopSec=20
 ExecStartPre=/usr/bin/env ip link add drill0 type veth peer name drill1
 ExecStartPre=/usr/bin/env ip link set drill0 up
 ExecStartPre=/usr/bin/env ip link set drill1 up
-{links}ExecStartPre=-{k3s} server --cluster-reset --cluster-reset-restore-path {at}/snapshot {files}
-# As in a restore: if the reset has not replaced these files, k3s does so at its start.
-ExecStartPre=-/usr/bin/env find {at}/k3s/server/tls {at}/k3s/server/cred -type f -exec touch -d @0 {{}} +
-ExecStartPre=/usr/bin/env echo {mark}
+{links}{restore}ExecStartPre=/usr/bin/env echo {mark}
 ExecStart={k3s} server {files}
 ExecStartPost={muster} backup count {at}
 ExecStopPost=-/usr/bin/env rm -rf {at}/open {at}/snapshot {at}/k3s/server

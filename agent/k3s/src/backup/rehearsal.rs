@@ -17,13 +17,15 @@ const FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kub
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const GATES: &str = "feature-gates=";
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Rehearsal {
     /// Another release than the installed one.
     pub binary: Option<PathBuf>,
     pub(super) arguments: BTreeMap<String, Vec<String>>,
     /// The names of the arguments that cannot work in the sandbox.
     pub skipped: Vec<String>,
+    /// Those of them that a component in the sandbox would at least parse.
+    local_arguments: BTreeMap<String, Vec<String>>,
 }
 
 impl Rehearsal {
@@ -55,6 +57,7 @@ impl Rehearsal {
         if !gates.is_empty() {
             all.entry(API.to_owned()).or_default().push(format!("{GATES}{}", gates.join(",")));
         }
+        let mut local_arguments = BTreeMap::new();
         for (flag, given) in all {
             // The sandbox has neither the machine's files nor its network. Arguments such as oidc-client-id
             // are refused without the rest of their family.
@@ -69,10 +72,11 @@ impl Rehearsal {
             let shown =
                 |one| if flag.ends_with("-arg") { format!("{flag} {}", name(one)) } else { flag.clone() };
             skipped.extend(rest.iter().map(String::as_str).map(shown));
+            local_arguments.extend((runs && !rest.is_empty()).then(|| (flag.clone(), rest)));
             arguments.extend((!works.is_empty()).then_some((flag, works)));
         }
         skipped.dedup();
-        Self { binary: None, arguments, skipped }
+        Self { binary: None, arguments, skipped, local_arguments }
     }
 
     /// It starts no k3s if a change leaves the arguments of the sandbox as they are.
@@ -90,6 +94,15 @@ impl Rehearsal {
         let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
         rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
         rehearsal
+    }
+
+    /// The same, with the arguments that need the machine. k3s may fail for them, but it checks their names first.
+    pub(super) fn with_local_arguments(&self) -> Self {
+        let mut whole = self.clone();
+        for (flag, given) in std::mem::take(&mut whole.local_arguments) {
+            whole.arguments.entry(flag).or_default().extend(given);
+        }
+        whole
     }
 
     /// Whether there is anything to try.
@@ -118,5 +131,8 @@ mod tests {
         assert_eq!(rehearsal.arguments["service-node-port-range"], ["80-90"]);
         assert_eq!(rehearsal.arguments["kube-apiserver-arg"], ["v=2", "feature-gates=B=true,A=true"]);
         assert_eq!((rehearsal.skipped.len(), &*rehearsal.skipped[0]), (4, "etcd-s3-secret-key"));
+
+        let whole = rehearsal.with_local_arguments();
+        assert_eq!((whole.arguments.len(), whole.arguments["kube-apiserver-arg"].len()), (2, 4));
     }
 }

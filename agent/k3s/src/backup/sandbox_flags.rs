@@ -27,6 +27,7 @@ pub(super) const PROVIDER: &str = "encryption-provider-config";
 /// The API server checks the stored Services against it at its start.
 const NODE_PORTS: &str = "service-node-port-range";
 
+#[derive(Default)]
 pub(super) struct SandboxFlags {
     has_k3s_keys: bool,
     node_ports: Option<Value>,

@@ -1,11 +1,12 @@
-//! Checks that a machine without peers could still install the running k3s. It downloads no binary.
+//! Checks which releases of k3s this machine's own sources have. It downloads no binary.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::release::fetch::{sum_of_file, wanted_sum};
-use super::release::{Arch, Location, candidate, transfer};
+use super::facts::parse_version;
+use super::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
+use super::release::{Arch, Download, Location, candidate, transfer};
 use crate::config::{BinarySource, K3sSettings};
 use crate::edge::fs;
 
@@ -26,13 +27,61 @@ pub async fn check_sources(configured: &K3sSettings, release: &str, installed: &
     bail!(failures.join("; "))
 }
 
-async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) -> Result<()> {
+/// Succeeds if one source has `k3s.version`.
+pub async fn check_named_release(settings: &K3sSettings) -> Result<()> {
+    let mut failures = Vec::new();
+    for source in &settings.sources {
+        match read_release(source, settings).await {
+            Ok(release) if release == settings.version => return Ok(()),
+            Ok(release) => failures.push(format!("a local file has {release}")),
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    failures.dedup();
+    bail!(failures.join("; "))
+}
+
+/// The release in the first local source that has one.
+pub async fn find_image_release(settings: &K3sSettings) -> Option<String> {
+    for source in settings.sources.iter().filter(|source| matches!(source, BinarySource::Path(_))) {
+        if let Ok(release) = read_release(source, settings).await {
+            return Some(release);
+        }
+    }
+    None
+}
+
+/// The release that a source would give. A local file is run only once its checksum is right.
+async fn read_release(source: &BinarySource, settings: &K3sSettings) -> Result<String> {
+    let download = locate(source, settings)?;
+    let sum = wanted_sum(&download).await?;
+
+    match &download.artefact {
+        Location::Url(url) => {
+            drop(transfer::get(url, 0).await?);
+            Ok(settings.version.clone())
+        }
+        Location::File(path) => {
+            let is_right = sum_of_file(path).await?.as_deref() == Some(sum.as_str());
+            ensure!(is_right, "{} is missing, or has another checksum", path.display());
+
+            let line = RunBinary.version_line(path).await?;
+            Ok(parse_version(&line).context("it reports no version")?.to_owned())
+        }
+    }
+}
+
+fn locate(source: &BinarySource, settings: &K3sSettings) -> Result<Download> {
     let arch = Arch::here().context("k3s is not released for this machine's processor")?;
     let is_directory = match source {
         BinarySource::Path(path) => fs::known_directory(path).into_result()?.is_some(),
         BinarySource::Url(_) => false,
     };
-    let download = candidate(source, is_directory, settings, arch)?;
+    Ok(candidate(source, is_directory, settings, arch)?)
+}
+
+async fn check_source(source: &BinarySource, settings: &K3sSettings, sum: &str) -> Result<()> {
+    let download = locate(source, settings)?;
     let place = &download.artefact;
 
     ensure!(wanted_sum(&download).await?.as_str() == sum, "the checksum for {place} is that of another k3s");

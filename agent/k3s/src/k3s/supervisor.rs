@@ -68,6 +68,23 @@ impl<'a> SupervisorApi<'a> {
         self.cacerts(base).await.map(|bundle| bundle.hash().clone())
     }
 
+    /// Whether the server answers this server password with a refusal.
+    pub async fn refuses_password(
+        &self,
+        base: &str,
+        ca: &CaBundle,
+        password: &Secret,
+    ) -> Result<bool, HttpError> {
+        let request = HttpRequest {
+            url: &format!("{base}/db/info"),
+            trust: &Trust::Only(ca.pinned()),
+            credentials: Credentials::Password { user: "server", password },
+            deadline: DEADLINE,
+            most_bytes: 1024 * 1024,
+        };
+        Ok(matches!(self.http.get(&request).await?.status, 401 | 403))
+    }
+
     /// The members of the server's etcd. From another host it needs the server password; on loopback it has
     /// needed none since April 2024. A server on another datastore returns 400, which gives an unknown with
     /// its message.

@@ -1,4 +1,4 @@
-//! The ConfigMaps in which a server publishes its status and the end of its decision log.
+//! The ConfigMaps in which a server publishes its status, its settings and the end of its decision log.
 
 use std::io::Read;
 use std::time::UNIX_EPOCH;
@@ -21,6 +21,7 @@ const MAX_CONTENT_BYTES: u64 = 32 << 20;
 pub enum ReportKind {
     Status,
     Log,
+    Settings,
 }
 
 impl ReportKind {
@@ -28,6 +29,7 @@ impl ReportKind {
         match self {
             Self::Status => "muster-status",
             Self::Log => "muster-log",
+            Self::Settings => "muster-settings",
         }
     }
 }

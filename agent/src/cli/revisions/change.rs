@@ -12,6 +12,7 @@ use crate::cli::order::reserve_stdout;
 use crate::cli::status::current;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation, backup, print_json, require_root};
+use crate::config::compare::describe_differences;
 use crate::config::revisions::Revisions;
 use crate::config::{Env, Loaded, Settings};
 use crate::decide::admission::Operation;
@@ -27,7 +28,7 @@ use crate::report::{Status, counted, listed};
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::MAX_BYTES;
 use crate::revisions::named_files::list_named;
-use crate::revisions::preview::{Effects, describe_differences};
+use crate::revisions::preview::Effects;
 use crate::revisions::{Machine, Overview};
 use crate::types::{Phase, Rule, Why};
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
+use crate::config::compare::find_value;
 use crate::config::revisions::Revision;
 use crate::config::sources::revision::{check_key, typed, values_of};
 use crate::config::{Loaded, argument_name, explicit_settings, plain_key};
@@ -15,7 +16,7 @@ use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
 use crate::revisions::check::Checker;
 use crate::revisions::content::{check_content, check_shared_flag, detect_kind, list_objects};
 use crate::revisions::named_files::{is_carried, list_named};
-use crate::revisions::preview::{find_value, read_placed};
+use crate::revisions::preview::read_placed;
 
 #[derive(Debug, Default, clap::Args)]
 pub(in crate::cli) struct PutArgs {

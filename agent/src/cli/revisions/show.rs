@@ -9,6 +9,7 @@ use super::state::{read_overview, read_stored};
 use super::undo::describe_target;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, Invocation};
+use crate::config::compare::{describe_differences, find_value};
 use crate::config::revisions::{Change, Revision, Revisions};
 use crate::config::sources::revision::check_name;
 use crate::config::{Env, Loaded, SetBy, load, plain_key};
@@ -16,7 +17,6 @@ use crate::edge::clock;
 use crate::order::revision::describe_progress;
 use crate::report::span;
 use crate::revisions::Machine;
-use crate::revisions::preview::{describe_differences, find_value};
 use crate::types::brief;
 
 pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {

@@ -12,10 +12,11 @@ use crate::cli::status::current;
 use crate::cli::terminal::screen;
 use crate::cli::{DONE, FAILED, Invocation};
 use crate::config::Env;
+use crate::config::compare::describe_differences;
 use crate::config::revisions::{Revision, Revisions, Stage};
 use crate::edge::clock;
 use crate::revisions::check::Checker;
-use crate::revisions::preview::{Effects, describe_differences};
+use crate::revisions::preview::Effects;
 
 const NOTHING_TO_UNDO: &str =
     "there is no change to undo. Muster keeps the settings from before the last 10 changes";

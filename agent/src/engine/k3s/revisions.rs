@@ -2,13 +2,16 @@
 //! writes `revisions.json`.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::compare::{PublishedSettings, digests};
+use crate::config::compared::list_other_parts;
 use crate::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
 use crate::config::sources::revision::FILE;
-use crate::config::{Env, Flags, Loaded, Settings};
+use crate::config::{Env, Flags, Loaded, Settings, plain_key};
 use crate::decide::change::revision::{self, rollout};
 use crate::decide::{Fault, Observed};
 use crate::edge::fs;
@@ -19,17 +22,20 @@ use crate::gossip::{Claim, Role};
 use crate::k3s::Paths;
 use crate::k3s::config::cluster_files;
 use crate::k3s::config::file_kinds::{FileKind, REGISTRIES};
+use crate::k3s::source_check::find_image_release;
 use crate::ledger::Data;
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::local_files::{self, LocalFile};
 use crate::revisions::named_files::list_missing;
-use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST, digests, other_parts};
+use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST};
 use crate::types::{Known, Why, brief};
 
 pub(crate) const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+/// A claim is small.
+const MOST_IGNORED_KEYS: usize = 4;
 
 /// This machine's files.
 struct Disk<'a> {
@@ -93,6 +99,8 @@ pub(crate) struct ClusterSettings {
     job: Job<anyhow::Result<Revisions>>,
     /// When a copy was last requested, and how many were.
     asked: (Duration, usize),
+    /// Reads the release in this machine's image, once.
+    image_job: Option<Job<Option<String>>>,
     overview: Option<Overview>,
     fault: Option<Fault>,
 }
@@ -112,6 +120,7 @@ impl ClusterSettings {
             compared_at: None,
             job: Job::default(),
             asked: Default::default(),
+            image_job: None,
             overview: None,
             fault: None,
         }
@@ -120,6 +129,11 @@ impl ClusterSettings {
     pub(crate) fn why(&self, seen: &Observed) -> Option<Why> {
         let warning = self.fault.as_ref().map(Fault::why).or_else(|| self.keeper.find_warning(seen));
         warning.or_else(|| Some(self.missing_file.as_ref()?.why())).or_else(|| self.report_lacking(seen))
+    }
+
+    /// The settings with which this agent runs.
+    pub(crate) fn publish(&self) -> Option<PublishedSettings> {
+        self.loaded.as_ref().map(PublishedSettings::of)
     }
 
     fn report_lacking(&self, seen: &Observed) -> Option<Why> {
@@ -146,7 +160,7 @@ impl ClusterSettings {
     }
 
     /// Reads what the machines compare with each other.
-    fn read_files(&mut self, paths: &Paths) {
+    fn read_files(&mut self, paths: &Paths, is_server: bool) {
         let Some(loaded) = &mut self.loaded else { return };
         if let Some(in_force) =
             self.keeper.stored().map(Revisions::in_force).filter(|now| **now != loaded.revision)
@@ -157,6 +171,10 @@ impl ClusterSettings {
         let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
         let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();
         self.keeper.claim.digests = digests(&loaded.shown, &registries);
+
+        let stored = self.keeper.stored().filter(|_| is_server);
+        self.keeper.claim.ignored_keys =
+            stored.map(|stored| list_ignored_keys(paths, loaded, stored)).unwrap_or_default();
 
         self.local_files = local_files::list_local(paths, loaded);
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
@@ -178,11 +196,14 @@ impl ClusterSettings {
             }),
             differs: [
                 revision::differences(seen, claim),
-                other_parts(
+                list_other_parts(
                     &self.keeper.claim.digests,
                     claim.restart.revision.as_ref().map_or("", |its| &its.digests),
                     claim.token.worker,
-                ),
+                )
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
             ]
             .concat(),
             lacks: self.list_lacking(claim),
@@ -199,6 +220,26 @@ impl ClusterSettings {
             self.overview = Some(overview);
         }
     }
+}
+
+/// The keys of the revision that override a file which was written after they were set.
+fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
+    let is_ignored = |name: &&String| {
+        let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
+        let Some(change) = changes.find(|change| change.names.contains(name)).or(stored.history.first())
+        else {
+            return false;
+        };
+
+        let lines =
+            loaded.overridden.iter().filter(|line| line.is_by_revision && line.key == plain_key(name));
+        let mut files = lines.filter_map(|line| {
+            fs::known_metadata(&paths.root.join(line.path.strip_prefix("/").ok()?))
+                .assume_absent("it only gives a warning")
+        });
+        files.any(|file| file.mtime() > change.at_unix)
+    };
+    stored.in_force().values.keys().filter(is_ignored).take(MOST_IGNORED_KEYS).cloned().collect()
 }
 
 impl Real {
@@ -224,10 +265,28 @@ impl Real {
         self.k3s.revisions.fault = failure.map(Fault::RevisionNotApplied);
         self.reporter.reloads = self.k3s.revisions.keeper.is_outdated(seen.now);
         if seen.record.is_member_server() {
+            self.read_image_release();
             self.k3s.revisions.show(seen, &self.settings.run_dir);
         }
         if seen.heal.restart.revision.claim.as_ref() != Some(&self.k3s.revisions.keeper.claim) {
             self.wake.notify_one();
+        }
+    }
+
+    fn read_image_release(&mut self) {
+        let own = &mut self.k3s.revisions;
+        if self.settings.k3s.version_named {
+            return;
+        }
+
+        let job = own.image_job.get_or_insert_with(|| {
+            let settings = self.settings.k3s.clone();
+            let mut job = Job::default();
+            job.begin(&self.wake, async move { find_image_release(&settings).await });
+            job
+        });
+        if let Some(release) = job.poll() {
+            own.keeper.claim.image_release = release;
         }
     }
 
@@ -260,7 +319,7 @@ impl Real {
         let read_for = own.loaded.as_ref().map(|loaded| loaded.revision.number);
         let has_changed = own.keeper.stored().is_some_and(|copy| Some(copy.in_force().number) != read_for);
         if has_changed || own.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
-            own.read_files(&self.k3s.paths);
+            own.read_files(&self.k3s.paths, seen.record.is_member_server());
             own.compared_at = Some(seen.now);
         }
         Ok(())

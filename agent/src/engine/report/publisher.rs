@@ -1,4 +1,4 @@
-//! Publishes one server's status and log in Kubernetes, for the commands with `--kubeconfig`. It is best
+//! Publishes one server's status, log and settings in Kubernetes, for the commands with `--kubeconfig`. It is best
 //! effort, and no decision reads them.
 
 use std::fs::File;
@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::compare::PublishedSettings;
 use crate::edge::fs;
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::Job;
@@ -19,7 +20,7 @@ use crate::types::version::publishes_status;
 /// An unchanged status is published this often, so that its age tells whether it is stale.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
-/// An unchanged log is published this often. Somebody may have deleted it, or restored an older one.
+/// The settings and an unchanged log are published this often. Somebody may have deleted or restored them.
 const LOG_REFRESH: Duration = Duration::from_secs(300);
 const LOG_BYTES: u64 = 128 * 1024;
 
@@ -27,6 +28,7 @@ const LOG_BYTES: u64 = 128 * 1024;
 pub(super) struct Publisher {
     status: Option<Published>,
     log: Option<Published>,
+    settings_at: Option<Duration>,
     job: Job<anyhow::Result<()>>,
 }
 
@@ -53,10 +55,12 @@ impl Publisher {
         shape: u64,
         state_dir: &Path,
         kube_client: Surveyor,
+        settings: impl FnOnce() -> Option<PublishedSettings>,
     ) {
         if let Some(Err(error)) = self.job.poll() {
             tracing::debug!("the status was not published: {error:#}");
             self.log = None;
+            self.settings_at = None;
         }
         if self.job.runs() || self.status.is_some_and(|last| !last.is_outdated(now, shape, HEARTBEAT)) {
             return;
@@ -65,6 +69,7 @@ impl Publisher {
         self.status = Some(Published { at: now, version: shape });
         if !is_publisher(status) {
             self.log = None;
+            self.settings_at = None;
             return;
         }
 
@@ -72,6 +77,12 @@ impl Publisher {
         let is_log_due = self.log.is_none_or(|last| last.is_outdated(now, last_entry, LOG_REFRESH));
         if is_log_due {
             self.log = Some(Published { at: now, version: last_entry });
+        }
+
+        let are_settings_due = self.settings_at.is_none_or(|at| now >= at + LOG_REFRESH);
+        let settings = are_settings_due.then(settings).flatten();
+        if are_settings_due {
+            self.settings_at = Some(now);
         }
 
         let content = serde_json::to_vec(status);
@@ -82,6 +93,9 @@ impl Publisher {
             api.publish_report(ReportKind::Status, &server, &content?).await?;
             if is_log_due {
                 api.publish_report(ReportKind::Log, &server, &read_log_end(&state_dir, LOG_BYTES)?).await?;
+            }
+            if let Some(settings) = settings {
+                api.publish_report(ReportKind::Settings, &server, &serde_json::to_vec(&settings)?).await?;
             }
             Ok(())
         });

@@ -238,7 +238,15 @@ impl Real {
 
         if is_server {
             let kube_client = self.kube_client();
-            self.reporter.publisher.update(now, status, shape(status), &settings.state_dir, kube_client);
+            let published = || self.k3s.revisions.publish();
+            self.reporter.publisher.update(
+                now,
+                status,
+                shape(status),
+                &settings.state_dir,
+                kube_client,
+                published,
+            );
         }
     }
 

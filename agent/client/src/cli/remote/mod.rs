@@ -21,7 +21,7 @@ use crate::types::{Phase, lock};
 
 const FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
-const COMMANDS: [&str; 5] = ["status", "health", "log", "remove", "reboot"];
+const COMMANDS: [&str; 6] = ["status", "health", "log", "remove", "reboot", "user-data"];
 /// Commands that follow their work ask for the status several times a second.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.

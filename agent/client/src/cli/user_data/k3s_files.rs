@@ -51,9 +51,21 @@ pub(super) fn collect(
     collector.add_files_of_registries(registries)?;
 
     for (name, source) in std::mem::take(&mut collector.unplaced) {
-        collector.add(&format!("{K3S_DIRECTORY}/{name}"), &source)?;
+        let directory = if is_manifest(&read_users_file(&source)?) {
+            format!("{}/server/manifests", k3s.data_dir.display())
+        } else {
+            K3S_DIRECTORY.to_owned()
+        };
+        collector.add(&format!("{directory}/{name}"), &source)?;
     }
     Ok((collector.files.into_values().collect(), collector.warnings))
+}
+
+/// Whether a text has objects for the API. The configuration of a component looks like one, but has no `metadata`.
+fn is_manifest(text: &str) -> bool {
+    let has = |key: &str| text.lines().any(|line| line.starts_with(key));
+
+    has("apiVersion:") && has("kind:") && (has("metadata:") || has("items:"))
 }
 
 impl Collector<'_> {

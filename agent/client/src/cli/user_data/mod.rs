@@ -10,6 +10,7 @@ mod k3s_files;
 pub mod new_machine;
 mod program;
 mod release;
+mod running;
 mod settings;
 mod ssh_keys;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use zeroize::Zeroizing;
 use self::cloud::Cloud;
 use self::first_boot::{FirstBoot, TokenDelivery};
 use self::program::Download;
+use self::running::RunningCluster;
 use self::settings::{MachineSettings, build_settings};
 use super::workstation::{generate_token, read_token_file};
 use super::{DONE, Invocation, output};
@@ -54,7 +56,7 @@ pub struct UserDataArgs {
     /// A public key with which you can log in to the machines, as the image's usual user. Commands with --ssh need it.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
-    /// Include a text file, such as registries.yaml. Without PATH, it goes where a flag of k3s names it, or else to /etc/rancher/k3s.
+    /// Include a text file, such as registries.yaml. Without PATH, it goes where a flag of k3s names it, or else to /etc/rancher/k3s. A manifest goes where k3s applies it.
     #[arg(long, value_name = "[PATH=]FILE")]
     file: Vec<String>,
     /// Write the file for workers. They get only the worker token, and never become servers.
@@ -93,7 +95,8 @@ struct UserData {
 }
 
 pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
-    let UserData { text, notes } = make_user_data(args, &ctx.flags, release::own_url())?;
+    let running = ctx.remote.as_ref().map(RunningCluster::read).transpose()?;
+    let UserData { text, notes } = make_user_data(args, &ctx.flags, release::own_url(), running.as_ref())?;
 
     output::hide_from_other_users();
     print!("{}", *text);
@@ -106,7 +109,12 @@ pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<
 }
 
 /// A new token is saved last, so that a refused command leaves nothing behind.
-fn make_user_data(args: &UserDataArgs, flags: &Flags, release_url: Option<&str>) -> anyhow::Result<UserData> {
+fn make_user_data(
+    args: &UserDataArgs,
+    flags: &Flags,
+    release_url: Option<&str>,
+    running: Option<&RunningCluster>,
+) -> anyhow::Result<UserData> {
     let token_path = flags.token_file.as_deref().context(
         "name the file for the cluster token: --token-file token. Muster creates it if it is missing",
     )?;
@@ -134,7 +142,9 @@ fn make_user_data(args: &UserDataArgs, flags: &Flags, release_url: Option<&str>)
     notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NONE_GIVEN.to_owned()));
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;
     notes.extend(describe_needs(args, settings, token_path)?);
-    if may_create {
+    if let Some(running) = running {
+        notes.extend(running.preview(&loaded)?);
+    } else if may_create {
         notes.push(describe_boot(settings)?);
         notes.push(describe_next_command(args, settings, token_path));
     }

@@ -30,16 +30,25 @@ impl Workstation {
     }
 
     fn run(&self, options: &str) -> anyhow::Result<UserData> {
-        self.run_released(None, options)
+        self.run_with(None, None, options)
     }
 
     fn run_released(&self, release_url: Option<&str>, options: &str) -> anyhow::Result<UserData> {
+        self.run_with(release_url, None, options)
+    }
+
+    fn run_with(
+        &self,
+        release_url: Option<&str>,
+        running: Option<&RunningCluster>,
+        options: &str,
+    ) -> anyhow::Result<UserData> {
         let home = self.0.path().display();
         let line =
             format!("muster user-data --token-file {home}/token --settings {home}/settings.toml {options}");
         let cli = Cli::try_parse_from(line.split_whitespace())?;
         let Command::UserData(args) = cli.command else { panic!("another command") };
-        make_user_data(&args, &cli.settings, release_url)
+        make_user_data(&args, &cli.settings, release_url, running)
     }
 
     fn refusal(&self, options: &str) -> String {
@@ -62,13 +71,17 @@ fn written_files(user_data: &str) -> BTreeMap<String, String> {
 
 /// The settings of a machine that has booted with this user-data.
 fn boot(user_data: &UserData) -> Settings {
+    load_booted(user_data).settings
+}
+
+fn load_booted(user_data: &UserData) -> crate::config::Loaded {
     let root = tempfile::tempdir().unwrap();
     for (path, content) in written_files(&user_data.text) {
         let path = root.path().join(&path[1..]);
         fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
         fs::write_volatile(&path, content.as_bytes(), 0o600).unwrap();
     }
-    load_with(&NoK3sFiles, root.path(), &Env::default(), &Flags::default()).unwrap().settings
+    load_with(&NoK3sFiles, root.path(), &Env::default(), &Flags::default()).unwrap()
 }
 
 #[test]
@@ -322,4 +335,60 @@ fn without_the_releases_checksums_machines_download_nothing() {
         assert!(notes.contains(cause) && notes.contains("The image must contain Muster"), "{notes}");
         assert!(!script_variables(&user_data).contains("program_url"));
     }
+}
+
+#[test]
+fn a_manifest_goes_where_k3s_applies_it() {
+    let workstation = Workstation::new();
+    workstation.write("app.yaml", "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n");
+    workstation.write("audit.yaml", "apiVersion: audit.k8s.io/v1\nkind: Policy\n");
+
+    let home = workstation.0.path().display();
+    let options = format!("--file {home}/app.yaml --file {home}/audit.yaml");
+    let files = written_files(&workstation.run(&options).unwrap().text);
+    assert!(files.contains_key("/var/lib/rancher/k3s/server/manifests/app.yaml"));
+    assert!(files.contains_key("/etc/rancher/k3s/audit.yaml"));
+}
+
+#[test]
+fn a_new_file_is_compared_with_the_running_cluster() {
+    let workstation = Workstation::new();
+    workstation.write("settings.toml", "healing.drain-s = 90\nhealing.grace-s = 600\n");
+    let mut settings =
+        crate::config::compare::PublishedSettings::of(&load_booted(&workstation.run("").unwrap()));
+    settings.revised.insert("healing.grace-s".to_owned());
+    let running = RunningCluster { name: "muster".into(), release: "v1.36.3+k3s1".into(), settings };
+
+    let answer = |text: &str| {
+        workstation.write("settings.toml", text);
+        let result = workstation.run_with(None, Some(&running), "");
+        result.map_or_else(|error| format!("refused: {error:#}"), |made| made.notes.join("\n"))
+    };
+    for (text, words, is_refused) in [
+        ("healing.drain-s = 90\nservers = 3", "would change no setting", false),
+        ("servers = 5", "healing.drain-s: 90 -> 60\n  servers: 3 -> 5", false),
+        ("healing.grace-s = 120", "muster config unset healing.grace-s", false),
+        ("k3s.version = 'v1.36.4'", "v1.36.3+k3s1 -> v1.36.4+k3s1", false),
+        ("k3s.version = 'v1.35.6'", "the cluster keeps v1.36.3+k3s1", false),
+        ("k3s.version = 'v1.38.0'", "k3s.version is v1.38.0+k3s1", true),
+        (
+            "k3s.server-config.embedded-registry = true",
+            "config set k3s.server-config.embedded-registry",
+            true,
+        ),
+        (
+            "k3s.server-config.kube-apiserver-arg = ['service-account-issuer=a']",
+            "service-account-issuer",
+            true,
+        ),
+        ("cluster = 'shop'", "cluster is shop", true),
+        ("gossip-port = 7000", "gossip-port", true),
+    ] {
+        let said = answer(text);
+        assert!(said.contains(words) && said.starts_with("refused") == is_refused, "{text}: {said}");
+    }
+
+    std::fs::remove_file(workstation.0.path().join("token")).unwrap();
+    assert!(answer("").contains("does not have the cluster's token"));
+    assert_eq!(workstation.token(), None);
 }

@@ -1,6 +1,7 @@
 //! A change of the cluster's settings: how far this machine has come with it, and what its status says.
 
 pub mod cure;
+mod ignored;
 pub mod rollout;
 
 use std::borrow::Cow;
@@ -19,6 +20,13 @@ use crate::types::{Rule, Why, brief};
 const WELL_FOR: Duration = Duration::from_secs(12);
 /// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// The parameters in which old and new machines may differ during a refresh.
+const CHANGED_BY_REFRESH: [&str; 4] = [
+    "servers",
+    "k3s.disable",
+    "k3s.server-config.secrets-encryption",
+    "k3s.server-config.service-node-port-range",
+];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevisionSeen {
@@ -75,6 +83,16 @@ pub(in crate::decide) fn is_current(seen: &Observed, spare: &Claim) -> bool {
     };
     own(seen).is_none_or(|own| begun(stamp(spare)) >= begun(own.stamp.as_ref()))
         && of(spare).is_none_or(|its| its.progress != Progress::Receiving)
+}
+
+/// Whether both machines run with the same revision, or with none.
+pub(in crate::decide) fn is_shared_with(seen: &Observed, other: &Claim) -> bool {
+    let runs_with_it =
+        |its: Option<&RevisionClaim>| its.is_none_or(|its| its.progress != Progress::Receiving);
+
+    own(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
+        && runs_with_it(own(seen))
+        && runs_with_it(of(other))
 }
 
 /// A server restarts after the one before it has passed its trial: k3s is ready for a moment before its kubelet
@@ -187,14 +205,28 @@ pub fn warning(seen: &Observed) -> Option<Why> {
         );
         return Some(Why::new(Rule::SettingsDiffer, detail, "muster upgrade muster"));
     }
+    ignored::report(seen).or_else(|| report_difference(seen, stamp))
+}
+
+fn report_difference(seen: &Observed, stamp: Option<&Stamp>) -> Option<Why> {
     let is_settled = |its: &RevisionClaim| {
         its.overrides.is_empty() && its.stamp.as_ref() == stamp && its.progress == Progress::Applied
     };
-    let (other, keys) = others()
-        .filter(|claim| own(seen).is_some_and(is_settled) && of(claim).is_some_and(is_settled))
-        .map(|claim| (claim, differences(seen, claim)))
-        .find(|(_, keys)| !keys.is_empty())?;
+    if !seen.record.is_member_server() || !own(seen).is_some_and(is_settled) {
+        return None;
+    }
+
+    // A new machine says for itself what is wrong with its settings.
+    let others = members(seen).filter(|claim| of(claim).is_some_and(is_settled) && claim.unusable.is_none());
+    let (other, keys) =
+        others.map(|claim| (claim, differences(seen, claim))).find(|(_, keys)| !keys.is_empty())?;
     let detail = format!("{} and this server differ in {}", other.name, brief(&keys.join(", ")));
+
+    let is_in_cloud = seen.heal.instances.own.is_some();
+    if is_in_cloud && keys.iter().all(|key| CHANGED_BY_REFRESH.contains(&key.as_str())) {
+        let next = "this ends when the group has replaced its machines. Or choose one value: muster config set KEY VALUE";
+        return Some(Why::new(Rule::SettingsMixed, detail, next));
+    }
     Some(Why::new(Rule::SettingsDiffer, detail, "choose one value for all: muster config set KEY VALUE"))
 }
 

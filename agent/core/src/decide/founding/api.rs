@@ -56,7 +56,7 @@ fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
 
 /// Whether this CA belongs to a provisional cluster of this group. A balancer forwards to it as soon as its
 /// k3s listens.
-fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
+pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     let own = matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
     own || nominees(seen).any(|claim| {
         let proposed = claim.proposal.as_ref().and_then(|proposal| proposal.certificate.as_ref());

@@ -3,7 +3,7 @@
 
 use super::{api, founders, restore};
 use crate::config::{FoundingMode, Settings};
-use crate::decide::observed::{Observed, SourceSeen};
+use crate::decide::observed::{Neighbours, Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
 use crate::decide::rules::{Check, RuleResult, first};
@@ -16,6 +16,7 @@ const MOST_NAMED: usize = 4;
 /// The first match wins. Faults that need a person come before those that end by themselves.
 const FENCES: &[Check] = &[
     each_machine_could_found,
+    group_has_a_cluster,
     no_peer_answers,
     parameters_differ,
     // A machine that never creates a cluster needs none of the later checks.
@@ -25,6 +26,7 @@ const FENCES: &[Check] = &[
     // There may be a cluster already.
     lost_its_certificate,
     an_api_stands_in_the_way,
+    neighbours_are_unknown,
     // This machine could not run one.
     host_is_not_ready,
     no_server_may_run_here,
@@ -53,6 +55,32 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
         founders::lowest(seen)
     );
     stays_out(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
+}
+
+/// A refresh with another name or token would otherwise replace the cluster by an empty one.
+fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    let Neighbours::Server { address, ca } = &seen.discovery.group.neighbours else { return None };
+    if seen.hears_from(*address) || api::is_provisional(seen, ca) || seen.opened().is_some() {
+        return None;
+    }
+
+    let detail = format!(
+        "the cloud lists {address} next to this machine. It is a server of k3s, and does not answer to cluster = \"{}\" \
+         with this token on gossip-port {}",
+        settings.cluster, settings.gossip_port
+    );
+    let next = "put the name, the token and the port of that cluster back, and open the port for UDP. Only to create \
+                a second cluster: muster founding open";
+    stays_out(Phase::Seeking, Why::new(Rule::GroupHasCluster, detail, next))
+}
+
+fn neighbours_are_unknown(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+    if seen.discovery.group.neighbours != Neighbours::Unknown {
+        return None;
+    }
+
+    let detail = "asking the other machines that the cloud lists whether they have a cluster";
+    stays_out(Phase::Seeking, Why::new(Rule::PreparingHost, detail, "continues by itself"))
 }
 
 fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {

@@ -1,8 +1,12 @@
 use super::*;
+use crate::config::revisions::RevisionClaim;
 use crate::decide::hand_over::DepartureTimer;
 use crate::decide::heal::LeaveRequest;
+use crate::decide::new_settings::CheckResult;
 use crate::decide::pod_test::PodResult;
-use crate::decide::tests::{address, certified, heal_of, hears, record, rule, server, settings, view};
+use crate::decide::tests::{
+    address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
+};
 use crate::decide::{Act, Binary, Obstacle, UnitSeen, decide};
 use crate::founding::testing::id;
 use crate::types::Known;
@@ -141,4 +145,106 @@ fn a_hook_lifts_the_deadline_of_a_notice_but_not_of_a_shutdown() {
     heal_of(&mut seen).requests.leave = Some(LeaveRequest::unattended("powered off"));
     seen.discovery.group.shutdown_period = Some(Duration::from_secs(90));
     assert_eq!(read_time_left(&seen), Some(90));
+}
+
+/// A machine with the settings `new` that has just joined servers with the settings `old`.
+fn new_agent(new: &Settings, old: &Settings) -> Observed {
+    let mut seen = serving_agent(new);
+    let born = seen.record.certificate.clone().unwrap();
+    for number in [2, 3, 4] {
+        let claim = Claim { k3s_version: Some(old.k3s.version.clone()), ..server(number, &born, old) };
+        hears(&mut seen, claim, old);
+    }
+    seen.discovery.group.is_new = true;
+    seen
+}
+
+fn find_unusable(seen: &Observed, ours: &Settings) -> Option<String> {
+    let why = decide(seen, ours).why.into_iter().find(|why| why.rule == Rule::SettingsUnusable)?;
+    Some(why.detail.into_owned())
+}
+
+#[test]
+fn a_machine_with_unchanged_settings_arrives_without_a_check() {
+    let ours = settings(&[]);
+    let seen = new_agent(&ours, &ours);
+
+    assert_eq!(new_settings::list_due_checks(&seen, &ours), None);
+    assert!(ask(&seen, &ours).has_arrived);
+}
+
+#[test]
+fn a_machine_that_k3s_would_refuse_as_a_server_does_not_arrive_and_asks_for_no_more_servers() {
+    let old = settings(&[]);
+    let mut new = settings(&[("MUSTER_SERVERS", "5")]);
+    new.k3s.server_config.insert("embedded-registry".into(), true.into());
+    let seen = new_agent(&new, &old);
+
+    assert_eq!(ask(&seen, &new), Answers::default());
+    assert!(find_unusable(&seen, &new).unwrap().contains("embedded-registry is true"));
+    assert_eq!(count_wanted_servers(&seen, &new), 3);
+    assert!(ask(&seen, &Settings { role: WantedRole::Agent, ..new }).has_arrived);
+}
+
+#[test]
+fn new_flags_are_rehearsed_unless_a_server_has_them() {
+    let ours = settings(&[]);
+    let with_digests = |digests: &str| RevisionClaim { digests: digests.into(), ..RevisionClaim::default() };
+    let mut seen = new_agent(&ours, &ours);
+    heal_of(&mut seen).restart.revision.claim = Some(with_digests("bbb"));
+    for peer in view(&mut seen).peers.values_mut() {
+        peer.claim_mut().restart.revision = Some(Box::new(with_digests("aaa")));
+    }
+    assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
+
+    let mut second = seen.clone();
+    view(&mut second).peers.get_mut(&id(3)).unwrap().claim_mut().restart.revision =
+        Some(Box::new(with_digests("bbb")));
+    assert!(ask(&second, &ours).has_arrived);
+
+    seen.discovery.group.settings_check = CheckResult::Passed;
+    assert!(ask(&seen, &ours).has_arrived);
+
+    seen.discovery.group.settings_check = CheckResult::FlagsFail("unknown flag: --typo".into());
+    assert_eq!(ask(&seen, &ours), Answers::default());
+    assert!(find_unusable(&seen, &ours).unwrap().contains("--typo"));
+    assert!(!decide(&seen, &ours).eligible);
+}
+
+#[test]
+fn a_newer_release_must_be_one_step_away_and_an_older_one_stops_nothing() {
+    let with_release = |release: &str| {
+        let mut ours = settings(&[]);
+        ours.k3s.version = release.to_owned();
+        ours.k3s.version_named = true;
+        ours
+    };
+    let old = with_release("v1.36.3+k3s1");
+
+    let far = with_release("v1.38.0+k3s1");
+    assert!(find_unusable(&new_agent(&far, &old), &far).unwrap().contains("k3s.version"));
+
+    let next = with_release("v1.36.4+k3s1");
+    assert!(new_settings::list_due_checks(&new_agent(&next, &old), &next).unwrap().release);
+
+    let older = with_release("v1.33.1+k3s1");
+    assert!(ask(&new_agent(&older, &old), &older).has_arrived);
+}
+
+#[test]
+fn no_cluster_is_created_next_to_a_server_that_the_cloud_lists() {
+    let ours = settings(&[]);
+    let mut seen = alone(&ours);
+    for number in [2, 3] {
+        hears(&mut seen, claim(number, &ours), &ours);
+    }
+    let mut plan_beside = |number: u8| {
+        let ca = crate::founding::testing::certificate(9).ca_hash.clone();
+        seen.discovery.group.neighbours = Neighbours::Server { address: address(number), ca };
+        decide(&seen, &ours)
+    };
+
+    let plan = plan_beside(9);
+    assert_eq!((rule(&plan), plan.commit.is_none()), ("group-has-cluster", true));
+    assert_ne!(rule(&plan_beside(2)), "group-has-cluster", "that is a nominee");
 }

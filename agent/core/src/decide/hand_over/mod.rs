@@ -18,6 +18,7 @@ use std::time::Duration;
 pub use timer::{DepartureTimer, HOOK_PERIOD};
 
 use super::admission::{admit_now, replacement_operation};
+use super::count_wanted_servers;
 use super::observed::Observed;
 use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
@@ -31,6 +32,8 @@ const BACKUP_RESERVE: Duration = Duration::from_secs(25);
 /// How long a successor may be out of sight, as during a restart of its Muster. It is also how far apart the
 /// machines of a whole cluster may power off.
 const SUCCESSOR_GRACE: Duration = Duration::from_secs(15);
+/// How long a group may take to replace a successor that has failed.
+const RELAUNCH_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// This machine's departure, as it publishes it.
 pub(crate) fn claim_departure(seen: &Observed, settings: &Settings) -> Option<Departure> {
@@ -125,7 +128,7 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
         let detail = format!("this server leaves: {reason}");
         let next = format!(
             "it votes until a successor does; without it, {staying} of {} servers would remain",
-            case.settings.servers
+            count_wanted_servers(seen, case.settings)
         );
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
@@ -166,7 +169,7 @@ fn expects_successor(case: &Case<'_>) -> bool {
     let timer = &seen.heal.since.departure;
 
     let arrived = list_staying_servers(seen).filter(|claim| claim.phase != Phase::Joining).count();
-    if arrived >= settings.servers || !can_promote(case) {
+    if arrived >= count_wanted_servers(seen, settings) || !can_promote(case) {
         return false;
     }
 
@@ -176,7 +179,8 @@ fn expects_successor(case: &Case<'_>) -> bool {
         return is_in_sight && has_time && list_staying_servers(seen).next().is_none();
     }
 
-    if timer.is_held && is_unattended(seen) && find_failed_successor(seen).is_some() {
+    let awaits_next_try = timer.failure_seen.is_some_and(|at| seen.age(at) < RELAUNCH_TIMEOUT);
+    if timer.is_held && is_unattended(seen) && (awaits_next_try || find_failed_successor(seen).is_some()) {
         return true;
     }
 

@@ -325,6 +325,17 @@ fn a_healer_that_ends_names_claims_before_its_remedies_also_while_its_kubelet_sh
 }
 
 #[test]
+fn a_hook_keeps_a_server_while_the_group_replaces_its_failed_successor() {
+    let mut cluster = Cluster::under_hook().with_spare();
+    cluster.peer(4).eligible = false;
+    assert_eq!(cluster.plan_after(600), []);
+
+    view(&mut cluster.seen).peers.remove(&id(4));
+    assert_eq!(cluster.plan_after(600), []);
+    assert!(matches!(cluster.plan_after(400)[..], [Remedy::Demote { .. }]));
+}
+
+#[test]
 fn a_server_that_is_switched_off_keeps_its_node_if_a_cloud_can_confirm_its_end() {
     let plan_after_drain = |mut cluster: Cluster, has_cloud: bool| {
         let heal = heal_of(&mut cluster.seen);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::find_successor;
+use super::{find_failed_successor, find_successor};
 use crate::decide::heal::Requests;
 use crate::decide::observed::Observed;
 
@@ -25,6 +25,8 @@ pub struct DepartureTimer {
     pub is_powering_off: bool,
     /// When a possible successor was last seen.
     pub successor_seen: Option<Duration>,
+    /// When a machine was last seen that should be a successor, and cannot.
+    pub failure_seen: Option<Duration>,
 }
 
 impl DepartureTimer {
@@ -37,6 +39,9 @@ impl DepartureTimer {
         self.began.get_or_insert(seen.now);
         if find_successor(seen).is_some() {
             self.successor_seen = Some(seen.now);
+        }
+        if find_failed_successor(seen).is_some_and(|claim| !claim.eligible || claim.unusable.is_some()) {
+            self.failure_seen = Some(seen.now);
         }
 
         let announced = read_period(seen, requests).map(|period| seen.now + period);

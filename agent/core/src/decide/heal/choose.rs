@@ -175,7 +175,7 @@ fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
     let staying =
         quorum::voters(healer.members).filter(|member| healer.find_departure(&member.node).is_none());
 
-    (staying.count() > healer.settings.servers).then(|| surplus(healer))
+    (staying.count() > healer.wanted_servers()).then(|| surplus(healer))
 }
 
 /// Whether this verdict leads to a removal.
@@ -265,7 +265,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         let asks = healer.live().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
         // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
         // removed.
-        let replaceable = healer.voters() > healer.settings.servers
+        let replaceable = healer.voters() > healer.wanted_servers()
             || asks
             || !healer.spares().is_empty()
             || !healer.coming(|peer| peer.live).is_empty();

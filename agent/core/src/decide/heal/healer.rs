@@ -9,6 +9,7 @@ use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
 use super::remedy::Remedy;
 use super::verdict::Judged;
 use crate::config::Settings;
+use crate::decide::count_wanted_servers;
 use crate::decide::hand_over::claim_departure;
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
@@ -60,6 +61,10 @@ impl Healer<'_> {
         voters(self.members).count()
     }
 
+    pub(in crate::decide) fn wanted_servers(&self) -> usize {
+        count_wanted_servers(self.seen, self.settings)
+    }
+
     /// The departure of this machine or of another one.
     pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
         if name == self.seen.node.name {
@@ -93,7 +98,8 @@ impl Healer<'_> {
         let zones = self.zones();
         spares.sort_by_key(|claim| {
             let rank = zones.rank(&claim.zone, claim.fitness.class);
-            Reverse((claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
+            let is_usable = !claim.checks_settings && claim.unusable.is_none();
+            Reverse((is_usable, claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
         });
         spares
     }

@@ -8,6 +8,7 @@ use super::quorum::{lists, voters};
 use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, gone, volumes};
 use crate::config::{HealingMode, Settings};
+use crate::decide::count_wanted_servers;
 use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
@@ -25,8 +26,8 @@ pub(in crate::decide) fn was_promoted(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     // Another machine has taken the place. The healer withdraws the order.
-    if seen.other_servers().filter(|claim| claim.votes() && !claim.is_departing()).count() >= settings.servers
-    {
+    let staying = seen.other_servers().filter(|claim| claim.votes() && !claim.is_departing()).count();
+    if staying >= count_wanted_servers(seen, settings) {
         return None;
     }
     if let Some(why) = give_up::unfit(seen) {
@@ -53,10 +54,11 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
     }
     let members = seen.members.yes()?;
     let voters = voters(members).filter(|member| seen.find_departure(&member.node).is_none()).count();
-    if voters < settings.servers || lists(members, &seen.node.name) {
+    let wanted = count_wanted_servers(seen, settings);
+    if voters < wanted || lists(members, &seen.node.name) {
         return None;
     }
-    let reason = format!("there are {voters} of {} servers without this one", settings.servers);
+    let reason = format!("there are {voters} of {wanted} servers without this one");
     RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 

@@ -9,6 +9,7 @@ use super::quorum::MemberChange;
 use super::remedy::Remedy;
 use super::verdict::Verdict;
 use crate::config::HealingMode;
+use crate::decide::count_wanted_servers;
 use crate::decide::rules::Case;
 use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::labels::missing;
@@ -24,7 +25,7 @@ pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 /// Handles more voters than wanted, all of them live.
 pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
-    let detail = format!("{voters} servers vote and {} are wanted", healer.settings.servers);
+    let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
     let lasts = healer.seen.age(healer.seen.heal.since.uneven);
     let mut living: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
@@ -62,11 +63,11 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
 /// Handles fewer voters than wanted.
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
-    if voters >= healer.settings.servers {
+    if voters >= healer.wanted_servers() {
         let Advice { why, remedy } = crate::decide::change::reboot::begins(healer);
         return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
     }
-    let detail = format!("{voters} of {} servers", healer.settings.servers);
+    let detail = format!("{voters} of {} servers", healer.wanted_servers());
     let there = |peer: &Peer| {
         keeps_place(peer, &healer.seen.heal.since.silent, healer.seen.now, healer.settings.healing.grace)
     };
@@ -100,7 +101,7 @@ pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let has_spare =
         if case.is_server() { others().any(Claim::is_spare) } else { settings.role != WantedRole::Agent };
     let stays_itself = case.is_server() && seen.heal.since.departure.began.is_none();
-    let is_vacant = staying + usize::from(stays_itself) < settings.servers;
+    let is_vacant = staying + usize::from(stays_itself) < count_wanted_servers(seen, settings);
     settings.healing.mode != HealingMode::Off && is_vacant && has_spare
 }
 

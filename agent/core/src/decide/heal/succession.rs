@@ -14,7 +14,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
     let departures: Vec<Departure> =
         voters(healer.members).filter_map(|member| healer.find_departure(&member.node)).collect();
     let staying = healer.members.len() - departures.len();
-    if departures.is_empty() || staying >= healer.settings.servers {
+    if departures.is_empty() || staying >= healer.wanted_servers() {
         return None;
     }
 
@@ -25,7 +25,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
     }
 
     let name = healer.spares().into_iter().find(|claim| claim.hands_over)?.name.clone();
-    let detail = format!("{staying} of {} servers stay: {name} becomes a server", healer.settings.servers);
+    let detail = format!("{staying} of {} servers stay: {name} becomes a server", healer.wanted_servers());
 
     if departures.iter().any(|departure| *departure != Departure::Requested) {
         // A drain would take time, and move pods to the machines that end.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::config::Settings;
 use crate::decide::damage::failing_disk;
 use crate::decide::heal::quorum::voters;
+use crate::decide::new_settings::report_failed_rehearsal;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, ask_members, discards};
 use crate::decide::rules::{Case, RuleResult};
@@ -72,7 +73,10 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
 /// Why no server may run here, if there is a reason.
 pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
     let obstacle = seen.host.blocks_server.first().map(|obstacle| obstacle.why());
-    obstacle.or_else(|| gave_up(seen)).or_else(|| failing_disk(seen))
+    obstacle
+        .or_else(|| gave_up(seen))
+        .or_else(|| failing_disk(seen))
+        .or_else(|| report_failed_rehearsal(seen))
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::give_up;
 use crate::config::Settings;
-use crate::decide::database;
 use crate::decide::heal::quorum::{has_vote, lists};
 use crate::decide::observed::Observed;
 use crate::decide::view::is_to_be_a_server;
+use crate::decide::{count_wanted_servers, database};
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role, WantedRole};
 use crate::types::zones::Zones;
@@ -52,10 +52,11 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     if listed && seen.record.discarded == 0 {
         return as_listed();
     }
+    let wanted = count_wanted_servers(seen, settings);
     // If every first server's own claim accounts for it, no place is free and no list is needed.
     let servers = || seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
-    if !listed && servers().count() >= settings.servers {
-        return Choice::Take(Role::Agent, full(settings, servers().count()));
+    if !listed && servers().count() >= wanted {
+        return Choice::Take(Role::Agent, full(wanted, servers().count()));
     }
     let Known::Yes(members) = &seen.members else { return Choice::Ask };
     if let Some(why) = name_held(seen, members) {
@@ -66,11 +67,11 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
     let taken = members.len() + coming;
     // A first server loses its place if it was removed and the place was filled. As a server it would be
     // demoted again, in an endless loop.
-    if listed && taken < settings.servers {
+    if listed && taken < wanted {
         return as_listed();
     }
-    if taken >= settings.servers {
-        return Choice::Take(Role::Agent, full(settings, taken));
+    if taken >= wanted {
+        return Choice::Take(Role::Agent, full(wanted, taken));
     }
     if let Some(why) = database::place_kept(seen, settings, certificate, taken) {
         return Choice::Take(Role::Agent, why);
@@ -82,7 +83,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
             seen.peers.peers.get(id).is_none_or(|peer| !peer.live && peer.claim.voter != Some(true))
         });
     if silent && seen.age(seen.watch.settled_since) < PLACE_KEPT {
-        let detail = format!("a first server is silent; {taken} of {} servers", settings.servers);
+        let detail = format!("a first server is silent; {taken} of {wanted} servers");
         let next = format!("its place becomes free if nothing changes for {} s", PLACE_KEPT.as_secs());
         return Choice::Wait(Why::new(Rule::PlaceKept, detail, next));
     }
@@ -92,6 +93,7 @@ pub(in crate::decide) fn choose(seen: &Observed, settings: &Settings, certificat
 /// Vacancies go to the best-ranked newcomers. All machines see the same ranks, and etcd's own list decides if
 /// their views differ.
 fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, taken: usize) -> Choice {
+    let wanted = count_wanted_servers(seen, settings);
     let servers = seen.live().filter(|claim| is_to_be_a_server(claim, certificate));
     let zones = Zones::of(servers.map(|claim| claim.zone.as_str()));
     let rank = |zone: &str, fitness: u8, wants: WantedRole, id: &NodeId| {
@@ -109,29 +111,25 @@ fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, tak
         .filter(|claim| !certificate.first_servers.contains(&claim.owner))
         .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > mine)
         .count();
-    if taken + better < settings.servers && seen.peers.asks {
+    if taken + better < wanted && seen.peers.asks {
         // Others could not see that it takes the place.
         return if seen.peers.invited {
-            let detail =
-                format!("{taken} of {} servers, and this machine may take the free place", settings.servers);
+            let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
             Choice::Wait(Why::new(
                 Rule::MembersCall,
                 detail,
                 "it becomes a server if it is the best candidate",
             ))
         } else {
-            let detail = format!(
-                "{taken} of {} servers, and other machines can take the free place",
-                settings.servers
-            );
+            let detail = format!("{taken} of {wanted} servers, and other machines can take the free place");
             Choice::Take(Role::Agent, Why::new(Rule::ServersFull, detail, "this node joins as an agent"))
         };
     }
-    if taken + better < settings.servers {
-        let detail = format!("{taken} of {} servers", settings.servers);
+    if taken + better < wanted {
+        let detail = format!("{taken} of {wanted} servers");
         return Choice::Take(Role::Server, Why::new(Rule::ServerVacancy, detail, "joins as a server"));
     }
-    Choice::Take(Role::Agent, full(settings, taken + better))
+    Choice::Take(Role::Agent, full(wanted, taken + better))
 }
 
 /// Why this node may not join yet, if a member of its name is still in the list.
@@ -147,8 +145,8 @@ pub(in crate::decide) fn name_held(seen: &Observed, members: &[MemberSeen]) -> O
     Some(Why::new(Rule::NameHeld, detail, next))
 }
 
-fn full(settings: &Settings, taken: usize) -> Why {
-    let detail = format!("{taken} of {} servers are there or on their way", settings.servers);
+fn full(wanted: usize, taken: usize) -> Why {
+    let detail = format!("{taken} of {wanted} servers are there or on their way");
     Why::new(Rule::ServersFull, detail, "this node joins as an agent")
 }
 

@@ -210,6 +210,18 @@ rules! {
             "two machines differ in a setting that must be the same, or an older Muster lacks the cluster's settings"
             | "uses each machine's own value"
             | "choose one: `muster config set KEY VALUE`. Upgrade an older Muster";
+        SettingsMixed "settings-mixed" Either:
+            "old and new machines in a cloud differ in a setting that [a refresh changes](configuration.md#change-the-cluster-by-its-file)"
+            | "uses the higher number of servers, and otherwise each machine's own value"
+            | "let the refresh finish, or choose one value: `muster config set KEY VALUE`";
+        SettingsUnusable "settings-unusable" Person:
+            "a new machine could not replace a server with [its settings](configuration.md#change-the-cluster-by-its-file)"
+            | "runs it as an agent. It does not arrive, so a refresh stops"
+            | "correct the setting that `muster why` names, or go back to the old file";
+        ChangeIgnored "change-ignored" Person:
+            "all servers have a newer k3s in their image, or a newer value in their files than the revision that overrides it"
+            | "keeps what the cluster has"
+            | "run the command that `muster why` names. Or put the cluster's value into the file, or its release into `k3s.version`";
         FileMissing "file-missing" Person:
             "a setting names a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
@@ -456,6 +468,10 @@ rules! {
             "a cluster answers at an address in `api.addresses`, and no machine of it answers in gossip"
             | "creates no cluster; joins when a machine of that cluster answers"
             | "if that cluster is yours: compare the token and `cluster` with its machines. If not: take the address out of `api.addresses`";
+        GroupHasCluster "group-has-cluster" Either:
+            "a machine that the cloud lists next to this one is a server of k3s, and does not answer in gossip"
+            | "creates no cluster; joins when a machine of that cluster answers"
+            | "compare `cluster`, the token and `gossip-port` with that machine. For a second cluster: `muster founding open`";
         ApiUnknown "api-unknown" Either:
             "an address in `api.addresses` answers neither yes nor no: a load balancer without servers, a name that does not resolve, a firewall that drops packets"
             | "asks again every few seconds. When all machines that `founders` lists are up and know no cluster, they create one without that answer"

@@ -1,0 +1,116 @@
+//! `--kubeconfig`: says what a refresh with the new file would change in the running cluster, and what it cannot.
+
+use anyhow::{Context, ensure};
+use muster_core::k3s::step::Release;
+
+use crate::cli::remote::Remote;
+use crate::config::Loaded;
+use crate::config::compare::PublishedSettings;
+use crate::config::compared::{Conflict, find_release_conflict, list_conflicts};
+use crate::gossip::WantedRole;
+use crate::kube::reports::ReportKind;
+
+pub(super) struct RunningCluster {
+    pub(super) name: String,
+    pub(super) release: String,
+    /// Those of one server.
+    pub(super) settings: PublishedSettings,
+}
+
+impl RunningCluster {
+    pub(super) fn read(remote: &Remote) -> anyhow::Result<Self> {
+        let status = remote.read_status_for_order()?;
+        let report = remote.read_report(ReportKind::Settings).context(
+            "cannot read the cluster's settings. Servers with a Muster newer than 0.4.0 publish them",
+        )?;
+        let settings =
+            serde_json::from_slice(&report.content).context("cannot read the cluster's settings")?;
+
+        Ok(Self { name: status.cluster, release: status.k3s.version, settings })
+    }
+
+    /// The notes for a person. Fails if no machine with these settings would arrive.
+    pub(super) fn preview(&self, loaded: &Loaded) -> anyhow::Result<Vec<String>> {
+        let new = PublishedSettings::of(loaded);
+        let is_for_workers = loaded.settings.role == WantedRole::Agent;
+
+        let mut conflicts = Vec::from_iter(self.find_stranger(loaded, &new));
+        if !is_for_workers {
+            let found = self.list_conflicts(loaded, &new);
+            conflicts.extend(found.iter().map(|one| format!("{}; {}", one.detail, one.advice)));
+        }
+        ensure!(conflicts.is_empty(), "a refresh cannot make these changes:\n  {}", conflicts.join("\n  "));
+
+        if is_for_workers {
+            return Ok(vec![format!(
+                "These workers can join {}. Their settings were not compared.",
+                self.name
+            )]);
+        }
+        Ok([self.describe_changes(loaded, &new)].into_iter().chain(self.list_ignored(loaded, &new)).collect())
+    }
+
+    /// Why these machines would not even hear the cluster.
+    fn find_stranger(&self, loaded: &Loaded, new: &PublishedSettings) -> Option<String> {
+        let settings = &loaded.settings;
+        if settings.cluster != self.name {
+            return Some(format!(
+                "cluster is {}, and the cluster is {}. Put it back",
+                settings.cluster, self.name
+            ));
+        }
+
+        let port_of = |one: &PublishedSettings| one.read_value("gossip-port");
+        if port_of(new) != port_of(&self.settings) {
+            return Some("gossip-port is not that of the cluster. Put it back".to_owned());
+        }
+
+        let is_known =
+            settings.token.cluster().is_none() || self.settings.token_ids.contains(&settings.token_id());
+        (!is_known).then(|| {
+            "--token-file does not have the cluster's token. To change that: docs/secrets.md#change-the-token".to_owned()
+        })
+    }
+
+    fn list_conflicts(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<Conflict> {
+        let k3s = &loaded.settings.k3s;
+        let mut conflicts = list_conflicts(new.compared(), self.settings.compared(), &k3s.allow_change);
+        conflicts.retain(|one| !self.settings.revised.contains(&one.key));
+
+        conflicts.extend(find_release_conflict(&k3s.version, &self.release).filter(|_| k3s.version_named));
+        conflicts
+    }
+
+    fn describe_changes(&self, loaded: &Loaded, new: &PublishedSettings) -> String {
+        let k3s = &loaded.settings.k3s;
+        let mut lines = self.settings.describe_changes(new);
+        if k3s.version_named && Release::parse(&k3s.version) > Release::parse(&self.release) {
+            lines.push(format!("k3s: {} -> {}, once all servers are replaced", self.release, k3s.version));
+        }
+
+        if lines.is_empty() {
+            return format!("A refresh would change no setting of {}. Files were not compared.", self.name);
+        }
+        format!(
+            "A refresh would change these settings of {}. Files were not compared.\n  {}",
+            self.name,
+            lines.join("\n  ")
+        )
+    }
+
+    fn list_ignored(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<String> {
+        let is_overridden = |name: &&String| {
+            new.values.get(*name).is_some_and(|value| self.settings.values.get(*name) != Some(value))
+        };
+        let overridden = self.settings.revised.iter().filter(is_overridden).map(|name| {
+            format!("Warning: a revision overrides {name}. To use the value in this file: muster config unset {name}")
+        });
+
+        let k3s = &loaded.settings.k3s;
+        let is_older = k3s.version_named && Release::parse(&k3s.version) < Release::parse(&self.release);
+        let older = is_older.then(|| {
+            format!("Warning: k3s.version is {}, and the cluster keeps {}.", k3s.version, self.release)
+        });
+        overridden.chain(older).collect()
+    }
+}

@@ -1,0 +1,206 @@
+//! Compares the settings of two machines, by their parameters and by short digests of the rest.
+
+use std::collections::BTreeSet;
+
+use super::k3s_flags::{is_kept_for_life, plain_key, procedures};
+use crate::founding::Parameters;
+use crate::k3s::step::{Release, upgrades};
+
+pub const SERVER_CONFIG: &str = "k3s.server-config";
+pub const REGISTRIES: &str = "registries.yaml";
+/// The flags and arguments that need a procedure, and that neither k3s nor the parameters compare.
+pub const HELD_PARTS: [&str; 4] =
+    ["servicelb-namespace", "encryption-provider-config", "service-account-issuer", "node-cidr-mask-size"];
+/// The parts of the settings that have a digest. [`HELD_PARTS`] follow them, so a new part needs a third list.
+const SECTIONS: [&str; 8] =
+    [SERVER_CONFIG, "backup", "k3s.agent-config", "api", "healing", "host", "labels", REGISTRIES];
+pub const DIGEST_LENGTH: usize = 3;
+
+/// Every part, in the order of the digests.
+pub fn list_parts() -> impl Iterator<Item = &'static str> {
+    SECTIONS.into_iter().chain(HELD_PARTS)
+}
+
+/// The parts in which the digests of two machines differ. An older Muster has fewer digests, or none.
+pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'static str> {
+    let is_of_servers = |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || HELD_PARTS.contains(&part);
+    let digests = ours.as_bytes().chunks(DIGEST_LENGTH).zip(theirs.as_bytes().chunks(DIGEST_LENGTH));
+
+    let other = list_parts().zip(digests).filter(|(_, (ours, theirs))| ours != theirs);
+    other.map(|(part, _)| part).filter(|part| !(is_worker && is_of_servers(part))).collect()
+}
+
+/// What one machine tells the others about its settings.
+#[derive(Debug, Clone, Copy)]
+pub struct Compared<'a> {
+    pub parameters: &'a Parameters,
+    pub digests: &'a str,
+}
+
+/// A setting that new machines cannot bring into a running cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    /// Its full name, as in a revision.
+    pub key: String,
+    pub detail: String,
+    pub advice: String,
+}
+
+/// The conflicts of a new machine with a server. `allowed` is the new machine's `k3s.allow-change`.
+pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String]) -> Vec<Conflict> {
+    let keys = new.parameters.0.keys().chain(server.parameters.0.keys());
+    let keys: BTreeSet<&str> = keys.map(|key| key.trim_end_matches('+')).collect();
+
+    let of_parameters = keys.into_iter().filter_map(|key| {
+        let ours = read_value(new.parameters, key);
+        let theirs = read_value(server.parameters, key);
+        let advice = if ours == theirs { None } else { advise(key, ours, theirs, allowed) }?;
+
+        let detail = format!("{key} is {}, and the cluster has {}", show(ours), show(theirs));
+        Some(Conflict { key: key.to_owned(), detail, advice })
+    });
+
+    let other_parts = list_other_parts(new.digests, server.digests, false);
+    let of_digests = procedures().filter(|one| other_parts.contains(&one.name())).filter_map(|one| {
+        Some(Conflict {
+            key: format!("{SERVER_CONFIG}.{}", one.flag),
+            detail: format!("{} in {SERVER_CONFIG} is not that of the cluster", one.name()),
+            advice: advise_on_procedure(one.name(), allowed)?,
+        })
+    });
+    of_parameters.chain(of_digests).collect()
+}
+
+/// The conflict of a `k3s.version` to which the servers would refuse to upgrade.
+pub fn find_release_conflict(named: &str, runs: &str) -> Option<Conflict> {
+    let is_newer = Release::parse(named) > Release::parse(runs);
+    let refusal = if is_newer { upgrades(runs, named).err() } else { None }?;
+
+    Some(Conflict {
+        key: "k3s.version".to_owned(),
+        detail: format!("k3s.version is {named}, and the cluster runs {runs}"),
+        advice: format!("name another release: {refusal}"),
+    })
+}
+
+/// Whether a refresh may change the number of servers from one to the other. A smaller cluster has no server to
+/// spare, so one machine with a wrong file would put it at risk.
+pub fn can_resize(one: usize, other: usize) -> bool {
+    one.min(other) >= 3
+}
+
+/// A parameter, in one spelling. It is empty where k3s's default applies.
+fn read_value<'a>(parameters: &'a Parameters, key: &str) -> &'a str {
+    let found = parameters.0.iter().find(|(name, _)| name.trim_end_matches('+') == key);
+    let value = found.map_or("", |(_, value)| value.trim_matches('"'));
+
+    match (flag_of(key), value) {
+        (_, "false") | ("egress-selector-mode", "agent") | ("secrets-encryption-provider", "aescbc") => "",
+        _ => value,
+    }
+}
+
+fn flag_of(key: &str) -> &str {
+    plain_key(key.rsplit('.').next().unwrap_or(key))
+}
+
+fn show(value: &str) -> &str {
+    if value.is_empty() { "unset" } else { value }
+}
+
+/// What a person must do about two different values. `None` if a refresh makes the change.
+fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<String> {
+    let by_command = |reason: &str| {
+        let command = if ours.is_empty() && key != "k3s.disable" {
+            let default = match flag_of(key) {
+                "secrets-encryption-provider" => "aescbc",
+                _ => "false",
+            };
+            format!("{key} {default}")
+        } else {
+            format!("{key} '{ours}'")
+        };
+        Some(format!("put it back: {reason}. Or first run on a server: muster config set {command}"))
+    };
+    let for_life = || Some("put it back: a cluster keeps this for life".to_owned());
+    let lacks_service_lb = |disabled: &str| disabled.split(',').any(|name| name == "servicelb");
+
+    match flag_of(key) {
+        "cluster" | "founders" | "service-node-port-range" => None,
+        "servers" if can_resize(ours.parse().ok()?, theirs.parse().ok()?) => None,
+        "servers" => by_command("a refresh changes this only from three servers upwards"),
+        "disable" if lacks_service_lb(ours) == lacks_service_lb(theirs) => None,
+        "secrets-encryption" if theirs.is_empty() => None,
+        "secrets-encryption" | "datastore" => for_life(),
+        flag if is_kept_for_life(flag) => for_life(),
+        flag if procedures().any(|one| one.name() == flag) => advise_on_procedure(flag, allowed),
+        _ => by_command("k3s refuses a new server with another value"),
+    }
+}
+
+fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
+    let procedure = procedures().find(|one| one.name() == name)?;
+
+    allowed.iter().all(|other| other != name).then(|| {
+        format!(
+            "put it back: {}. To change it by hand: docs/configuration.md#changing-a-flag-of-k3s",
+            procedure.harm
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find_advice(key: &str, ours: Option<&str>, theirs: Option<&str>) -> Option<String> {
+        let of = |value: Option<&str>| {
+            Parameters(value.iter().map(|value| (key.into(), (*value).into())).collect())
+        };
+        let ours = of(ours);
+        let theirs = of(theirs);
+
+        let new = Compared { parameters: &ours, digests: "" };
+        list_conflicts(new, Compared { parameters: &theirs, digests: "" }, &[]).pop().map(|one| one.advice)
+    }
+
+    #[test]
+    fn two_spellings_of_a_value_are_no_conflict() {
+        for (flag, ours, theirs) in [
+            ("embedded-registry", Some("false"), None),
+            ("embedded-registry", Some("\"true\""), Some("true")),
+            ("egress-selector-mode", None, Some("\"agent\"")),
+            ("secrets-encryption-provider", Some("\"aescbc\""), None),
+        ] {
+            assert_eq!(find_advice(&format!("{SERVER_CONFIG}.{flag}"), ours, theirs), None, "{flag}");
+        }
+    }
+
+    #[test]
+    fn some_changes_are_a_conflict_in_only_one_direction_or_range() {
+        let encryption = "k3s.server-config.secrets-encryption";
+        assert_eq!(find_advice(encryption, Some("true"), None), None);
+        assert!(find_advice(encryption, None, Some("true")).unwrap().contains("for life"));
+
+        assert_eq!(find_advice("servers", Some("5"), Some("3")), None);
+        assert!(find_advice("servers", Some("3"), Some("1")).unwrap().ends_with("config set servers '3'"));
+
+        assert_eq!(find_advice("k3s.disable", Some("servicelb,traefik"), Some("servicelb")), None);
+        assert!(find_advice("k3s.disable", Some("traefik"), Some("servicelb")).is_some());
+    }
+
+    #[test]
+    fn a_held_argument_is_a_conflict_unless_it_is_allowed_or_the_server_is_older() {
+        let parameters = Parameters::default();
+        let theirs = "aaa".repeat(list_parts().count());
+        let ours = format!("{}bbb", &theirs[DIGEST_LENGTH..]);
+        let count = |theirs: &str, allowed: &[String]| {
+            let new = Compared { parameters: &parameters, digests: &ours };
+            list_conflicts(new, Compared { parameters: &parameters, digests: theirs }, allowed).len()
+        };
+
+        assert_eq!(count(&theirs, &[]), 1);
+        assert_eq!(count(&theirs, &["node-cidr-mask-size".to_owned()]), 0);
+        assert_eq!(count(&theirs[..SECTIONS.len() * DIGEST_LENGTH], &[]), 0);
+    }
+}

@@ -1,0 +1,192 @@
+//! Whether a new machine could replace a server with its own settings. If not, it does not arrive, and so a
+//! refresh stops before any server has gone.
+
+use std::net::IpAddr;
+
+use super::change::revision;
+use super::observed::Observed;
+use crate::config::Settings;
+use crate::config::compared::{
+    Compared, Conflict, SERVER_CONFIG, find_release_conflict, list_conflicts, list_other_parts,
+};
+use crate::gossip::{Claim, Role, Unusable, WantedRole};
+use crate::k3s::step::Release;
+use crate::types::{Datastore, Rule, Why, brief};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    Usable,
+    Pending,
+    Unusable(Unusable),
+}
+
+impl Verdict {
+    pub fn into_unusable(self) -> Option<Unusable> {
+        match self {
+            Self::Unusable(unusable) => Some(unusable),
+            Self::Usable | Self::Pending => None,
+        }
+    }
+}
+
+/// The settings that only a trial can judge.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DueChecks {
+    /// No server has this machine's flags for servers.
+    pub flags: bool,
+    /// `k3s.version` is newer than the release of every server.
+    pub release: bool,
+    /// A server that can tell whether the password of `k3s.token-file` is right.
+    pub password: Option<IpAddr>,
+}
+
+/// The result of the [`DueChecks`]. A `String` is the cause.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum CheckResult {
+    #[default]
+    Pending,
+    /// Also if the rehearsal cannot run here.
+    Passed,
+    FlagsFail(String),
+    ReleaseMissing(String),
+    PasswordRefused,
+}
+
+/// A server whose settings have arrived.
+struct Server<'a> {
+    claim: &'a Claim,
+    settings: Compared<'a>,
+}
+
+pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
+    if !is_candidate(seen, settings) {
+        return Verdict::Usable;
+    }
+    let servers = list_comparable_servers(seen);
+    if servers.is_empty() {
+        return Verdict::Pending;
+    }
+    if let Some(Conflict { detail, advice, .. }) = find_conflict(seen, settings, &servers) {
+        return unusable(&detail, &advice);
+    }
+
+    match &seen.discovery.group.settings_check {
+        CheckResult::FlagsFail(cause) => unusable(
+            &format!("a server does not start with the flags in {SERVER_CONFIG}: {cause}"),
+            "correct that flag",
+        ),
+        _ if list_due_checks(seen, settings).is_none() => Verdict::Usable,
+        CheckResult::Pending => Verdict::Pending,
+        CheckResult::Passed => Verdict::Usable,
+        CheckResult::ReleaseMissing(cause) => unusable(
+            &format!("k3s.version is {}, and no source has it: {cause}", settings.k3s.version),
+            "correct k3s.version, k3s.sources or the checksum",
+        ),
+        CheckResult::PasswordRefused => unusable(
+            "the servers refuse the password in k3s.token-file",
+            "give it the content of /etc/rancher/k3s/muster-server-token on a server",
+        ),
+    }
+}
+
+/// `None` if nothing needs a trial.
+pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks> {
+    if !is_candidate(seen, settings) {
+        return None;
+    }
+    let servers = list_comparable_servers(seen);
+    let first = servers.first().filter(|_| find_conflict(seen, settings, &servers).is_none())?;
+
+    let has_other_flags = |server: &Server<'_>| {
+        list_other_parts(read_own(seen).digests, server.settings.digests, false).contains(&SERVER_CONFIG)
+    };
+    let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
+    let due = DueChecks {
+        flags: servers.iter().all(has_other_flags),
+        release: find_older_release(settings, &servers).is_some(),
+        password: has_own_password.then_some(first.claim.address),
+    };
+    Some(due).filter(|due| *due != DueChecks::default())
+}
+
+/// Says so on the new machine, and on the servers, whose status a workstation shows.
+pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
+    if seen.serves() {
+        let mut staying = seen.live_in_own().filter(|claim| !claim.is_departing());
+        return staying
+            .find_map(|claim| Some(describe(&claim.name, claim.unusable.as_ref()?).about(&claim.name)));
+    }
+    Some(describe("this machine", &judge(seen, settings).into_unusable()?))
+}
+
+/// Keeps the healer from promoting a machine whose k3s would get a vote, and then fail.
+pub(super) fn report_failed_rehearsal(seen: &Observed) -> Option<Why> {
+    let CheckResult::FlagsFail(cause) = &seen.discovery.group.settings_check else { return None };
+
+    Some(Why::new(Rule::SettingsUnusable, cause.clone(), format!("correct that flag in {SERVER_CONFIG}")))
+}
+
+fn describe(machine: &str, unusable: &Unusable) -> Why {
+    let detail = format!("{machine} could not replace a server: {}", brief(&unusable.detail));
+
+    Why::new(
+        Rule::SettingsUnusable,
+        detail,
+        format!("in the file for new machines, {}", brief(&unusable.advice)),
+    )
+}
+
+fn unusable(detail: &str, advice: &str) -> Verdict {
+    Verdict::Unusable(Unusable { detail: brief(detail), advice: brief(advice) })
+}
+
+/// A server has proved its settings. Without a server, the cluster needs this machine whatever it has.
+fn is_candidate(seen: &Observed, settings: &Settings) -> bool {
+    seen.discovery.group.is_new
+        && settings.role != WantedRole::Agent
+        && seen.record.role() != Some(Role::Server)
+        && seen.other_servers().any(Claim::serves)
+}
+
+fn read_own(seen: &Observed) -> Compared<'_> {
+    let digests = seen.heal.restart.revision.claim.as_ref().map_or("", |own| &own.digests);
+
+    Compared { parameters: &seen.shared.values, digests }
+}
+
+/// A revision is no difference, so only servers with the same one as this machine count.
+fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
+    let servers =
+        seen.other_servers().filter(|claim| claim.serves() && revision::is_shared_with(seen, claim));
+
+    let comparable = servers.filter_map(|claim| {
+        let parameters = if claim.parameters == seen.shared.hash {
+            &seen.shared.values
+        } else {
+            seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?
+        };
+        let digests = claim.restart.revision.as_ref().map_or("", |its| &its.digests);
+        Some(Server { claim, settings: Compared { parameters, digests } })
+    });
+    comparable.collect()
+}
+
+/// One server that agrees is enough: the servers then differ among themselves, which they report.
+fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
+    let with = |server: &Server<'_>| {
+        list_conflicts(read_own(seen), server.settings, &settings.k3s.allow_change).into_iter().next()
+    };
+    let with_all: Option<Vec<Conflict>> = servers.iter().map(with).collect();
+
+    let of_release = || find_release_conflict(&settings.k3s.version, find_older_release(settings, servers)?);
+    with_all.and_then(|conflicts| conflicts.into_iter().next()).or_else(of_release)
+}
+
+/// The servers' newest release, if `k3s.version` is newer still.
+fn find_older_release<'a>(settings: &Settings, servers: &[Server<'a>]) -> Option<&'a str> {
+    let releases = servers.iter().filter_map(|server| server.claim.next_release());
+    let newest = releases.max_by_key(|release| Release::parse(release))?;
+
+    (settings.k3s.version_named && Release::parse(&settings.k3s.version) > Release::parse(newest))
+        .then_some(newest)
+}

@@ -1,0 +1,80 @@
+//! Before a cluster is created, asks the machines that the cloud lists whether one of them is a server already.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::Real;
+use super::tasks::Job;
+use crate::decide::group::Neighbours;
+use crate::decide::{Observed, tasks};
+use crate::edge::http::Http;
+use crate::k3s::supervisor::SupervisorApi;
+use crate::types::{Known, server_url};
+
+const ASK_INTERVAL: Duration = Duration::from_secs(5);
+const MOST_AT_ONCE: usize = 64;
+
+#[derive(Default)]
+pub(super) struct NeighbourCheck {
+    pub(super) found: Neighbours,
+    job: Job<Neighbours>,
+    asked_at: Option<Duration>,
+}
+
+impl Real {
+    pub(super) fn steer_neighbour_check(&mut self, seen: &Observed) {
+        let check = &mut self.group.neighbours;
+        if !tasks::asks_neighbours(seen, &self.settings) {
+            *check = NeighbourCheck::default();
+            return;
+        }
+
+        if let Some(found) = check.job.poll() {
+            check.found = found;
+            self.wake.notify_one();
+        }
+        if check.job.runs() || check.asked_at.is_some_and(|at| seen.now < at + ASK_INTERVAL) {
+            return;
+        }
+
+        let mut strangers = self.discovery.list_cloud_addresses();
+        strangers.retain(|address| !seen.hears_from(*address));
+        if check.asked_at.is_none() {
+            if strangers.is_empty() {
+                return;
+            }
+            check.found = Neighbours::Unknown;
+        }
+        check.asked_at = Some(seen.now);
+        check.job.begin(&self.wake, find_server(Arc::clone(&self.http), strangers, check.found.clone()));
+    }
+}
+
+/// A server that was found before stays one while it gives no clear answer.
+async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours) -> Neighbours {
+    let mut found = Neighbours::NoServer;
+
+    for batch in addresses.chunks(MOST_AT_ONCE) {
+        let mut requests = JoinSet::new();
+        for &address in batch {
+            let http = Arc::clone(&http);
+            requests.spawn(async move {
+                (address, SupervisorApi::new(&http).cacerts_hash(&server_url(address)).await)
+            });
+        }
+
+        while let Some(Ok((address, answer))) = requests.join_next().await {
+            let was_server =
+                matches!(&before, Neighbours::Server { address: known, .. } if *known == address);
+            match answer {
+                Known::Yes(ca) => return Neighbours::Server { address, ca },
+                Known::Unknown(_) if was_server => found = before.clone(),
+                Known::Unknown(_) | Known::Absent => {}
+            }
+        }
+    }
+    found
+}
