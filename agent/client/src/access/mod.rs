@@ -15,6 +15,7 @@
 //! also signs a certificate for each agent's kubelet. And it is off with an external database.
 
 pub mod fetch;
+#[cfg(unix)]
 pub mod offer;
 pub mod status;
 #[cfg(test)]

@@ -397,7 +397,6 @@ pub fn write_atomic_owned(path: &Path, content: &[u8], mode: u32, owner: (u32, u
 
 /// The space that a directory takes on the disk, without following links. Entries that cannot be read, or that
 /// `counts` refuses, are left out with everything in them.
-#[cfg(unix)]
 pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> bool) -> u64 {
     let (mut bytes, mut open) = (0, vec![path.to_owned()]);
     while let Some(path) = open.pop() {

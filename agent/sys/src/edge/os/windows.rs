@@ -75,6 +75,10 @@ pub trait MetadataExt {
         1
     }
 
+    fn blocks(&self) -> u64 {
+        self.size().div_ceil(512)
+    }
+
     fn mtime(&self) -> i64 {
         i64::try_from(self.since_1970().as_secs()).unwrap_or(i64::MAX)
     }
