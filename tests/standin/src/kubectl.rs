@@ -61,7 +61,7 @@ fn resource(word: &str) -> Option<Resource> {
         "ingress" => "ingresses",
         other => other,
     };
-    resources::ALL.iter().find(|r| r.plural == plural).copied()
+    resources::ALL.iter().find(|r| r.plural == plural || r.kind.eq_ignore_ascii_case(word)).copied()
 }
 
 fn path_of(resource: &Resource, namespace: Option<&str>, name: &str) -> String {

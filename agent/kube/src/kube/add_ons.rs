@@ -21,7 +21,7 @@ const MANIFEST: &str = "objectset.rio.cattle.io/owner-name";
 const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
-const AUTOSCALERS: &str = "/apis/autoscaling/v2/namespaces/kube-system/horizontalpodautoscalers";
+const AUTOSCALERS: &str = "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers";
 const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts";
 const CHART_CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs";
 /// A cluster with more Nodes has room for two pods.

@@ -53,6 +53,7 @@ mod orders;
 mod outside;
 mod packages;
 mod page;
+mod pod_network;
 mod pod_test;
 mod provider_id;
 mod recover;
@@ -62,6 +63,7 @@ mod revisions_undo;
 mod routine;
 pub mod runner;
 pub mod share;
+mod spread_add_ons;
 mod ssh;
 mod stores;
 mod surroundings;
@@ -231,6 +233,8 @@ const FILES: &[&[Scenario]] = &[
     damage::SCENARIOS,
     damage_live::SCENARIOS,
     pod_test::SCENARIOS,
+    spread_add_ons::SCENARIOS,
+    pod_network::SCENARIOS,
     provider_id::SCENARIOS,
     recover::SCENARIOS,
     life::group::SCENARIOS,
@@ -438,6 +442,9 @@ mod tests {
                 "pods-broken",
                 "sandbox-limits",
                 "pods-cluster",
+                "add-ons-pods",
+                "pod-network",
+                "pods-proxy",
                 "provider-id-kept",
                 "ca-ends",
                 "api-certificate",

@@ -73,6 +73,10 @@ pub const ALL: &[Resource] = &[
     DEPLOYMENTS,
     apps("daemonsets", "DaemonSet"),
     Resource { group: "batch", ..apps("jobs", "Job") },
+    Resource { group: "policy", ..apps("poddisruptionbudgets", "PodDisruptionBudget") },
+    Resource { group: "autoscaling", ..apps("horizontalpodautoscalers", "HorizontalPodAutoscaler") },
+    Resource { group: "helm.cattle.io", ..apps("helmcharts", "HelmChart") },
+    Resource { group: "helm.cattle.io", ..apps("helmchartconfigs", "HelmChartConfig") },
     Resource { group: "networking.k8s.io", ..apps("ingresses", "Ingress") },
 ];
 
