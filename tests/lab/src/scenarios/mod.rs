@@ -238,6 +238,7 @@ const FILES: &[&[Scenario]] = &[
     provider_id::SCENARIOS,
     recover::SCENARIOS,
     life::group::SCENARIOS,
+    life::group::by_file::SCENARIOS,
     mixed::SCENARIOS,
     address::SCENARIOS,
     address_faults::SCENARIOS,

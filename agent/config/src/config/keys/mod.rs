@@ -513,6 +513,20 @@ mod tests {
     }
 
     #[test]
+    fn the_lab_changes_every_key_and_every_compared_flag_by_a_refresh() {
+        use crate::config::k3s_flags::{FLAGS, Whose};
+
+        let played = include_str!("../../../../testdata/refreshed-values.txt");
+        let compared = FLAGS.iter().filter(|(_, whose, _)| *whose == Whose::AllServers);
+        let flags = compared.map(|(flag, ..)| format!("k3s.server-config.{flag}"));
+
+        let is_set = |name: &str| [" =", "."].iter().any(|end| played.contains(&format!("\n{name}{end}")));
+        let names = Key::ALL.iter().map(|key| key.name().to_owned()).chain(flags);
+        let missing: Vec<String> = names.filter(|name| !is_set(name)).collect();
+        assert!(missing.is_empty(), "add these to testdata/refreshed-values.txt: {missing:?}");
+    }
+
+    #[test]
     fn a_misspelt_key_finds_its_neighbour() {
         for (unknown, wanted) in [
             ("sevrers", Some("servers")),

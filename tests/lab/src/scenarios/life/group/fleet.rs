@@ -53,6 +53,8 @@ pub(super) struct Launch {
     pub is_warm: bool,
     /// Further settings, in TOML.
     pub settings: String,
+    /// Changes the image before its first boot.
+    pub prepare: Option<fn(&Host) -> Result<()>>,
 }
 
 #[derive(Debug, Clone)]
@@ -163,6 +165,7 @@ impl Fleet {
         if !launch.settings.is_empty() {
             host.write("/etc/muster/conf.d/75-launch.toml", &launch.settings)?;
         }
+        launch.prepare.map_or(Ok(()), |prepare| prepare(&host))?;
 
         let zone = self.find_emptiest_zone();
         let group = match launch.image {

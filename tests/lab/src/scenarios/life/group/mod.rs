@@ -1,6 +1,7 @@
 //! A cluster's life in an autoscaling group. The player acts only as the cloud and as a client of Kubernetes:
 //! it repairs no machine, and follows no advice.
 
+pub(in crate::scenarios) mod by_file;
 mod changes;
 mod checks;
 mod fleet;
