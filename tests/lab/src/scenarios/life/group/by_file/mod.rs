@@ -45,7 +45,7 @@ const NO_CHANGE_LEFT: [&str; 6] = [
     "k3s-change-held",
     "cluster-keeps",
 ];
-const NEWER_RELEASE: &str = "v1.37.1+k3s1";
+const NEWER_RELEASE: &str = "v1.37.2+k3s1";
 
 fn with_settings(settings: &str) -> Launch {
     Launch { settings: settings.to_owned(), ..Launch::default() }
