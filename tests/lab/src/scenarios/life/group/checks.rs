@@ -14,7 +14,6 @@ use crate::scenarios::life::client::in_parallel;
 use crate::scenarios::life::verdict;
 use crate::{probe, wait};
 
-const TICK: Duration = Duration::from_secs(1);
 /// How often all checks are applied. The voters are checked on every tick.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one wait may take.
@@ -48,7 +47,7 @@ impl Group<'_> {
     ) -> Result<()> {
         let began = Instant::now();
         let mut reported = began;
-        let result = wait::until(what, limit.max(TIMEOUT), TICK, || {
+        let result = wait::until(what, limit.max(TIMEOUT), self.options.poll_interval(), || {
             self.tolerate(self.ctx.unbroken())?;
             let ticked = self.tick();
             self.tolerate(ticked)?;
@@ -130,6 +129,8 @@ impl Group<'_> {
         if !self.ctx.binaries.real {
             // The stand-in runs no pods.
             seen.unreached.clear();
+        }
+        if !self.runs_web_pods() {
             seen.missing_web_pods = 0;
         }
 

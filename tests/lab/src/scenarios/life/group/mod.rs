@@ -56,7 +56,9 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
     .stand_in_only("it runs 13 hosts at once"),
 ];
 
-const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// With `--only-site`. Each poll costs the lab and k3s a TLS handshake for every server.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub struct Options {
@@ -68,11 +70,18 @@ pub struct Options {
     pub has_outages: bool,
     /// Whether a failure is only noted, and reported at the end.
     pub keeps_going: bool,
-    /// Whether [`crate::workloads`] are left out.
+    /// Whether [`crate::workloads`] and the web pods are left out, and the lab polls less often.
     pub runs_only_site: bool,
     /// Whether each change of the template also changes the token.
     pub changes_token_too: bool,
     pub next_muster: Option<PathBuf>,
+}
+
+impl Options {
+    /// How often the voters are checked, and the client writes.
+    fn poll_interval(&self) -> Duration {
+        if self.runs_only_site { SLOW_POLL_INTERVAL } else { POLL_INTERVAL }
+    }
 }
 
 struct Group<'a> {
@@ -236,7 +245,7 @@ pub fn run(
         played: Vec::new(),
     };
     let result = std::thread::scope(|scope| {
-        scope.spawn(|| keep_writing(&client, &shared, &is_writing));
+        scope.spawn(|| keep_writing(&client, &shared, &is_writing, options.poll_interval()));
         scope.spawn(|| watch::keep_counting_pods(&client, &shared));
         let _end = EndOfLife(&shared);
         group.play_all(steps)
@@ -270,13 +279,13 @@ fn create_cluster(ctx: &mut Context, options: &Options) -> Result<Fleet> {
 }
 
 /// Writes through every server in turn, also through those that are ending.
-fn keep_writing(client: &Client, shared: &Shared, is_writing: &AtomicBool) {
+fn keep_writing(client: &Client, shared: &Shared, is_writing: &AtomicBool, interval: Duration) {
     for number in (0_u64..).take_while(|_| !shared.is_over.load(Ordering::Relaxed)) {
         let servers = lock(&shared.servers).clone();
         if is_writing.load(Ordering::Relaxed) && !servers.is_empty() {
             client.write(&servers[number as usize % servers.len()].address(), number);
         }
-        std::thread::sleep(WRITE_INTERVAL);
+        std::thread::sleep(interval);
     }
 }
 

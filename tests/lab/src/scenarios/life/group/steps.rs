@@ -40,7 +40,7 @@ impl Group<'_> {
 
         // Without a hook, the kubelet ends its pods when the shutdown begins.
         let keeps_budget = has_spares_in_time && step.has_hooks && step.kind != Kind::Workers;
-        let min_available = if keeps_budget && self.ctx.binaries.real { WEB_PODS - 1 } else { 0 };
+        let min_available = if keeps_budget && self.runs_web_pods() { WEB_PODS - 1 } else { 0 };
         self.shared.min_available.store(min_available, Ordering::Relaxed);
 
         match step.kind {

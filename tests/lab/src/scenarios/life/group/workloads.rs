@@ -18,18 +18,23 @@ pub(super) struct Database {
 }
 
 impl Group<'_> {
+    pub(super) fn runs_web_pods(&self) -> bool {
+        self.ctx.binaries.real && !self.options.runs_only_site
+    }
+
     pub(super) fn start_workloads(&mut self) -> Result<()> {
         if !self.ctx.binaries.real {
             return Ok(());
         }
-        self.apply_objects(&client::workload())?;
+        let [web, budget, probes] = client::workload();
+        self.apply_objects(&[probes])?;
         if self.visitor.is_some() {
             self.apply_objects(&site::build_objects())?;
         }
         if self.options.runs_only_site {
             return Ok(());
         }
-        self.apply_objects(&[manifests::build_slow_pods()])?;
+        self.apply_objects(&[web, budget, manifests::build_slow_pods()])?;
 
         if self.ctx.dice.random() {
             self.apply_objects(&manifests::build_webhook()?)?;
