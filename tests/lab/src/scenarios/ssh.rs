@@ -55,10 +55,9 @@ fn through_ssh(ctx: &mut Context) -> Result<()> {
     ensure!(said.trim() == r#"{"archive":"report.tar.gz"}"#, "it names another place: {said}");
     server.shell("gzip --test /root/desk/report.tar.gz")?;
 
-    // The client ends at the command's first words.
-    run(
-        "config put by-ssh.yaml --yes >said 2>&1 & until test -s said; do sleep 0.01; done; kill $! || true",
-    )?;
+    // The connection is cut at the command's first words. Programs that the lab starts have SIGTERM blocked.
+    let cut = "until test -s said; do sleep 0.01; done; kill -KILL $(pgrep --parent $!) || true";
+    run(&format!("config put by-ssh.yaml --yes >said 2>&1 & {cut}"))?;
     ctx.until("the cluster has the manifest", 90, || {
         Ok(server.shell("muster config history")?.contains("by-ssh.yaml").then_some(()))
     })?;
