@@ -345,7 +345,9 @@ fn peace(
                 rest_since = None;
             }
             // Only a restore from a backup can fix this, and no fault is left to make it worse.
-            if world.now > began + Duration::from_secs(120) && world.lost_quorum() {
+            // The operator annuls a restored cluster whose founder is gone, and so begins such a restore.
+            let is_restored_again = script.kind == Kind::Restoring && world.founder_gone();
+            if world.now > began + Duration::from_secs(120) && world.lost_quorum() && !is_restored_again {
                 return None;
             }
             if world.liar.is_none() && world.at_rest() && starts.is_empty() {
