@@ -167,7 +167,7 @@ fn order_remote_leave(
     Ok(answer.code)
 }
 
-/// What the cluster is like without this machine.
+/// Describes the cluster without this machine.
 pub fn consequence(status: &Status, name: &str) -> String {
     let machines = status.machines();
     let left = machines.iter().filter(|one| one.role == Role::Server && one.live && one.name != name).count();

@@ -30,7 +30,7 @@ pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'stat
     other.map(|(part, _)| part).filter(|part| !(is_worker && is_of_servers(part))).collect()
 }
 
-/// What one machine tells the others about its settings.
+/// The summary of its settings that a machine publishes.
 #[derive(Debug, Clone, Copy)]
 pub struct Compared<'a> {
     pub parameters: &'a Parameters,
@@ -108,7 +108,7 @@ fn show(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
 
-/// What a person must do about two different values. `None` if a refresh makes the change.
+/// The advice for two different values. `None` if a refresh makes the change.
 fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<String> {
     let by_command = |reason: &str| {
         let command = if ours.is_empty() && key != "k3s.disable" {

@@ -33,7 +33,7 @@ fn counts(claim: &Claim) -> bool {
     claim.may_become_server() && !claim.checks_settings && claim.unusable.is_none()
 }
 
-/// What [`counts`] says of this machine on the servers. They do not get the parameters of a machine that polls.
+/// Whether the servers count this machine. They do not get the parameters of a machine that polls.
 fn counts_itself(seen: &Observed, settings: &Settings) -> bool {
     let requests = &seen.heal.requests;
     if requests.leave.is_some() || requests.notice.is_some() {

@@ -229,7 +229,7 @@ impl World {
             .collect()
     }
 
-    /// What the true state lacks of an order's result. No receipt speaks for a machine that is down.
+    /// The part of an order's result that the true state lacks. No receipt speaks for a machine that is down.
     fn find_missing_effect(&mut self, followed: &Followed) -> Option<String> {
         let (lack, target) = match followed.order {
             Order::Leave(_) | Order::Remove(_) => ("is still in the cluster", Some(followed.target)),

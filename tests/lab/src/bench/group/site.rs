@@ -1,4 +1,4 @@
-//! What a visitor of a web site notices of maintenance and of a power cut. Muster's side plays the steps of
+//! Measures a web site's outages in maintenance and after a power cut. Muster's side plays the steps of
 //! `cargo lab group`. The baseline is k3s alone, with a script that drains each machine first.
 
 use std::time::Instant;
