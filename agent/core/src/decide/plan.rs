@@ -358,7 +358,7 @@ pub(super) fn store(seen: &Observed, certificate: Arc<Certificate>) -> Plan {
     next.ever_certified = true;
     next.proposal = None;
     next.restores = None;
-    next.automatic_restore = None;
+    next.deliberate_restore = None;
     next.restored = None;
     let why = Why::new(Rule::CertificateStored, detail, "this machine will never create another one");
     commits(Phase::Joining, why, next)

@@ -62,9 +62,9 @@ pub struct PermissionClaim {
     /// An operator gave permission on this node. It extends to every node that receives this claim.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opened: bool,
-    /// No person chose the backup that this node restores.
+    /// A person chose the backup that this node restores. Muster 0.4.0 shows that only by `opened`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub automatic: bool,
+    pub deliberate: bool,
 }
 
 impl PermissionClaim {

@@ -172,9 +172,9 @@ pub struct Record {
     /// The backup with which this era begins, until it has a certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// The era for which Muster chose that backup without a person.
+    /// The era for which a person chose that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub automatic_restore: Option<u64>,
+    pub deliberate_restore: Option<u64>,
     /// Whether this node has ever held a certificate, in any era.
     pub ever_certified: bool,
     /// k3s's data here.
@@ -237,9 +237,9 @@ impl Record {
         self.certificate.is_none() && self.data == Data::None
     }
 
-    /// Whether no person chose the backup with which this era begins, so that a newer one may take its place.
-    pub fn restores_automatically(&self) -> bool {
-        self.automatic_restore == Some(self.era)
+    /// Whether a person chose the backup with which this era begins, so that no newer one takes its place.
+    pub fn restores_deliberately(&self) -> bool {
+        self.deliberate_restore == Some(self.era)
     }
 
     /// The step of an adoption, until Muster has taken k3s over.
@@ -323,7 +323,7 @@ impl Record {
         self.recovery = None;
         self.fold = None;
         self.restores = None;
-        self.automatic_restore = None;
+        self.deliberate_restore = None;
         self.annulment = Some(annulment);
     }
 }

@@ -466,7 +466,7 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
     next.open_next_era(annulment.clone());
     if let Some(choice) = restore::choose_backup_after(seen, settings, annulment.era) {
         next.restores = Some(choice.backup);
-        next.automatic_restore = (!choice.is_by_person).then_some(next.era);
+        next.deliberate_restore = choice.is_by_person.then_some(next.era);
     }
     if next.data != Data::None {
         next.data =

@@ -97,8 +97,12 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
         return Some(Choice { is_by_person: true, backup });
     }
 
-    let read_choice =
-        |claim: &Claim| Some(Choice { is_by_person: !claim.door.automatic, backup: claim.restores.clone()? });
+    let read_choice = |claim: &Claim| {
+        Some(Choice {
+            is_by_person: claim.door.opened || claim.door.deliberate,
+            backup: claim.restores.clone()?,
+        })
+    };
     let heard = seen.live().filter(|claim| claim.era > era).filter_map(read_choice).max();
     heard.or_else(|| {
         let backup = automatic(seen, settings)?.to_owned();
@@ -126,7 +130,7 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
 
     // The era may have begun before a newer copy was heard of, or before its backup was found damaged.
     let first = seen.record.restores.as_deref();
-    let is_deliberate = first.is_some() && !seen.record.restores_automatically();
+    let is_deliberate = seen.record.restores_deliberately();
     let begun = match &seen.record.data {
         Data::Provisional { restores, .. } => restores.as_deref(),
         _ => None,

@@ -253,7 +253,7 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
     PermissionClaim {
         closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
         opened: seen.permission.opened.as_ref().is_some_and(|request| request.era == record.era),
-        automatic: record.restores_automatically() && seen.open_request().is_none(),
+        deliberate: record.restores_deliberately(),
     }
 }
 

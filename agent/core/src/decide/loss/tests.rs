@@ -270,16 +270,38 @@ fn a_late_upload_replaces_an_automatic_choice_and_never_a_persons() {
         let Data::Provisional { restores, .. } = changed else { panic!("{changed:?}") };
         restores.unwrap()
     };
-    let next_to_peer = |automatic| {
+    let next_to_peer = |deliberate| {
         let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
-        let door = PermissionClaim { automatic, ..PermissionClaim::default() };
+        let door = PermissionClaim { deliberate, ..PermissionClaim::default() };
         hears(&mut seen, Claim { era: 2, restores: Some("b5".into()), door, ..claim(2, &ours) }, &ours);
         seen
     };
 
     assert_eq!(find_restored(after_a_loss([4, 5, 6], Fate::Terminated, 600)), "b6");
-    assert_eq!(find_restored(next_to_peer(true)), "b6");
-    assert_eq!(find_restored(next_to_peer(false)), "b5");
+    assert_eq!(find_restored(next_to_peer(false)), "b6");
+    assert_eq!(find_restored(next_to_peer(true)), "b5");
+}
+
+#[test]
+fn the_choice_of_an_older_muster_is_a_persons_only_with_a_request() {
+    let ours = restoring();
+    for (door, wanted) in [("{}", "b5"), (r#"{"opened":true}"#, "b4")] {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let peer = Claim {
+            era: 2,
+            restores: Some("b4".into()),
+            door: serde_json::from_str(door).unwrap(),
+            ..claim(2, &ours)
+        };
+        hears(&mut seen, peer, &ours);
+
+        nominate(&mut seen);
+        let changed = decide(&seen, &ours).commit.map_or_else(|| seen.record.data.clone(), |next| next.data);
+        assert!(
+            matches!(&changed, Data::Provisional { restores: Some(id), .. } if id == wanted),
+            "{changed:?}"
+        );
+    }
 }
 
 #[test]
