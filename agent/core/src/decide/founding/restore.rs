@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::backup::{HEARTBEAT_SILENCE, RestoreTerms, describe_time};
 use crate::config::Settings;
-use crate::decide::loss;
+use crate::decide::loss::{self, Doubt};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
@@ -28,9 +28,13 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
     loss::find_newest_backup(seen).map(|(_, id)| id)
 }
 
-/// Whether the cluster has written a heartbeat again since its automatic restore began.
-fn is_contradicted(seen: &Observed) -> bool {
-    seen.opened().is_none() && loss::heartbeat(seen).is_some_and(|last| last.age < HEARTBEAT_SILENCE)
+/// Why the cluster may run after all. It may have returned since the era began, so a nominee needs the proof again.
+fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
+    let last = loss::heartbeat(seen).filter(|_| seen.opened().is_none())?;
+    if seen.record.restores_deliberately() {
+        return (last.age < HEARTBEAT_SILENCE).then_some(Doubt::RecentHeartbeat(HEARTBEAT_SILENCE));
+    }
+    loss::check_loss(seen, settings).err()
 }
 
 /// Whether this machine restores a cluster whose end the cloud has confirmed. Nothing then needs to guard against
@@ -181,7 +185,7 @@ fn announce(seen: &Observed, backup: &str) -> Why {
 }
 
 /// The reason to show while a backup is being restored.
-pub(super) fn progress(seen: &Observed) -> Option<Why> {
+pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
     if let Some(other) = &seen.heal.restore.restorer {
         let detail = format!("{other} restores this cluster from its backup, or has done so");
@@ -199,13 +203,13 @@ pub(super) fn progress(seen: &Observed) -> Option<Why> {
         let detail = format!("a restore needs the store: {cause}");
         return Some(Why::new(Rule::RestoreFailed, detail, "asked again every 20 seconds"));
     }
-    if !seen.heal.restore.sealed && is_contradicted(seen) {
-        let detail = "the cluster that this machine was about to restore writes to the store again";
-        return Some(Why::new(
-            Rule::ClusterInStore,
-            detail,
-            "fix the network between this machine and its servers",
-        ));
+    if !seen.heal.restore.sealed
+        && let Some(doubt) = find_doubt(seen, settings)
+    {
+        let detail = format!("the cluster that this machine was about to restore may still run: {doubt}");
+        let next =
+            "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest";
+        return Some(Why::new(Rule::ClusterInStore, detail, next));
     }
     match &seen.heal.restore.reset {
         ResetSeen::Succeeded => None,
@@ -235,7 +239,7 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
         ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
         ResetSeen::Running | ResetSeen::Unknown(_) => false,
     };
-    let folder = find_marker_folder(seen, backup).filter(|_| due && !is_contradicted(seen));
+    let folder = find_marker_folder(seen, backup).filter(|_| due && find_doubt(seen, settings).is_none());
     let restore = |folder| Act::Restore {
         backup: backup.clone(),
         ballot: ballot.counter,
@@ -245,9 +249,9 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
 }
 
 /// The step after which no other machine can restore the cluster.
-pub(super) fn seal(seen: &Observed) -> Option<Act> {
+pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
-    let is_due = !seen.heal.restore.sealed && !is_contradicted(seen);
+    let is_due = !seen.heal.restore.sealed && find_doubt(seen, settings).is_none();
     let folder = find_marker_folder(seen, backup).filter(|_| is_due)?;
     Some(Act::Seal { backup: backup.clone(), folder })
 }

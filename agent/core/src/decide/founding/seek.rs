@@ -61,7 +61,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan.why.extend(large_group(seen, settings));
     if matches!(seen.record.data, Data::Provisional { .. }) {
         plan.wake = plan.wake.min(FAST_TICK);
-        plan.why.splice(0..0, restore::progress(seen));
+        plan.why.splice(0..0, restore::progress(seen, settings));
         // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
         plan.why.splice(at..at, seen.k3s.reasons());
@@ -340,7 +340,7 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
-    steps.extend(serves(seen).and_then(|_| restore::seal(seen)));
+    steps.extend(serves(seen).and_then(|_| restore::seal(seen, settings)));
     steps
 }
 

@@ -362,3 +362,24 @@ fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
     };
     assert_eq!(find_doubt(add_second), Some(Doubt::SecondCluster));
 }
+
+#[test]
+fn a_nominee_needs_the_proof_again_if_the_cluster_has_returned_meanwhile() {
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    nominate(&mut seen);
+
+    let last = store_of(&mut seen).heartbeat.as_mut().unwrap();
+    last.age = Duration::from_secs(100);
+    last.roster.as_mut().unwrap().servers.insert(instance(7), "node7".to_owned());
+    answer(&mut seen, 7, Fate::Exists);
+    assert_eq!(find_terms(&seen), None);
+
+    let plan = decide(&seen, &restoring());
+    assert!(
+        plan.why.iter().any(|why| why.rule == "cluster-in-store" && why.detail.contains("node7")),
+        "{plan:?}"
+    );
+
+    answer(&mut seen, 7, Fate::Terminated);
+    assert!(find_terms(&seen).is_some());
+}

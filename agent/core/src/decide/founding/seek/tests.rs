@@ -222,9 +222,9 @@ fn who_may_not_found_says_for_what_it_waits() {
 fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     let ours = settings(&[]);
     let mut seen = alone(&ours);
-    assert_eq!(restore::progress(&seen), None);
+    assert_eq!(restore::progress(&seen, &ours), None);
     record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("monday".into()) };
-    assert_eq!(restore::progress(&seen).unwrap().rule, "restore-failed", "there is no store");
+    assert_eq!(restore::progress(&seen, &ours).unwrap().rule, "restore-failed", "there is no store");
     seen.permission.store = store_of_era(0, None);
     let failed = || ResetSeen::Failed("no space".into(), None);
     for (reset, restorer, wanted) in [
@@ -237,7 +237,7 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     ] {
         let heal = heal_of(&mut seen);
         (heal.restore.reset, heal.restore.restorer) = (reset.clone(), restorer.map(str::to_owned));
-        let said = restore::progress(&seen).map(|why| why.rule.to_string());
+        let said = restore::progress(&seen, &ours).map(|why| why.rule.to_string());
         assert_eq!(said.as_deref(), wanted, "{reset:?} {restorer:?}");
     }
 }
