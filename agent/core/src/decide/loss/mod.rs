@@ -91,19 +91,30 @@ fn answers(seen: &Observed, instance: &Instance) -> bool {
         || seen.live().any(|claim| claim.instance.as_ref() == Some(instance))
 }
 
+/// Whether this server may have joined after the roster was written, while the store was unreachable.
+fn may_be_newer(seen: &Observed, roster: &Roster, claim: &Claim) -> bool {
+    claim.role == Role::Server
+        && claim.is_of(&roster.cluster)
+        && seen.age(seen.silent_since(claim)) <= heartbeat_age(seen) + HEARTBEAT_SILENCE
+}
+
+/// Such a server that is silent, and whose instance neither its claim nor the roster names.
+fn find_unidentified_server<'a>(seen: &'a Observed, roster: &Roster) -> Option<&'a Claim> {
+    let mut silent = seen.claims().filter(|(_, live)| !live).map(|(claim, _)| claim);
+    silent.find(|claim| {
+        claim.instance.is_none()
+            && may_be_newer(seen, roster, claim)
+            && roster.servers.values().all(|name| *name != claim.name)
+    })
+}
+
 /// The servers that may hold data and do not answer, with their names.
 fn missing_servers(seen: &Observed) -> BTreeMap<&Instance, &str> {
     let Some(roster) = stored_roster(seen) else { return BTreeMap::new() };
     let listed = roster.servers.iter().map(|(instance, name)| (instance, name.as_str()));
 
-    // A server may have joined while the store was unreachable.
-    let may_be_newer = |claim: &&Claim| {
-        claim.role == Role::Server
-            && claim.is_of(&roster.cluster)
-            && seen.age(seen.silent_since(claim)) <= heartbeat_age(seen) + HEARTBEAT_SILENCE
-    };
-    let heard =
-        seen.heard().filter(may_be_newer).filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
+    let newer = seen.heard().filter(|claim| may_be_newer(seen, roster, claim));
+    let heard = newer.filter_map(|claim| Some((claim.instance.as_ref()?, &*claim.name)));
 
     listed.chain(heard).filter(|(instance, _)| !answers(seen, instance)).collect()
 }
@@ -134,8 +145,11 @@ pub(super) fn list_gone_servers(seen: &Observed) -> BTreeSet<String> {
 /// Checks that every server answers or is proven gone.
 pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
     heartbeat(seen).ok_or(Doubt::NoHeartbeat)?;
-    stored_roster(seen).ok_or(Doubt::NoRoster)?;
+    let roster = stored_roster(seen).ok_or(Doubt::NoRoster)?;
     check_line(seen)?;
+    if let Some(claim) = find_unidentified_server(seen, roster) {
+        return Err(Doubt::Unidentified(claim.name.clone()));
+    }
 
     let mut missing = missing_servers(seen).into_iter();
     if let Some((instance, name)) = missing.find(|(instance, _)| prove_server_gone(seen, instance).is_none())

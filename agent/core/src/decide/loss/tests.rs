@@ -383,3 +383,18 @@ fn a_nominee_needs_the_proof_again_if_the_cluster_has_returned_meanwhile() {
     answer(&mut seen, 7, Fate::Terminated);
     assert!(find_terms(&seen).is_some());
 }
+
+#[test]
+fn a_silent_server_that_the_roster_lacks_holds_a_restore_even_without_an_instance() {
+    let ours = restoring();
+    let find_doubt = |n: u8, claimed: Option<Instance>| {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        hears(&mut seen, Claim { instance: claimed, ..server(n, &certificate(2), &ours) }, &ours);
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.live = false);
+        check_loss(&seen, &ours).err()
+    };
+
+    assert_eq!(find_doubt(7, Some(instance(7))), Some(Doubt::MayExist("node7".into())));
+    assert_eq!(find_doubt(7, None), Some(Doubt::Unidentified("node7".into())));
+    assert_eq!(find_doubt(4, None), None, "the roster has its instance");
+}
