@@ -9,6 +9,7 @@ use crate::decide::loss::{self, Doubt};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
+use crate::decide::view::claims_data;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -280,6 +281,10 @@ fn build_terms(seen: &Observed, settings: &Settings, folder: String) -> RestoreT
     // These machines have no data of k3s, so a Node of their name is an earlier machine's, or has no pods left.
     let bare = seen.live().filter(|claim| claim.role == Role::Undecided && claim.era == seen.record.era);
     let mut gone_nodes = loss::list_gone_servers(seen);
+    // Names are used again, so the Node of a gone server may now be that of an agent with pods.
+    for agent in seen.live().filter(|claim| claim.role == Role::Agent && claims_data(claim)) {
+        gone_nodes.remove(&agent.name);
+    }
     gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
 
     RestoreTerms {

@@ -398,3 +398,23 @@ fn a_silent_server_that_the_roster_lacks_holds_a_restore_even_without_an_instanc
     assert_eq!(find_doubt(7, None), Some(Doubt::Unidentified("node7".into())));
     assert_eq!(find_doubt(4, None), None, "the roster has its instance");
 }
+
+#[test]
+fn a_restore_keeps_the_node_of_an_agent_that_has_a_gone_servers_name() {
+    let ours = restoring();
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    nominate(&mut seen);
+
+    let agent = Claim {
+        name: "node4".into(),
+        role: Role::Agent,
+        instance: Some(instance(9)),
+        voter: None,
+        api: None,
+        ..server(9, &certificate(2), &ours)
+    };
+    hears(&mut seen, agent, &ours);
+
+    let terms = find_terms(&seen).unwrap();
+    assert_eq!(Vec::from_iter(&terms.gone_nodes), ["node1", "node2", "node5", "node6"]);
+}
