@@ -78,8 +78,10 @@ fn read_ending(seen: &Observed) -> Option<&FinalBackupSeen> {
     let progress = seen.backups.as_ref()?.final_backup.as_ref()?;
     let is_ending = is_unattended(seen) && seen.record.is_member_server();
 
-    // Old data must not become the newest backup of a cluster that has continued elsewhere.
-    let is_outdated = seen.live().any(|claim| claim.era > seen.record.era);
+    // Old data must not become the newest backup of a cluster that has continued elsewhere. Machines that only wait
+    // to restore it need this backup.
+    let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
+    let is_outdated = clusters.any(|other| other.era > seen.record.era);
     (is_ending && !is_outdated && seen.datastore() == Datastore::Etcd).then_some(progress)
 }
 
@@ -151,9 +153,11 @@ mod tests {
     use crate::config::{HealingMode, Settings};
     use crate::decide::heal::LeaveRequest;
     use crate::decide::heal::tests::healer;
-    use crate::decide::tests::{address, etcd_voter, heal_of, record, settings, view};
+    use crate::decide::tests::{address, claim, etcd_voter, heal_of, hears, record, server, settings, view};
     use crate::decide::{UnitSeen, decide};
-    use crate::founding::testing::id;
+    use crate::founding::Certificate;
+    use crate::founding::testing::{certificate, id};
+    use crate::gossip::Claim;
     use crate::types::Known;
 
     /// Without healing, no successor is awaited.
@@ -242,5 +246,20 @@ mod tests {
         assert!(!Stage::of(&last_server(LeaveRequest::unattended("powered off"))).unwrap().continues(first));
         heal_of(&mut seen).since.departure.deadline = Some(seen.now + Duration::from_secs(40));
         assert!(!Stage::of(&seen).unwrap().continues(first));
+    }
+
+    #[test]
+    fn only_a_cluster_of_a_later_era_makes_the_final_backup_needless() {
+        let ours = with_store();
+        let mut seen = last_server(LeaveRequest::unattended("powered off"));
+        let era = seen.record.era + 1;
+
+        hears(&mut seen, Claim { era, restores: Some("older".into()), ..claim(4, &ours) }, &ours);
+        assert!(is_due(&seen));
+        assert_eq!(next_step(&seen), Some(FinalStep::StoreSnapshot));
+
+        let restored = std::sync::Arc::new(Certificate { era, ..Certificate::clone(&certificate(4)) });
+        hears(&mut seen, Claim { era, ..server(4, &restored, &ours) }, &ours);
+        assert!(!is_due(&seen) && store_snapshot(&seen).is_none());
     }
 }
