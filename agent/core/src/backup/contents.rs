@@ -4,9 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{BackupInfo, Heartbeat, Restorer, Roster};
+use super::{BackupInfo, Heartbeat, Restorer, Roster, made_at};
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Known};
+
+/// By how many seconds the clocks of two servers may differ: a store allows each to be wrong by 15 minutes.
+const MAX_CLOCK_DIFFERENCE: i64 = 30 * 60;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreContents {
@@ -62,6 +65,13 @@ impl StoreContents {
     pub fn name_any_backup(&self) -> Option<&str> {
         let readable = self.line.first().or(self.foreign.last()).map(|backup| &backup.id);
         readable.or(self.unreadable.last()).map(String::as_str)
+    }
+
+    /// Whether a backup whose description cannot be fetched may have newer data than the line. Its name has only the
+    /// time by its maker's clock.
+    pub fn may_be_newest(&self, id: &str) -> bool {
+        let newest = self.line.first().and_then(|backup| made_at(&backup.id));
+        newest.zip(made_at(id)).is_none_or(|(newest, made)| made + MAX_CLOCK_DIFFERENCE >= newest)
     }
 
     /// Whether the store names this cluster, or its founder as the only restorer.
@@ -179,5 +189,15 @@ mod tests {
 
         assert_eq!(contents.find_marker_folder(2, Some("a")), Some(folder(&lost.cluster)));
         assert_eq!(contents.find_marker_folder(3, Some("a")), Some(folder(&restored.cluster)));
+    }
+
+    #[test]
+    fn an_unread_backup_from_a_slow_clock_may_be_the_newest() {
+        let contents = StoreContents::new(vec![backup("20261219T210000Z-000001", 1, (1, 0, 5))], None, None);
+
+        assert!(contents.may_be_newest("20261219T220000Z-000002"));
+        assert!(contents.may_be_newest("20261219T205950Z-000002"));
+        assert!(!contents.may_be_newest("20261219T200000Z-000002"));
+        assert!(StoreContents::default().may_be_newest("20261219T200000Z-000002"));
     }
 }

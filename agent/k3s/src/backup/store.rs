@@ -213,8 +213,7 @@ impl Store {
         contents.second_heartbeat = second;
 
         for one in all.into_iter().filter(|one| one.about.is_none()) {
-            let may_be_newest =
-                named.is_none() && contents.line.iter().all(|backup| backup.id < one.stored.id);
+            let may_be_newest = named.is_none() && contents.may_be_newest(&one.stored.id);
             if may_be_newest && let Some(cause) = one.failure {
                 return Err(failed(format!("backup {} cannot be read: {cause}", one.stored.id)));
             }
