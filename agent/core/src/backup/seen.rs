@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::StoreCheck;
+use super::{DAY, StoreCheck};
 use crate::gossip::BackupClaim;
 use crate::types::Rule;
 
@@ -31,6 +31,8 @@ pub struct BackupsSeen {
     pub last_change: Option<(u64, Duration)>,
     /// When this agent last tried to test a backup.
     pub tested_unix: Option<i64>,
+    /// Whether that test has failed, even if the machine was too busy for it.
+    pub has_test_failed: bool,
     /// When the last step began.
     pub began: Duration,
     /// The causes of the last attempts that failed. The fields above have their times.
@@ -68,4 +70,14 @@ pub struct BackupCauses {
 impl BackupsSeen {
     /// The pause after repeated failures. Another server steps in sooner.
     pub const RETRY_DELAY: Duration = Duration::from_secs(300);
+
+    /// Records the end of a test. A busy machine excuses one failure, but not the next: a bad backup looks the same.
+    pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
+        // After a longer time, another machine has passed the test of that week.
+        let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
+        let is_excused = was_starved && !(self.has_test_failed && is_retry);
+
+        (self.tested_unix, self.has_test_failed) = (Some(now_unix), failure.is_some());
+        self.causes.not_restored = failure.filter(|_| !is_excused);
+    }
 }

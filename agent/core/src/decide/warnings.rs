@@ -93,7 +93,7 @@ pub(super) fn not_stored(cause: &str, next: &'static str) -> Why {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::BackupCauses;
+    use crate::backup::{BackupCauses, DAY};
     use crate::decide::tests::{alone, claim, hears, settings};
     use crate::gossip::{BackupClaim, Claim};
 
@@ -124,5 +124,22 @@ mod tests {
             hears(&mut seen, Claim { backup, ..claim(2, &ours) }, &ours);
             assert_eq!(rules(&seen).len(), left, "a test passed elsewhere at {drilled}");
         }
+    }
+
+    #[test]
+    fn a_busy_machine_excuses_one_failed_test_and_not_the_next() {
+        let mut seen = alone(&settings(&[]));
+        let mut warns_after = |day: i64, failure: Option<&str>, was_starved: bool| {
+            let here = seen.backups.get_or_insert_default();
+            here.record_test(day * DAY, failure.map(str::to_owned), was_starved);
+            of_backups(&seen).iter().any(|why| why.rule == Rule::DrillFailed)
+        };
+
+        assert!(!warns_after(1, Some("timeout"), true));
+        assert!(warns_after(2, Some("timeout"), true));
+        assert!(!warns_after(10, Some("timeout"), true), "another machine has passed a test meanwhile");
+        assert!(!warns_after(11, None, false));
+        assert!(warns_after(18, Some("damaged"), false));
+        assert!(warns_after(19, Some("timeout"), true), "a busy day does not end the warning");
     }
 }

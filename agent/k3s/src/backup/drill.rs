@@ -74,6 +74,11 @@ pub struct DrillResult {
     pub failed: Option<String>,
 }
 
+/// A drill has failed with this cause, and the machine's load may be the reason.
+#[derive(Debug, thiserror::Error)]
+#[error("this machine was too busy for the sandbox: {0}")]
+pub struct Starved(String);
+
 /// The result of the last drill on this machine.
 pub const LAST: StateFile<DrillResult> =
     StateFile::json("drill.json", "the next test of a backup writes it again");
@@ -306,7 +311,7 @@ async fn attempt(
     match start_and_count(init, sandbox, rehearsal, &mark, limit, free).await {
         // A rehearsal has a control, which shows a slow machine.
         Err(Attempt::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
-            Err(anyhow!("this machine was too busy for the sandbox: {cause}").into())
+            Err(Starved(cause).into())
         }
         result => result,
     }

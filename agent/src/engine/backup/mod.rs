@@ -159,8 +159,8 @@ impl Backups {
                 let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
                 (seen.attempted, seen.causes.not_made) = (Some((now, failures)), failed);
             }
-            Some(Finished::Tested(failed)) => {
-                (seen.tested_unix, seen.causes.not_restored) = (Some(clock::wall_seconds()), failed);
+            Some(Finished::Tested { failure, was_starved }) => {
+                seen.record_test(clock::wall_seconds(), failure, was_starved);
             }
             Some(Finished::Uploaded(id, failed)) => {
                 seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);

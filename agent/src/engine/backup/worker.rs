@@ -27,7 +27,10 @@ pub(super) enum Finished {
     /// The names of the files that are left.
     Pruned(Vec<String>),
     MadeOrCopied(Option<(String, Option<Rule>)>),
-    Tested(Option<String>),
+    Tested {
+        failure: Option<String>,
+        was_starved: bool,
+    },
     Uploaded(String, Option<String>),
 }
 
@@ -64,7 +67,7 @@ impl Worker {
                 let copied = self.copy(&id, &from, cluster).await;
                 made_or_copied(copied.with_context(|| format!("backup {id} could not be copied here")))
             }
-            BackupStep::Test { id, from } => Finished::Tested(self.test(&id, &from).await),
+            BackupStep::Test { id, from } => self.test(&id, &from).await,
             BackupStep::Upload { id, keep } => {
                 let failed = self.upload(&id, &certificate.ca_hash, keep.as_deref()).await.err();
                 Finished::Uploaded(
@@ -108,19 +111,33 @@ impl Worker {
         tokio::task::spawn_blocking(keep).await?
     }
 
-    /// Returns the cause if the backup is bad.
-    async fn test(&self, id: &str, from: &[IpAddr]) -> Option<String> {
+    async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {
         let result =
             drill::run(&self.settings, &self.finder, id, &self.places(from), self.init.as_ref()).await;
-        // Another machine may have the room for it.
-        let unfit =
-            |cause| tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
-        let drilled = result.map_err(unfit).ok()?;
-        let Some(cause) = drilled.failed else {
-            tracing::info!(id, objects = drilled.objects, seconds = drilled.seconds, "a backup was tested");
-            return None;
+        let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::Starved>());
+
+        let failure = match result {
+            Ok(drill::DrillResult { failed: Some(cause), .. }) => Some(logged(
+                Rule::DrillFailed,
+                format!("backup {id} could not be restored in a test: {cause}"),
+            )),
+            Ok(drilled) => {
+                tracing::info!(
+                    id,
+                    objects = drilled.objects,
+                    seconds = drilled.seconds,
+                    "a backup was tested"
+                );
+                None
+            }
+            // Another machine may have the room for it.
+            Err(cause) => {
+                tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
+                was_starved
+                    .then(|| format!("a test has failed again, so backup {id} may be bad, or {cause:#}"))
+            }
         };
-        Some(logged(Rule::DrillFailed, format!("backup {id} could not be restored in a test: {cause}")))
+        Finished::Tested { failure, was_starved }
     }
 
     async fn upload(&self, id: &str, ca: &CaHash, keep: Option<&str>) -> anyhow::Result<()> {
