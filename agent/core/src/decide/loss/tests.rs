@@ -418,3 +418,57 @@ fn a_restore_keeps_the_node_of_an_agent_that_has_a_gone_servers_name() {
     let terms = find_terms(&seen).unwrap();
     assert_eq!(Vec::from_iter(&terms.gone_nodes), ["node1", "node2", "node5", "node6"]);
 }
+
+#[test]
+fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
+    let mut ours = settings(&[]);
+    ours.backups.store = Some(restoring_store());
+    let damage_all = |seen: &mut Observed| {
+        heal_of(seen).restore.damaged = ["b4".to_owned(), "b5".to_owned()].into();
+    };
+
+    let mut newcomer = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    hears(&mut newcomer, claim(2, &ours), &ours);
+    damage_all(&mut newcomer);
+    assert_eq!(rule(&decide(&newcomer, &ours)), "backups-found");
+
+    let mut nominee = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    nominate(&mut nominee);
+    damage_all(&mut nominee);
+    heal_of(&mut nominee).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
+
+    let plan = decide(&nominee, &restoring());
+    assert!(plan.why.iter().any(|why| why.rule == "restore-failed"), "{plan:?}");
+    assert!(!plan.acts.iter().any(|act| matches!(act, Act::Start { .. })), "{plan:?}");
+}
+
+#[test]
+fn a_survivor_that_may_not_recover_by_itself_names_the_command() {
+    let (mut paused, mut unread) = (survivor(), survivor());
+    heal_of(&mut paused).pause = crate::decide::tests::pause();
+    heal_of(&mut unread).own.revision = None;
+
+    for seen in [paused, unread] {
+        let plan = decide(&seen, &restoring());
+        let command = "muster recover --destroyed node2,node3 --survivor node1";
+        assert!(plan.why[0].next.contains(command), "{plan:?}");
+    }
+}
+
+#[test]
+fn a_sealed_marker_stays_while_one_of_its_machines_has_no_instance() {
+    for (restorer, voter) in [(None, instance(8)), (Some(instance(7)), Instance::unidentified("node8"))] {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+        store_of(&mut seen).restorer = Some(Restorer {
+            node: "r".into(),
+            sealed: true,
+            instance: restorer,
+            voters: [(voter, "node8".to_owned())].into(),
+            ..Default::default()
+        });
+        answer(&mut seen, 7, Fate::Terminated);
+        answer(&mut seen, 8, Fate::Terminated);
+
+        assert_eq!((find_replaced_restorer(&seen), find_lost_era(&seen)), (None, Some(1)));
+    }
+}
