@@ -16,7 +16,7 @@ use crate::founding::Permission;
 use crate::k3s::config::spec::Passwords;
 use crate::order::OrderKind;
 use crate::order::check::own;
-use crate::types::{Known, Why};
+use crate::types::{Known, Rule, Why};
 
 /// Why this machine creates no cluster without a person.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
@@ -31,6 +31,11 @@ fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
         permission => permission,
     };
     Ok(permission.why())
+}
+
+/// Only the running agent knows whether its group may have a cluster already.
+fn find_other_cluster(reasons: Vec<Why>) -> Option<Why> {
+    reasons.into_iter().find(|why| why.rule == Rule::GroupHasCluster)
 }
 
 /// Another machine that is creating the cluster in the external database and has not saved it yet.
@@ -53,7 +58,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     let loaded = ctx.settings()?;
     own::opening(&record, &loaded).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
-    let closed = find_obstacle(&loaded)?;
+    let closed = find_obstacle(&loaded)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
     let founder = founder_in_database(&loaded)?;
     if closed.is_none() && founder.is_none() {
         println!("This machine can already create a cluster. Nothing was changed; see muster why.");
@@ -90,4 +95,20 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     );
     println!("To follow it: muster why");
     follow_founding(ctx, OrderKind::Open, record.era, wait)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_that_may_have_a_cluster_can_be_opened() {
+        let reasons = |rule: &str| {
+            let reasons = serde_json::json!([{ "rule": rule, "detail": "", "next": "" }]);
+            serde_json::from_value(reasons).unwrap()
+        };
+
+        assert!(find_other_cluster(reasons("group-has-cluster")).is_some());
+        assert!(find_other_cluster(reasons("no-peer-answers")).is_none());
+    }
 }
