@@ -1,5 +1,6 @@
 //! Passes this machine's answers to its autoscaling group: through the cloud's API, and at `GET /arrived`.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -55,6 +56,8 @@ pub(super) struct Group {
     answers: watch::Sender<Answers>,
     link: Probe<CloudLink>,
     pub(super) settings_check: Probe<SettingsCheck>,
+    /// The server that the settings check asks about its password. A refresh may replace it meanwhile.
+    pub(super) password_server: watch::Sender<Option<IpAddr>>,
     pub(super) neighbours: NeighbourCheck,
 }
 
@@ -73,6 +76,7 @@ impl Group {
             answers: watch::Sender::default(),
             link: Probe::new(wake),
             settings_check: Probe::new(wake),
+            password_server: watch::Sender::default(),
             neighbours: NeighbourCheck::default(),
         }
     }

@@ -12,7 +12,7 @@ use crate::decide::group::Neighbours;
 use crate::decide::{Observed, tasks};
 use crate::edge::http::Http;
 use crate::k3s::supervisor::SupervisorApi;
-use crate::types::{Known, server_url};
+use crate::types::server_url;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 const MOST_AT_ONCE: usize = 64;
@@ -53,9 +53,8 @@ impl Real {
     }
 }
 
-/// A server that was found before stays one while it gives no clear answer.
 async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours) -> Neighbours {
-    let mut found = Neighbours::NoServer;
+    let mut answers = Vec::new();
 
     for batch in addresses.chunks(MOST_AT_ONCE) {
         let mut requests = JoinSet::new();
@@ -65,16 +64,7 @@ async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours
                 (address, SupervisorApi::new(&http).cacerts_hash(&server_url(address)).await)
             });
         }
-
-        while let Some(Ok((address, answer))) = requests.join_next().await {
-            let was_server =
-                matches!(&before, Neighbours::Server { address: known, .. } if *known == address);
-            match answer {
-                Known::Yes(ca) => return Neighbours::Server { address, ca },
-                Known::Unknown(_) if was_server => found = before.clone(),
-                Known::Unknown(_) | Known::Absent => {}
-            }
-        }
+        answers.extend(requests.join_all().await);
     }
-    found
+    before.update(answers)
 }

@@ -4,6 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, ensure};
+use tokio::sync::watch;
+
 use super::Real;
 use super::tasks::{Output, Sensor};
 use crate::backup::drill;
@@ -11,22 +14,26 @@ use crate::backup::rehearsal::Rehearsal;
 use crate::config::Settings;
 use crate::config::revisions::Revisions;
 use crate::decide::Observed;
-use crate::decide::new_settings::{CheckResult, DueChecks, list_due_checks};
+use crate::decide::new_settings::{CheckResult, DueChecks, gives_up_rehearsal, list_due_checks};
+use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::edge::systemd::Init;
+use crate::edge::systemd::{Init, InitKind};
 use crate::k3s::source_check::check_named_release;
 use crate::k3s::supervisor::SupervisorApi;
 use crate::types::{CaHash, Known, server_url};
 
 /// The pause after a failure that a mirror or a person may end.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
-/// The settings do not change while Muster runs, so the rehearsal is not repeated.
+/// The settings do not change while Muster runs, so a rehearsal with a result is not repeated.
 const IDLE_INTERVAL: Duration = Duration::from_secs(86_400);
 
 pub(super) struct SettingsCheck {
     /// Each is struck off once it has a lasting result.
     due: DueChecks,
     flags_failure: Option<String>,
+    rehearsals: u32,
+    began: Duration,
+    password_server: watch::Receiver<Option<IpAddr>>,
     rehearsal: Rehearsal,
     settings: Settings,
     ca: CaHash,
@@ -41,13 +48,18 @@ impl Real {
         if !seen.record.is_member() || seen.k3s.ready != Known::Yes(true) {
             return;
         }
-        let Some(due) = list_due_checks(seen, &self.settings) else { return };
+        let due = list_due_checks(seen, &self.settings);
+        self.group.password_server.send_replace(due.and_then(|due| due.password));
+        let Some(due) = due else { return };
 
         self.group.settings_check.run_if(true, || {
             let revision = self.k3s.revisions.keeper.stored().map(Revisions::in_force);
             SettingsCheck {
                 due,
                 flags_failure: None,
+                rehearsals: 0,
+                began: clock::since_boot(),
+                password_server: self.group.password_server.subscribe(),
                 rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
                 settings: self.settings.clone(),
                 ca: self.k3s.token_ca(&certificate.ca_hash),
@@ -72,18 +84,26 @@ impl Sensor for SettingsCheck {
 
 impl SettingsCheck {
     async fn check(&mut self) -> CheckResult {
-        if std::mem::take(&mut self.due.flags) {
-            self.flags_failure = self.rehearse().await;
+        if self.due.flags {
+            if let Err(cause) = self.rehearse().await {
+                return CheckResult::Unknown(format!("the rehearsal of its flags has no result: {cause:#}"));
+            }
+            self.due.flags = false;
         }
         if let Some(cause) = &self.flags_failure {
             return CheckResult::FlagsFail(cause.clone());
         }
 
-        if let Some(server) = self.due.password {
-            if self.is_password_refused(server).await {
-                return CheckResult::PasswordRefused;
+        if self.due.password.is_some() {
+            match self.is_password_accepted().await {
+                Ok(true) => self.due.password = None,
+                Ok(false) => return CheckResult::PasswordRefused,
+                Err(cause) => {
+                    return CheckResult::Unknown(format!(
+                        "no server has confirmed k3s.token-file: {cause:#}"
+                    ));
+                }
             }
-            self.due.password = None;
         }
 
         if self.due.release {
@@ -95,24 +115,44 @@ impl SettingsCheck {
         CheckResult::Passed
     }
 
-    /// The cause, if the flags make k3s fail.
-    async fn rehearse(&self) -> Option<String> {
-        let result = drill::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
-        match &result {
-            Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
-            Ok(Some(cause)) => tracing::warn!("the rehearsal of this machine's flags has failed: {cause}"),
-            Err(cause) => tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}"),
+    /// Fails if the rehearsal must be repeated.
+    async fn rehearse(&mut self) -> anyhow::Result<()> {
+        if self.init.kind() != InitKind::Systemd {
+            tracing::warn!("this machine's flags are not rehearsed, because the sandbox needs systemd");
+            return Ok(());
         }
-        result.ok().flatten()
+
+        self.rehearsals += 1;
+        let result = drill::rehearse_flags(&self.settings, self.init.as_ref(), &self.rehearsal).await;
+        match result {
+            Ok(None) => tracing::info!("the rehearsal of this machine's flags has passed"),
+            Ok(Some(cause)) => {
+                tracing::warn!("the rehearsal of this machine's flags has failed: {cause}");
+                self.flags_failure = Some(cause);
+            }
+            Err(cause) => {
+                tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}");
+                if !gives_up_rehearsal(self.rehearsals, clock::since_boot().saturating_sub(self.began)) {
+                    return Err(cause);
+                }
+                tracing::warn!(
+                    "this machine continues without a rehearsal. Its promotion will try the flags"
+                );
+            }
+        }
+        Ok(())
     }
 
-    /// Only a clear refusal counts. The password goes to no server with another CA.
-    async fn is_password_refused(&self, server: IpAddr) -> bool {
-        let Some(password) = &self.settings.k3s.token else { return false };
+    /// The password goes to no server with another CA.
+    async fn is_password_accepted(&self) -> anyhow::Result<bool> {
+        let Some(password) = &self.settings.k3s.token else { return Ok(true) };
+        let server = *self.password_server.borrow();
+        let base = server_url(server.context("none serves")?);
         let api = SupervisorApi::new(&self.http);
-        let base = server_url(server);
 
-        let Known::Yes(bundle) = api.cacerts(&base).await else { return false };
-        *bundle.hash() == self.ca && api.refuses_password(&base, &bundle, password).await.unwrap_or(false)
+        let bundle = api.cacerts(&base).await.into_result()?;
+        let bundle = bundle.with_context(|| format!("nothing listens at {base}"))?;
+        ensure!(*bundle.hash() == self.ca, "{base} has another CA");
+        Ok(api.accepts_password(&base, &bundle, password).await.into_result()? == Some(true))
     }
 }

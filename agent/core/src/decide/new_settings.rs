@@ -2,6 +2,7 @@
 //! refresh stops before any server has gone.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::change::revision;
 use super::observed::Observed;
@@ -12,6 +13,9 @@ use crate::config::compared::{
 use crate::gossip::{Claim, Role, Unusable, WantedRole};
 use crate::k3s::step::Release;
 use crate::types::{Datastore, Rule, Why, brief};
+
+/// How long a rehearsal without a result is repeated.
+const REHEARSAL_PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
@@ -45,7 +49,9 @@ pub struct DueChecks {
 pub enum CheckResult {
     #[default]
     Pending,
-    /// Also if the rehearsal cannot run here.
+    /// A check has no result, and is repeated.
+    Unknown(String),
+    /// Also without a sandbox, and after [`gives_up_rehearsal`].
     Passed,
     FlagsFail(String),
     ReleaseMissing(String),
@@ -76,7 +82,7 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
             "correct that flag",
         ),
         _ if list_due_checks(seen, settings).is_none() => Verdict::Usable,
-        CheckResult::Pending => Verdict::Pending,
+        CheckResult::Pending | CheckResult::Unknown(_) => Verdict::Pending,
         CheckResult::Passed => Verdict::Usable,
         CheckResult::ReleaseMissing(cause) => unusable(
             &format!("k3s.version is {}, and no source has it: {cause}", settings.k3s.version),
@@ -109,6 +115,12 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     Some(due).filter(|due| *due != DueChecks::default())
 }
 
+/// Whether a machine arrives although its rehearsals have had no result. A machine that is too small or too busy
+/// for the sandbox would otherwise never arrive. Its promotion then tries the flags.
+pub fn gives_up_rehearsal(tries: u32, since_first: Duration) -> bool {
+    tries > 1 && since_first >= REHEARSAL_PATIENCE
+}
+
 /// Says so on the new machine, and on the servers, whose status a workstation shows.
 pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
     if seen.serves() {
@@ -116,7 +128,16 @@ pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
         return staying
             .find_map(|claim| Some(describe(&claim.name, claim.unusable.as_ref()?).about(&claim.name)));
     }
-    Some(describe("this machine", &judge(seen, settings).into_unusable()?))
+
+    match (judge(seen, settings), &seen.discovery.group.settings_check) {
+        (Verdict::Unusable(unusable), _) => Some(describe("this machine", &unusable)),
+        (Verdict::Pending, CheckResult::Unknown(cause)) => {
+            let detail = format!("this machine cannot check its new settings: {}", brief(cause));
+            let next = "Muster retries: docs/configuration.md#change-the-cluster-by-its-file";
+            Some(Why::new(Rule::GroupWaits, detail, next))
+        }
+        (Verdict::Usable | Verdict::Pending, _) => None,
+    }
 }
 
 /// Keeps the healer from promoting a machine whose k3s would get a vote, and then fail.

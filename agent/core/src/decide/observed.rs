@@ -101,15 +101,41 @@ pub struct GroupSeen {
 /// The machines that the cloud lists next to this one, and that do not answer in gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Neighbours {
-    /// None is known to be a server of k3s.
+    /// There are none, or each has refused the connection.
     #[default]
     NoServer,
     /// They are being asked for the first time.
     Unknown,
+    /// These have given no clear answer, so each may be a server of k3s.
+    Silent(BTreeSet<IpAddr>),
     Server {
         address: IpAddr,
         ca: CaHash,
     },
+}
+
+impl Neighbours {
+    /// The state after these answers. A server that was found before stays one while it gives no clear answer.
+    pub fn update(self, answers: Vec<(IpAddr, Known<CaHash>)>) -> Self {
+        let mut silent = BTreeSet::new();
+        for (address, answer) in answers {
+            match answer {
+                Known::Yes(ca) => return Self::Server { address, ca },
+                Known::Unknown(_) => {
+                    silent.insert(address);
+                }
+                Known::Absent => {}
+            }
+        }
+
+        if matches!(&self, Self::Server { address, .. } if silent.contains(address)) {
+            self
+        } else if silent.is_empty() {
+            Self::NoServer
+        } else {
+            Self::Silent(silent)
+        }
+    }
 }
 
 /// Why the group gets no answer.

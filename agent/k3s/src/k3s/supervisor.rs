@@ -68,21 +68,22 @@ impl<'a> SupervisorApi<'a> {
         self.cacerts(base).await.map(|bundle| bundle.hash().clone())
     }
 
-    /// Whether the server answers this server password with a refusal.
-    pub async fn refuses_password(
-        &self,
-        base: &str,
-        ca: &CaBundle,
-        password: &Secret,
-    ) -> Result<bool, HttpError> {
+    /// Whether the server accepts this server password. A server that starts or fails gives an unknown.
+    pub async fn accepts_password(&self, base: &str, ca: &CaBundle, password: &Secret) -> Known<bool> {
+        let url = format!("{base}/db/info");
         let request = HttpRequest {
-            url: &format!("{base}/db/info"),
+            url: &url,
             trust: &Trust::Only(ca.pinned()),
             credentials: Credentials::Password { user: "server", password },
             deadline: DEADLINE,
             most_bytes: 1024 * 1024,
         };
-        Ok(matches!(self.http.get(&request).await?.status, 401 | 403))
+        match self.http.get(&request).await.map(|answer| answer.status) {
+            Ok(200) => Known::Yes(true),
+            Ok(401 | 403) => Known::Yes(false),
+            Ok(status) => Known::unknown(url.clone(), format!("status {status}")),
+            Err(error) => Known::unknown(url.clone(), error.to_string()),
+        }
     }
 
     /// The members of the server's etcd. From another host it needs the server password; on loopback it has
@@ -137,6 +138,22 @@ mod tests {
             api.members(&base, &appended, Some(&password)).await;
             let seen = server.seen.lock().unwrap();
             assert_eq!(seen.iter().any(|seen| seen.header("authorization").is_some()), trusted);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_clear_answer_judges_a_password() {
+        let ours = Authority::new("root");
+        let bundle = CaBundle::from_pem(ours.pem().repeat(2).into_bytes()).unwrap();
+        let http = Http::new();
+        let password = Secret::new("0123456789abcdef".into());
+
+        for (status, expected) in [(200, Some(true)), (401, Some(false)), (503, None)] {
+            let tls = ours.server(&["127.0.0.1"], None);
+            let server = Server::start(Some(tls), move |_| reply(status, "{}".to_owned())).await;
+            let base = format!("https://{}", server.at);
+            let answer = SupervisorApi::new(&http).accepts_password(&base, &bundle, &password).await;
+            assert_eq!(answer.yes().copied(), expected, "{status}");
         }
     }
 }

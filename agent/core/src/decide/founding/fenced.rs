@@ -1,6 +1,10 @@
 //! Why a machine without a certificate may neither vote nor create a cluster. It keeps listening: a
 //! certificate from its peers ends the wait.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
 use super::{api, founders, restore};
 use crate::config::{FoundingMode, Settings};
 use crate::decide::observed::{Neighbours, Observed, SourceSeen};
@@ -12,6 +16,8 @@ use crate::types::{Known, Phase, Rule, Why};
 
 /// The most peers with other parameters to name, so that the message fits on one line.
 const MOST_NAMED: usize = 4;
+/// How long a machine that the cloud lists may be silent because it still boots.
+const BOOT_PERIOD: Duration = Duration::from_secs(120);
 
 /// The first match wins. Faults that need a person come before those that end by themselves.
 const FENCES: &[Check] = &[
@@ -74,13 +80,43 @@ fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResul
     stays_out(Phase::Seeking, Why::new(Rule::GroupHasCluster, detail, next))
 }
 
-fn neighbours_are_unknown(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    if seen.discovery.group.neighbours != Neighbours::Unknown {
+fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    let why = match &seen.discovery.group.neighbours {
+        Neighbours::Unknown => {
+            let detail = "asking the other machines that the cloud lists whether they have a cluster";
+            Why::new(Rule::PreparingHost, detail, "continues by itself")
+        }
+        Neighbours::Silent(addresses) => explain_silence(seen, settings, addresses)?,
+        Neighbours::NoServer | Neighbours::Server { .. } => return None,
+    };
+    stays_out(Phase::Seeking, why)
+}
+
+/// Silent machines may be the servers of a cluster. If they are too few for a quorum, they are awaited only while
+/// they may boot, so that one broken machine does not stop a new group.
+fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<IpAddr>) -> Option<Why> {
+    let silent: Vec<String> =
+        addresses.iter().filter(|address| !seen.hears_from(**address)).map(ToString::to_string).collect();
+    if silent.is_empty() || seen.opened().is_some() || restore::is_proven(seen, settings) {
         return None;
     }
 
-    let detail = "asking the other machines that the cloud lists whether they have a cluster";
-    stays_out(Phase::Seeking, Why::new(Rule::PreparingHost, detail, "continues by itself"))
+    let detail = format!(
+        "cannot tell whether this group has a cluster. The cloud lists machines that answer neither in gossip nor \
+         on TCP port 6443: {}",
+        silent[..silent.len().min(MOST_NAMED)].join(", ")
+    );
+    if seen.age(seen.watch.started) < BOOT_PERIOD {
+        return Some(Why::new(
+            Rule::PreparingHost,
+            detail,
+            "Muster retries, because they may still be booting",
+        ));
+    }
+
+    let next = "Muster retries. Open TCP port 6443 between the machines, or terminate the broken ones. Only if \
+                they have no cluster: muster founding open";
+    (silent.len() > settings.servers / 2).then(|| Why::new(Rule::GroupHasCluster, detail, next))
 }
 
 fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {

@@ -248,3 +248,66 @@ fn no_cluster_is_created_next_to_a_server_that_the_cloud_lists() {
     assert_eq!((rule(&plan), plan.commit.is_none()), ("group-has-cluster", true));
     assert_ne!(rule(&plan_beside(2)), "group-has-cluster", "that is a nominee");
 }
+
+#[test]
+fn a_neighbour_without_an_answer_may_be_a_server() {
+    let ca = crate::founding::testing::certificate(9).ca_hash.clone();
+    let found = Neighbours::Server { address: address(9), ca: ca.clone() };
+    let after = |before: &Neighbours, answer| {
+        before.clone().update(vec![(address(8), Known::Absent), (address(9), answer)])
+    };
+    let timeout = || Known::unknown("its CA", "no answer");
+
+    assert_eq!(after(&Neighbours::Unknown, timeout()), Neighbours::Silent([address(9)].into()));
+    assert_eq!(after(&Neighbours::Unknown, Known::Yes(ca)), found);
+    assert_eq!(after(&found, timeout()), found);
+    assert_eq!(after(&found, Known::Absent), Neighbours::NoServer);
+}
+
+#[test]
+fn silent_neighbours_delay_a_founding_and_stop_it_if_they_could_be_a_quorum() {
+    let ours = settings(&[]);
+    let find_wait = |silent: &[u8], seconds: u64, is_opened: bool| {
+        let mut seen = alone(&ours);
+        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        for number in [2, 3] {
+            let mut peer = claim(number, &ours);
+            peer.door.opened = is_opened;
+            hears(&mut seen, peer, &ours);
+        }
+        seen.discovery.group.neighbours = Neighbours::Silent(silent.iter().copied().map(address).collect());
+
+        let plan = decide(&seen, &ours);
+        let why = plan.why.iter().find(|why| why.detail.contains("TCP port 6443"))?;
+        assert!(plan.commit.is_none());
+        Some(why.rule.to_string())
+    };
+
+    assert_eq!(find_wait(&[9], 60, false).as_deref(), Some("preparing-host"));
+    assert_eq!(find_wait(&[9], 130, false), None);
+    assert_eq!(find_wait(&[8, 9], 3_600, false).as_deref(), Some("group-has-cluster"));
+    assert_eq!(find_wait(&[8, 9], 60, true), None);
+    assert_eq!(find_wait(&[2, 3], 60, false), None, "they answer in gossip");
+}
+
+#[test]
+fn a_check_without_a_result_is_no_pass_and_the_machine_says_why() {
+    let old = settings(&[]);
+    let mut new = old.clone();
+    new.k3s.token = Some(crate::types::Secret::new("0123456789abcdef".into()));
+    let mut seen = new_agent(&new, &old);
+    seen.discovery.group.awaits_arrival = false;
+    seen.discovery.group.settings_check = CheckResult::Unknown("no answer within 3000 ms".into());
+
+    assert_eq!(ask(&seen, &new), Answers { needs_time: true, ..Answers::default() });
+    assert!(decide(&seen, &new).why.iter().any(|why| why.detail.ends_with("no answer within 3000 ms")));
+}
+
+#[test]
+fn a_starved_machine_repeats_its_rehearsal_but_not_without_end() {
+    let gives_up = |tries, seconds| new_settings::gives_up_rehearsal(tries, Duration::from_secs(seconds));
+
+    assert!(!gives_up(1, 900), "one slow try");
+    assert!(!gives_up(4, 180));
+    assert!(gives_up(2, 540));
+}

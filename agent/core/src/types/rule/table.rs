@@ -469,9 +469,9 @@ rules! {
             | "creates no cluster; joins when a machine of that cluster answers"
             | "if that cluster is yours: compare the token and `cluster` with its machines. If not: take the address out of `api.addresses`";
         GroupHasCluster "group-has-cluster" Either:
-            "a machine that the cloud lists next to this one is a server of k3s, and does not answer in gossip"
+            "a machine that the cloud lists next to this one does not answer in gossip. It is a server of k3s, or [may be one](configuration.md#change-the-cluster-by-its-file)"
             | "creates no cluster; joins when a machine of that cluster answers"
-            | "compare `cluster`, the token and `gossip-port` with that machine. For a second cluster: `muster founding open`";
+            | "compare `cluster`, the token and `gossip-port` with that machine, and open TCP port 6443. To create a cluster anyway: `muster founding open`";
         ApiUnknown "api-unknown" Either:
             "an address in `api.addresses` answers neither yes nor no: a load balancer without servers, a name that does not resolve, a firewall that drops packets"
             | "asks again every few seconds. When all machines that `founders` lists are up and know no cluster, they create one without that answer"
