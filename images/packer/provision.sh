@@ -7,6 +7,15 @@
 set -eu
 cd /
 
+# The release of the k3s in a directory, or nothing. A k3s for another processor does not run here, but Go has
+# recorded the flags of its build in the file.
+read_release() { # DIRECTORY
+  {
+    "$1/k3s" --version || "$1/k3s-arm64" --version ||
+      LC_ALL=C grep -ahoE 'k3s/pkg/version\.Version=v[0-9][0-9A-Za-z.+-]*' "$1/k3s" "$1/k3s-arm64" || true
+  } 2>/dev/null | sed -n -e '1s/^.* version \(v[^ ]*\).*$/\1/p' -e '1s/^k3s.*Version=//p'
+}
+
 # First boot must be over, or cloud-init writes after the seal. It says 2 for warnings.
 if command -v cloud-init >/dev/null; then cloud-init status --wait >/dev/null || [ $? -eq 2 ]; fi
 
@@ -46,16 +55,15 @@ if [ -e /var/tmp/k3s ]; then
   done
   install -m 0644 /var/tmp/k3s/sha256sum-*.txt /opt/muster/k3s/
 
-  # A cluster follows the release that the settings of all its servers name. Only one of the two programs runs here.
-  release=$({ /opt/muster/k3s/k3s --version || /opt/muster/k3s/k3s-arm64 --version || true; } 2>/dev/null |
-    sed -n '1s/^.* version \(v[^ ]*\).*$/\1/p')
-  if [ -z "$release" ]; then
-    echo "provision.sh: the k3s in /var/tmp/k3s does not run on this machine" >&2
-    exit 1
+  # A cluster follows the release that the settings of all its servers name.
+  release=$(read_release /opt/muster/k3s)
+  if [ -n "$release" ]; then
+    install -d -m 0755 /usr/lib/muster/conf.d
+    echo "k3s.version = \"$release\"" >/usr/lib/muster/conf.d/05-k3s.toml
+    chmod 0644 /usr/lib/muster/conf.d/05-k3s.toml
+  else
+    echo "Warning: the release of this k3s is unknown. Set k3s.version, or a refresh with this image upgrades nothing" >&2
   fi
-  install -d -m 0755 /usr/lib/muster/conf.d
-  echo "k3s.version = \"$release\"" >/usr/lib/muster/conf.d/05-k3s.toml
-  chmod 0644 /usr/lib/muster/conf.d/05-k3s.toml
 fi
 # Enabled and not started: the image's machines start it once they have a configuration.
 systemctl daemon-reload
