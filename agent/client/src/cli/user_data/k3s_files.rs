@@ -63,9 +63,13 @@ pub(super) fn collect(
 
 /// Whether a text has objects for the API. The configuration of a component looks like one, but has no `metadata`.
 fn is_manifest(text: &str) -> bool {
-    let has = |key: &str| text.lines().any(|line| line.starts_with(key));
+    let json = serde_json::Deserializer::from_str(text).into_iter::<Value>().next().and_then(Result::ok);
+    let has = |key: &str| match &json {
+        Some(Value::Object(object)) => object.contains_key(key),
+        _ => text.lines().any(|line| line.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'))),
+    };
 
-    has("apiVersion:") && has("kind:") && (has("metadata:") || has("items:"))
+    has("apiVersion") && has("kind") && (has("metadata") || has("items"))
 }
 
 impl Collector<'_> {

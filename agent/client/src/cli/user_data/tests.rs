@@ -351,6 +351,25 @@ fn a_manifest_goes_where_k3s_applies_it() {
 }
 
 #[test]
+fn a_manifest_may_be_json_or_begin_with_a_byte_order_mark() {
+    let object = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}"#;
+    for (name, text, is_manifest) in [
+        ("app.json", object.to_owned(), true),
+        ("two.json", format!("\u{feff}{object}\r\n{object}\r\n"), true),
+        ("app.yaml", "\u{feff}apiVersion: v1\r\nkind: Namespace\r\nmetadata: {name: shop}".to_owned(), true),
+        ("audit.json", r#"{"apiVersion": "audit.k8s.io/v1", "kind": "Policy"}"#.to_owned(), false),
+    ] {
+        let workstation = Workstation::new();
+        workstation.write(name, &text);
+
+        let options = format!("--file {}/{name}", workstation.0.path().display());
+        let files = written_files(&workstation.run(&options).unwrap().text);
+        let path = format!("/var/lib/rancher/k3s/server/manifests/{name}");
+        assert_eq!(files.contains_key(path.as_str()), is_manifest, "{name}");
+    }
+}
+
+#[test]
 fn a_new_file_is_compared_with_the_running_cluster() {
     let workstation = Workstation::new();
     workstation.write("settings.toml", "healing.drain-s = 90\nhealing.grace-s = 600\n");
