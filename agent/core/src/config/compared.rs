@@ -68,7 +68,21 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
             advice: advise_on_procedure(one.name(), allowed)?,
         })
     });
-    of_parameters.chain(of_digests).collect()
+    of_parameters.chain(of_digests).chain(find_growth_conflict(new, server)).collect()
+}
+
+/// A healer with Muster 0.4.0 or older knows only its own number, and would demote each further server. Such a
+/// Muster has no digests of the [`HELD_PARTS`].
+fn find_growth_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conflict> {
+    let is_older = |one: Compared<'_>| one.digests.len() <= SECTIONS.len() * DIGEST_LENGTH;
+    let ours: usize = read_value(new.parameters, "servers").parse().ok()?;
+    let theirs: usize = read_value(server.parameters, "servers").parse().ok()?;
+
+    (ours > theirs && is_older(server) && !is_older(new)).then(|| Conflict {
+        key: "servers".to_owned(),
+        detail: format!("servers is {ours}, and the cluster has {theirs} with an older Muster"),
+        advice: "put it back until every server has the new Muster".to_owned(),
+    })
 }
 
 /// The conflict of a `k3s.version` to which the servers would refuse to upgrade.
@@ -187,6 +201,23 @@ mod tests {
 
         assert_eq!(find_advice("k3s.disable", Some("servicelb,traefik"), Some("servicelb")), None);
         assert!(find_advice("k3s.disable", Some("traefik"), Some("servicelb")).is_some());
+    }
+
+    #[test]
+    fn servers_with_an_older_muster_cannot_grow_by_a_refresh() {
+        let current = "aaa".repeat(list_parts().count());
+        let older = "aaa".repeat(SECTIONS.len());
+        let count = |ours: &str, theirs: &str, digests: &str| {
+            let of = |number: &str| Parameters([("servers".into(), number.into())].into_iter().collect());
+            let ours = of(ours);
+            let theirs = of(theirs);
+            let new = Compared { parameters: &ours, digests: &current };
+            list_conflicts(new, Compared { parameters: &theirs, digests }, &[]).len()
+        };
+
+        assert_eq!(count("5", "3", &older), 1);
+        assert_eq!(count("5", "3", &current), 0);
+        assert_eq!(count("3", "5", &older), 0);
     }
 
     #[test]
