@@ -64,7 +64,9 @@ impl Real {
                 None => undecided(),
             },
             Act::Retire { role } => match K3sRole::of(role) {
+                Some(K3sRole::Agent) if !self.has_traffic_left() => Outcome::Begun,
                 Some(role) => {
+                    self.ready.stopped();
                     self.floating.stop().await;
                     self.k3s.retire(role).await
                 }
