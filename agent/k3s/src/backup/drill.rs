@@ -154,7 +154,11 @@ pub async fn rehearse_flags(
     if logtext::classify(&cause).is_some_and(|found| found.rule == Rule::K3sComponentArgument) {
         return Ok(Some(cause));
     }
-    ensure!(flags.starts_k3s(), "the sandbox lacks this machine's files and network: {cause}");
+    if !flags.starts_k3s() {
+        // The other flags name files or addresses that the sandbox lacks, so no further try could show more.
+        tracing::info!("k3s refuses none of this machine's flags, and the sandbox cannot try them: {cause}");
+        return Ok(None);
+    }
     compare_rehearsals(settings, None, init, [flags, &Rehearsal::default()]).await
 }
 
