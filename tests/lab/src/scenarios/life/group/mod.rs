@@ -5,6 +5,7 @@ pub(in crate::scenarios) mod by_file;
 mod changes;
 mod checks;
 mod fleet;
+mod local_volume;
 mod losses;
 mod outages;
 pub mod schedule;
@@ -164,6 +165,9 @@ impl Group<'_> {
                 Kind::NewK3s if !self.can_upgrade() => self.say("  skipped: it needs --next-k3s"),
                 Kind::NewMuster if self.options.next_muster.is_none() => {
                     self.say("  skipped: it needs --next-muster")
+                }
+                Kind::LocalVolume if !self.has_local_path() => {
+                    self.say("  skipped: it needs the images of the site and of local-path")
                 }
                 _ => self.play_and_verify(step)?,
             }

@@ -47,6 +47,8 @@ pub enum Kind {
     GoBack,
     /// Replace every machine while the cluster is paused.
     Paused,
+    /// Terminate a machine whose pod has a local volume and a disruption budget.
+    LocalVolume,
     /// Let every machine ask for a reboot.
     Reboots,
     /// Cut the power of a machine with Traefik, or of a server, until the site is back.

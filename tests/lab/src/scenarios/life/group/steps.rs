@@ -31,7 +31,7 @@ impl Group<'_> {
             Kind::ScaleOut | Kind::ScaleIn | Kind::LaunchFirst => true,
             Kind::BrokenImage | Kind::WarmPool | Kind::Workers => true,
             Kind::NewSettings | Kind::NewK3s | Kind::NewMuster | Kind::NewToken | Kind::GoBack => true,
-            Kind::BadFlag | Kind::Paused | Kind::Reboots | Kind::SecondStack => true,
+            Kind::BadFlag | Kind::Paused | Kind::LocalVolume | Kind::Reboots | Kind::SecondStack => true,
             Kind::TerminateFirst => step.has_hooks,
             Kind::PowerCut | Kind::Stopped | Kind::DamagedBackup => false,
             Kind::Spot | Kind::LostZone | Kind::LostQuorum | Kind::Reuse | Kind::Zero => false,
@@ -69,6 +69,7 @@ impl Group<'_> {
             Kind::BadFlag => self.try_bad_flag(),
             Kind::GoBack => self.go_back_halfway(),
             Kind::Paused => self.refresh_in_pause(),
+            Kind::LocalVolume => self.terminate_owner_of_volume(),
             Kind::Reboots => self.reboot_all(),
             Kind::PowerCut => self.cut_power(),
             Kind::Stopped => self.stop_instances(),
@@ -276,7 +277,7 @@ impl Group<'_> {
         self.await_termination(machines)
     }
 
-    fn begin_termination(&self, machine: &Machine) {
+    pub(super) fn begin_termination(&self, machine: &Machine) {
         // The group may have abandoned its launch.
         let state = self.fleet.instance(machine).state;
         if matches!(state, Lifecycle::Warming | Lifecycle::Warm | Lifecycle::Pending | Lifecycle::InService) {
@@ -291,7 +292,7 @@ impl Group<'_> {
         })
     }
 
-    fn await_termination(&mut self, machines: &[Machine]) -> Result<()> {
+    pub(super) fn await_termination(&mut self, machines: &[Machine]) -> Result<()> {
         self.until("the old machines are terminated", |group| {
             Ok(machines.iter().all(|machine| group.fleet.is_in(machine, Lifecycle::Terminated)))
         })

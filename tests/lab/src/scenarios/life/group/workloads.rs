@@ -74,7 +74,7 @@ impl Group<'_> {
         Ok(Database { instance: server.number, workloads: Workloads::connect(&server.host) })
     }
 
-    fn apply_objects(&self, objects: &[Value]) -> Result<()> {
+    pub(super) fn apply_objects(&self, objects: &[Value]) -> Result<()> {
         for object in objects {
             let collection = locate_collection(object)?;
             let name = object["metadata"]["name"].as_str().context("an object without a name")?;
