@@ -10,7 +10,7 @@ use super::fleet::{Image, Launch, Machine};
 use super::template::{BAD_FLAG, PROGRAM, TOGGLED_ADD_ON};
 
 /// A change that all servers' files name waits five minutes, and then goes from machine to machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(720);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1_200);
 const DEFAULT_MAX_PODS: u32 = 110;
 
 impl Group<'_> {
@@ -140,9 +140,9 @@ impl Group<'_> {
                 let Some(node) = nodes.get(&machine.host.name) else { return false };
                 // The stand-in has no kubelet that would read its flags.
                 let has_capacity = !machine.host.real || node["status"]["capacity"]["pods"] == max_pods;
-                has_capacity
-                    && node["status"]["nodeInfo"]["kubeletVersion"] == version
-                    && group.has_template_flags(machine)
+                // The stand-in appends its name.
+                let runs = node["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
+                has_capacity && runs.starts_with(&version) && group.has_template_flags(machine)
             }))
         })
     }

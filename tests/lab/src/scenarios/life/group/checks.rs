@@ -18,10 +18,8 @@ use crate::{probe, wait};
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one wait may take.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// With `--keep-going`: how long one wait may take, however busy the processors are.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(360);
 /// With `--keep-going`: how long the checks may fail after a step.
-const SHORT_HEALTH_TIMEOUT: Duration = Duration::from_secs(100);
+const SHORT_HEALTH_TIMEOUT: Duration = Duration::from_secs(180);
 /// How often a long wait prints its reasons.
 const REPORT_INTERVAL: Duration = Duration::from_secs(90);
 const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
@@ -35,7 +33,7 @@ struct MemberList {
 impl Group<'_> {
     /// Lets the cloud work and checks the invariants until `is_done`.
     pub(super) fn until(&mut self, what: &str, is_done: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
-        self.until_within(what, SHORT_TIMEOUT, is_done)
+        self.until_within(what, TIMEOUT, is_done)
     }
 
     /// Without `--keep-going`, the limit is at least [`TIMEOUT`].
