@@ -9,7 +9,7 @@ use crate::decide::heal::quorum::majority;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Plan;
 use crate::gossip::Role;
-use crate::types::{Datastore, Rule, Why};
+use crate::types::{Datastore, Known, Rule, Why};
 
 const IDENTIFICATION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -98,6 +98,12 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
             "start its servers, or fix the network. Only if they are destroyed: muster recover --from latest"
                 .into();
     } else if !needs_proof(seen, settings) {
+        return;
+    }
+
+    if let Known::Unknown(unread) = &seen.permission.store {
+        why.next =
+            format!("{}. Muster needs the store to continue by itself: {}", why.next, unread.cause).into();
         return;
     }
 

@@ -140,6 +140,18 @@ fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
 }
 
 #[test]
+fn a_machine_that_never_founds_names_the_store_that_holds_its_restore() {
+    let ours = restoring();
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    hears(&mut seen, claim(2, &ours), &ours);
+    seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
+
+    let plan = decide(&seen, &ours);
+    assert_eq!(rule(&plan), "founding-never");
+    assert!(plan.why[0].next.contains("AccessDenied"), "{:?}", plan.why);
+}
+
+#[test]
 fn a_machine_that_never_founds_gossips_for_a_restore() {
     let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 90);
     view(&mut seen).asks = true;
