@@ -59,6 +59,8 @@ pub struct Invariants {
     wrong: BTreeMap<String, u32>,
     /// The voters in the last member list.
     voters: BTreeSet<String>,
+    /// The era of the last member list.
+    era: u64,
     /// The sample that had the last member list.
     listed: u64,
     /// The sample in which each node last reported that it votes.
@@ -108,8 +110,14 @@ impl Invariants {
         if samples.iter().filter_map(|sample| sample.status.as_ref()).any(recovers) {
             self.voters.clear();
         }
-        for (by, voters) in samples.iter().filter_map(|sample| Some((&sample.host, sample.voters.as_ref()?)))
-        {
+        for sample in samples {
+            let Sample { host: by, voters: Some(voters), status, .. } = sample else { continue };
+            // So does a restore.
+            if let Some(status) = status.as_ref().filter(|status| status.node.era > self.era) {
+                self.era = status.node.era;
+                self.voters.clear();
+            }
+
             let out: Vec<&str> = self.voters.difference(voters).map(String::as_str).collect();
             let living = voters.iter().filter(|name| self.lived_at_last_list(name)).count();
             if !out.is_empty() && 2 * living <= voters.len() {

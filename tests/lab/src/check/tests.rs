@@ -138,6 +138,10 @@ fn a_member_that_goes_leaves_a_majority_that_lives() {
     let why = Why { rule: "recovering".into(), ..Why::default() };
     recovering[0].status.as_mut().unwrap().why = vec![why];
     assert!(found(&[&all, &recovering, &listing(servers(&[("a", true, true)]), &["a", "b"])]).is_empty());
+    // So does a restore, in the next era.
+    let mut restored = listing(servers(&[("d", true, true)]), &["d", "e"]);
+    restored[0].status.as_mut().unwrap().node.era += 1;
+    assert!(found(&[&all, &restored]).is_empty());
     // A paused server leaves its last status behind, which does not count either.
     let mut invariants = Invariants::default();
     invariants.observe(&all);
