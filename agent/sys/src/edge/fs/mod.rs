@@ -54,7 +54,8 @@ impl From<Unread> for FsError {
 
 /// Adds advice for an ordinary user who lacks a permission. Many callers keep only the error's text.
 fn add_advice(error: std::io::Error) -> std::io::Error {
-    advise_user(error, os::is_root())
+    // Elsewhere there is only the client, which needs no root.
+    if cfg!(target_os = "linux") { advise_user(error, os::is_root()) } else { error }
 }
 
 fn advise_user(error: std::io::Error, is_root: bool) -> std::io::Error {
@@ -476,7 +477,6 @@ mod tests {
 
     use super::*;
 
-    /// Clippy cannot tell a fresh read from a fact that a rule has looked at.
     #[test]
     fn an_ordinary_user_is_told_to_become_root() {
         let describe =
@@ -488,6 +488,7 @@ mod tests {
         );
     }
 
+    /// Clippy cannot tell a fresh read from a fact that a rule has looked at.
     #[test]
     fn no_caller_drops_a_failed_read_without_a_reason() {
         let files = crate::manual::sources();
