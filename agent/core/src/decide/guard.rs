@@ -12,6 +12,7 @@ use super::final_backup::{FinalStep, is_only_voter};
 use super::heal::guard::needed;
 use super::heal::quorum::{MemberChange, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
+use super::local_volumes::VolumeStep;
 use super::observed::{Learner, Observed};
 use super::plan::{Act, K3sWanted};
 pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
@@ -216,6 +217,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Prune { data: old } => {
             ledger(matches!(data, Data::Member { .. }) && record.lineage().as_ref() == Some(&old.lineage))
         }
+        Act::LocalVolume { step: VolumeStep::Name { .. } } => ledger(record.is_member_server()),
         // The step reads the claim and the Nodes again itself.
         Act::LocalVolume { .. } if facts.heals => Ok(()),
         Act::LocalVolume { .. } => Err(Refusal::no("another server holds the Lease, or nobody does")),
