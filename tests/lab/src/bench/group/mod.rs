@@ -237,7 +237,10 @@ fn add_to_cloud(cloud: &Cloud, host: &Host, group: &'static str) -> Result<usize
 }
 
 pub fn render_table(result: &Value) -> String {
-    let range = |side: &Value| format!("{} ({} to {})", side["median"], side["least"], side["most"]);
+    let range = |side: &Value| match &side["median"] {
+        Value::Null => "-".to_owned(),
+        median => format!("{median} ({} to {})", side["least"], side["most"]),
+    };
 
     let mut lines = vec![["FIGURE", "BASELINE", "MUSTER", "RATIO"].map(str::to_owned)];
     for (name, figure) in result["figures"].as_object().into_iter().flatten() {
@@ -245,7 +248,7 @@ pub fn render_table(result: &Value) -> String {
             name.clone(),
             range(&figure["baseline"]),
             range(&figure["muster"]),
-            figure["ratio"].to_string(),
+            figure["ratio"].as_f64().map_or("-".to_owned(), |ratio| ratio.to_string()),
         ]);
     }
     view::table(&lines)
