@@ -10,7 +10,7 @@ use super::fleet::{Image, Launch, Machine};
 use super::template::{BAD_FLAG, PROGRAM, TOGGLED_ADD_ON};
 
 /// A change that all servers' files name waits five minutes, and then goes from machine to machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1_200);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(720);
 const DEFAULT_MAX_PODS: u32 = 110;
 
 impl Group<'_> {

@@ -19,7 +19,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one wait may take.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// With `--keep-going`: how long the checks may fail after a step.
-const SHORT_HEALTH_TIMEOUT: Duration = Duration::from_secs(180);
+const SHORT_HEALTH_TIMEOUT: Duration = Duration::from_secs(100);
 /// How often a long wait prints its reasons.
 const REPORT_INTERVAL: Duration = Duration::from_secs(90);
 const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
