@@ -93,7 +93,7 @@ impl Waits {
 
 fn find_limit(why: &Why) -> Option<(Rule, Limit)> {
     // The usual reason needs no search in the table.
-    let (rule, _) = (why.rule != Rule::Serving).then(|| Rule::named(&why.rule))??;
+    let rule = (why.rule != Rule::Serving).then(|| Rule::named(&why.rule))??;
     Some((rule, rule.limit()?))
 }
 

@@ -26,7 +26,7 @@ impl Trouble {
             // Both mean that the cluster knows another machine of this name.
             Self::Logged(Rule::K3sDuplicateName | Rule::K3sNodePassword, _) => Rule::NameHeld,
             Self::Logged(rule, _) => *rule,
-            Self::Gated(verdict) => Rule::named(&verdict.rule).map_or(Rule::GateRefused, |(rule, _)| rule),
+            Self::Gated(verdict) => Rule::named(&verdict.rule).unwrap_or(Rule::GateRefused),
             Self::Unreadable(_) => Rule::K3sFileUnreadable,
             Self::Foreign(_) => Rule::ForeignK3sConfig,
             Self::NoNetworkPlugin => Rule::NetworkPluginMissing,

@@ -46,7 +46,7 @@ pub fn write_refusal(own: &str, receipts: &[Receipt]) -> Option<Box<RefusalClaim
 
 pub(super) fn read_refusal(machine: &StatusPeer) -> Option<Receipt> {
     let refusal = machine.refusal.as_ref()?;
-    let kind = match Rule::named(&refusal.rule)?.0 {
+    let kind = match Rule::named(&refusal.rule)? {
         Rule::LeaveRefused => OrderKind::Leave,
         Rule::RebootHeld => OrderKind::Reboot,
         Rule::RemedyFailed => OrderKind::Heal,
@@ -61,7 +61,7 @@ pub(super) fn read_refusal(machine: &StatusPeer) -> Option<Receipt> {
 
 /// The state of `muster leave` under an older service. `None` until it reacts.
 pub(super) fn infer_own_leave(status: &Status, is_unattended: bool) -> Option<State> {
-    status.why.iter().find_map(|why| match Rule::named(&why.rule)?.0 {
+    status.why.iter().find_map(|why| match Rule::named(&why.rule)? {
         Rule::LeftCluster => Some(State::Done),
         Rule::Leaving if is_unattended && status.phase == Phase::Joining => Some(State::Done),
         Rule::Leaving | Rule::Discarding | Rule::ProvisionalDiscarded => Some(State::Running),

@@ -58,6 +58,11 @@ macro_rules! rules {
                 match self { $($(Self::$rule => $name,)+)+ }
             }
 
+            /// `None` for a host check without its own entry, and for a name from another version.
+            pub fn named(name: &str) -> Option<Self> {
+                match name { $($($name => Some(Self::$rule),)+)+ _ => None }
+            }
+
             pub const fn resolved_by(self) -> ResolvedBy {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
@@ -84,13 +89,8 @@ mod table;
 pub use table::{Rule, SECTIONS};
 
 impl Rule {
-    /// The rule with this name, and its section. `None` for a host check without its own entry, and for a
-    /// name from another version.
-    pub fn named(name: &str) -> Option<(Self, &'static Section)> {
-        SECTIONS.iter().find_map(|section| {
-            let rule = section.rules.iter().find(|rule| rule.name() == name)?;
-            Some((*rule, section))
-        })
+    pub fn section(self) -> Option<&'static Section> {
+        SECTIONS.iter().find(|section| section.rules.contains(&self))
     }
 
     /// `None` if it waits for nothing, or if its advice already names a person's work.
@@ -109,7 +109,7 @@ impl Rule {
 impl ResolvedBy {
     /// Looks up the rule by name. A name from another version, or of a host check, may need an operator.
     pub fn of(name: &str) -> Self {
-        Rule::named(name).map_or(Self::Either, |(rule, _)| rule.resolved_by())
+        Rule::named(name).map_or(Self::Either, Rule::resolved_by)
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
             for rule in section.rules {
                 assert!(names.insert(rule.name()), "{rule} stands twice");
                 assert_eq!(rule.texts().len(), section.columns.len(), "{rule}");
-                assert_eq!(Rule::named(rule.name()), Some((*rule, section)));
+                assert_eq!((Rule::named(rule.name()), rule.section()), (Some(*rule), Some(section)));
                 // The name in the code matches the name that users see.
                 let joined = rule.name().split(['-', '.', '_']).collect::<String>();
                 assert_eq!(format!("{rule:?}").to_lowercase(), joined);

@@ -76,7 +76,9 @@ pub fn explain(rule: &str, json: bool) -> anyhow::Result<u8> {
 
 /// The texts about a rule, each with its label.
 fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
-    if let Some((rule, section)) = Rule::named(name) {
+    if let Some(rule) = Rule::named(name)
+        && let Some(section) = rule.section()
+    {
         let texts = rule
             .texts()
             .iter()

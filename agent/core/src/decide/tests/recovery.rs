@@ -280,7 +280,7 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
         let mut seen = stranded(&ours);
         seen.k3s.voter = Known::unknown("/db/info", "500");
         seen.k3s.trouble =
-            vec![crate::k3s::Trouble::Logged(Rule::named(rule_of_k3s).unwrap().0, "said by k3s".into())];
+            vec![crate::k3s::Trouble::Logged(Rule::named(rule_of_k3s).unwrap(), "said by k3s".into())];
         seen.watch.voted = voted;
         announces(&mut seen, 2, recovery(1, 2), &ours);
         let plan = decide(&seen, &ours);
