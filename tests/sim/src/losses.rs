@@ -117,6 +117,8 @@ pub fn run(script: Script) -> History {
 
     let settings = Settings { role: WantedRole::Auto, ..one(0, servers, script, &mut dice) };
     let mut world = World::new(script.seed, vec![settings; servers], script.control, script.tell);
+    world.longest_doze = Duration::from_secs(if dice.chance(50) { 0 } else { 2 + dice.below(3) });
+
     let mut rested = None;
     if world.form_in_cloud(agents, loss, &mut dice) {
         world.fill_bucket(loss, &mut dice);

@@ -159,6 +159,8 @@ pub struct Machine {
     pub memory: Memory,
     /// When it looks again.
     pub next: Duration,
+    /// When its plan last had another phase, other rules or a commit.
+    pub plan_changed: Duration,
     /// When it starts again after it died.
     pub agent_again: Option<Duration>,
     /// The phase of its last plan.

@@ -90,6 +90,8 @@ pub struct World {
     pub liar: Option<Liar>,
     /// How soon an operator follows a machine's advice; `None` if no operator acts before the faults end.
     pub prompt: Option<Duration>,
+    /// How late an agent may look again while its plan stays the same, as on a busy machine. News wake it at once.
+    pub longest_doze: Duration,
     next_etcd: Duration,
 }
 
@@ -129,6 +131,7 @@ impl World {
             cloud: None,
             liar: None,
             prompt: prompt(seed).filter(|_| control == Control::None),
+            longest_doze: Duration::ZERO,
             next_etcd: Duration::ZERO,
         };
         for settings in settings {
@@ -178,6 +181,7 @@ impl World {
             memory: Memory::new(self.now),
             next: self.now,
             agent_again: None,
+            plan_changed: self.now,
             phase: None,
             why: Vec::new(),
             words: Words::default(),
@@ -343,10 +347,15 @@ impl World {
         let plan = report.plan;
         self.data_counts(number, &plan);
         self.coverage.why(&plan.why);
-        let now = self.now;
+        let (now, longest_doze) = (self.now, self.longest_doze);
         let machine = self.machine(number);
-        machine.next = now + plan.wake.max(Duration::from_millis(50));
         let entered = machine.phase != Some(plan.phase);
+        let has_same_rules = machine.why.iter().map(|why| &why.rule).eq(plan.why.iter().map(|why| &why.rule));
+        if entered || !has_same_rules || plan.commit.is_some() {
+            machine.plan_changed = now;
+        }
+        let doze = longest_doze.min((now - machine.plan_changed) / 4);
+        machine.next = now + plan.wake.max(doze).max(Duration::from_millis(50));
         let told = entered || machine.rule() != plan.why.first().map_or("", |why| &*why.rule);
         machine.phase = Some(plan.phase);
         machine.why = plan.why;
