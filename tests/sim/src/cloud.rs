@@ -99,7 +99,7 @@ impl World {
         seen.failure = own.is_none().then(|| "no answer".to_owned());
         let Some(own) = own else { return };
 
-        seen.retain(|instance| wanted.contains(instance));
+        seen.retain(|instance| wanted.contains(instance), self.now);
         for other in 1..=self.machines.len() as u8 {
             let instance = self.instance(other);
             if wanted.contains(&instance) && instance.scope() == own.scope() && !seen.is_terminated(&instance)

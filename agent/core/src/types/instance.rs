@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// For how long AWS may not find a new instance that exists.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
+/// A series of such answers that has this length outlasts a pause in the question.
+const KEPT_SERIES: Duration = Duration::from_secs(15);
+const LONGEST_PAUSE: Duration = Duration::from_secs(180);
 /// The scope of no cloud.
 const UNIDENTIFIED: &str = "unidentified";
 
@@ -80,9 +83,15 @@ impl InstancesSeen {
         self.fates.insert(instance, fate);
     }
 
-    pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool) {
-        self.fates.retain(|instance, _| is_wanted(instance));
-        self.unlisted.retain(|instance, _| is_wanted(instance));
+    /// Forgets the instances that are not wanted. A healer wants none while its own API fails for a moment, and would
+    /// never complete a series of answers if that happened every few minutes.
+    pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Duration) {
+        let is_paused = |times: &Range<Duration>| {
+            times.end >= times.start + KEPT_SERIES && now < times.end + LONGEST_PAUSE
+        };
+
+        self.unlisted.retain(|instance, times| is_wanted(instance) || is_paused(times));
+        self.fates.retain(|instance, _| is_wanted(instance) || self.unlisted.contains_key(instance));
     }
 
     pub fn unlisted_for(&self, instance: &Instance) -> Duration {
@@ -112,5 +121,23 @@ mod tests {
         assert!(!ends(Fate::Unlisted, 1_300));
         assert!(!ends(Fate::Unlisted, 1_599));
         assert!(ends(Fate::Unlisted, 1_600));
+    }
+
+    #[test]
+    fn a_short_pause_in_the_question_does_not_restart_a_long_series() {
+        let instance = Instance::new("aws", "i-1");
+        let ends = |last_answer: u64, pause_ends: u64| {
+            let mut seen = InstancesSeen::default();
+            for seconds in [0, last_answer] {
+                seen.record(instance.clone(), Fate::Unlisted, Duration::from_secs(seconds));
+            }
+            seen.retain(|_| false, Duration::from_secs(pause_ends));
+            seen.record(instance.clone(), Fate::Unlisted, Duration::from_secs(300));
+            seen.is_terminated(&instance)
+        };
+
+        assert!(ends(200, 210));
+        assert!(!ends(100, 290));
+        assert!(!ends(5, 10));
     }
 }

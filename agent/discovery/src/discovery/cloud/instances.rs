@@ -82,7 +82,7 @@ impl InstanceLookup {
         let api = self.connect()?;
         let own = self.confirm_own_instance(&api).await?;
 
-        self.seen.retain(|instance| wanted.contains(instance));
+        self.seen.retain(|instance| wanted.contains(instance), clock::since_boot());
         self.open.retain(|instance, _| wanted.contains(instance));
         for instance in wanted {
             if instance.scope() == own.scope() && !self.seen.is_terminated(instance) {
