@@ -189,7 +189,8 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Stop { role } => ledger(match data {
             Data::Joining { .. } | Data::Recovering { .. } => true,
             Data::Member { role: own, .. } => own == role && *own == Role::Agent,
-            Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
+            Data::Provisional { .. } => record.has_unproposed_restore(),
+            Data::None | Data::Discarding { .. } => false,
         }),
         // It moves no data of etcd, and reads each file again after k3s has stopped.
         Act::Repair { role, .. } => {

@@ -145,7 +145,7 @@ pub enum Act {
     Configure { wanted: K3sWanted },
     /// Start k3s, without waiting for it.
     Start { role: Role },
-    /// Stop a joining k3s, so that it starts with the configuration that was just written.
+    /// Stop a k3s that serves nobody yet, such as a joining one whose configuration was just written.
     Stop { role: Role },
     /// Stop k3s in a role that this machine gives up, and keep it from starting at boot.
     Retire {

@@ -288,6 +288,16 @@ impl Record {
         matches!(self.data, Data::Member { role: Role::Server, .. })
     }
 
+    /// Whether it restores a backup, and no machine can have voted for the result.
+    pub fn has_unproposed_restore(&self) -> bool {
+        let has_proposed =
+            self.restored.is_some() || self.proposal.as_ref().is_some_and(|own| own.certificate.is_some());
+
+        matches!(self.data, Data::Provisional { restores: Some(_), .. })
+            && !has_proposed
+            && self.register.accepted.is_none()
+    }
+
     /// The operator's k3s upgrade request that applies to this machine's cluster.
     pub fn wanted(&self) -> Option<&Upgrade> {
         let cluster = &self.certificate.as_ref()?.cluster_id;

@@ -249,6 +249,20 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     Some(folder.map(restore).into_iter().collect())
 }
 
+/// Whether another machine restores the cluster instead. Both copies would run the users' controllers, so this one
+/// rests until its next turn.
+pub(super) fn is_superseded(seen: &Observed) -> bool {
+    let record = &seen.record;
+    if !record.has_unproposed_restore() || seen.heal.restore.sealed {
+        return false;
+    }
+
+    let rivals = seen.live().filter(|claim| claim.era == record.era);
+    let highest = rivals.filter_map(|claim| Some(&claim.proposal.as_ref()?.ballot)).max();
+    let has_turn = record.proposal.as_ref().is_some_and(|own| Some(&own.ballot) > highest);
+    !has_turn || seen.heal.restore.restorer.is_some()
+}
+
 /// The step after which no other machine can restore the cluster.
 pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };

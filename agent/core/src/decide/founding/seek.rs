@@ -333,6 +333,9 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if let Some(steps) = restore::steps(seen, settings) {
         return steps;
     }
+    if restore::is_superseded(seen) {
+        return Vec::from_iter(seen.runs(Role::Server).then_some(Act::Stop { role: Role::Server }));
+    }
     let mut steps = vec![Act::Configure { wanted: K3sWanted::Provisional }];
     if database::bar(seen).is_some() {
         return steps;

@@ -174,6 +174,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     assert_eq!(restore::requested_backup(&seen).as_deref(), Some("one"));
     assert_eq!(restore::backup(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
+    record(&mut seen).proposal = Some(Proposal { ballot: own.clone(), certificate: None });
     record(&mut seen).data = Data::Provisional { ballot: own, restores: Some("one".to_owned()) };
     let steps = keep_provisional(&seen, &ours);
     assert!(
@@ -198,6 +199,30 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     assert!(own_of(&seen).is_unknown());
     crate::decide::tests::heal_of(&mut seen).restore.sealed = true;
     assert_eq!(own_of(&seen), Known::Yes(ca));
+}
+
+#[test]
+fn a_restored_copy_rests_while_another_machine_has_the_turn_unless_it_may_have_votes() {
+    let ours = settings(&[]);
+    let mut restorer = alone(&ours);
+    record(&mut restorer).proposal = Some(Proposal { ballot: ballot(1, 1), certificate: None });
+    record(&mut restorer).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("one".to_owned()) };
+    crate::decide::tests::heal_of(&mut restorer).restore.reset = ResetSeen::Succeeded;
+    restorer.k3s.server_unit = Known::Yes(crate::decide::UnitSeen::Active);
+    let is_stopped = |seen: &Observed| keep_provisional(seen, &ours) == [Act::Stop { role: Role::Server }];
+    assert!(!is_stopped(&restorer));
+
+    let mut rival = claim(2, &ours);
+    rival.proposal = Some(Proposal { ballot: ballot(2, 2), certificate: None });
+    hears(&mut restorer, rival, &ours);
+    assert!(is_stopped(&restorer));
+
+    let mut sealed = restorer.clone();
+    crate::decide::tests::heal_of(&mut sealed).restore.sealed = true;
+    assert!(!is_stopped(&sealed));
+
+    record(&mut restorer).restored = Some(certificate(1));
+    assert!(!is_stopped(&restorer));
 }
 
 fn own_of(seen: &Observed) -> Known<CaHash> {
