@@ -78,14 +78,17 @@ fn announce() {
 }
 
 /// Logs k3s's words for an argument that a component does not know. The stand-in has no list of those flags, so
-/// only names that begin with `no-such-` are unknown.
+/// only names with `no-such-` are unknown.
 fn refuses_argument(parsed: &Parsed) -> bool {
-    const COMPONENTS: [(&str, &str); 2] = [
+    const COMPONENTS: [(&str, &str); 3] = [
         ("kube-apiserver-arg", "apiserver exited"),
+        ("kube-proxy-arg", "failed to validate kube-proxy conntrack configuration"),
         ("kubelet-arg", "kubelet exited: failed to parse kubelet flag"),
     ];
     for (flag, words) in COMPONENTS {
-        if let Some(argument) = parsed.list(flag).iter().find(|argument| argument.starts_with("no-such-")) {
+        if let Some(argument) =
+            parsed.list(flag).iter().filter(|argument| argument.contains("no-such-")).min()
+        {
             let name = argument.split('=').next().unwrap_or_default();
             let cause = format!("{words}: unknown flag: --{name}");
             logs::error(format!("Shutdown request received: {}", logs::go_quote(&cause)));

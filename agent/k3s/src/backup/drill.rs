@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::pack::{self, SNAPSHOT};
-use super::rehearsal::Rehearsal;
+use super::rehearsal::{LAST_ARGUMENT, Rehearsal};
 use super::sandbox_flags::SandboxFlags;
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
@@ -144,14 +144,41 @@ pub async fn rehearse_flags(
     init: &dyn Init,
     flags: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
+    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
+
+    match (rehearse_control_plane(settings, init, flags).await?, flags.of_node()) {
+        (None, Some(node)) => rehearse_node(settings, init, &node).await,
+        (failure, _) => Ok(failure),
+    }
+}
+
+async fn rehearse_node(
+    settings: &Settings,
+    init: &dyn Init,
+    node: &Rehearsal,
+) -> anyhow::Result<Option<String>> {
+    let cause = play(settings, None, init, node).await?.0.unwrap_or_default();
+    ensure!(is_refused_argument(&cause), "the kubelet has not read its arguments: {cause}");
+
+    Ok(Some(cause).filter(|cause| !cause.contains(LAST_ARGUMENT)))
+}
+
+fn is_refused_argument(cause: &str) -> bool {
+    logtext::classify(cause).is_some_and(|found| found.rule == Rule::K3sComponentArgument)
+}
+
+async fn rehearse_control_plane(
+    settings: &Settings,
+    init: &dyn Init,
+    flags: &Rehearsal,
+) -> anyhow::Result<Option<String>> {
     let whole = flags.with_local_arguments();
     if !whole.starts_k3s() {
         return Ok(None);
     }
-    let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
 
     let (Some(cause), _) = play(settings, None, init, &whole).await? else { return Ok(None) };
-    if logtext::classify(&cause).is_some_and(|found| found.rule == Rule::K3sComponentArgument) {
+    if is_refused_argument(&cause) {
         return Ok(Some(cause));
     }
     if !flags.starts_k3s() {
@@ -348,7 +375,10 @@ async fn start_and_count(
         if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
             return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
         }
-        if let Known::Yes(text) = fs::known_text(&counted) {
+        // The API may serve before the kubelet reads its arguments.
+        if !rehearsal.is_some_and(Rehearsal::is_of_node)
+            && let Known::Yes(text) = fs::known_text(&counted)
+        {
             return match serde_json::from_str(&text)? {
                 Counted::Ok(objects) => Ok(objects),
                 Counted::Err(cause) => Err(Attempt::Bad(cause)),
@@ -522,6 +552,13 @@ fn config(
             keys[flag.replace("kube-", "disable-").replace("-arg", "")] = Value::Bool(false);
         }
     }
+    if rehearsal.is_some_and(Rehearsal::is_of_node) {
+        keys["disable-agent"] = Value::Bool(false);
+        // It works on every file system, and no container runs.
+        keys["snapshotter"] = json!("native");
+        // Without flannel, containerd must write to /etc/cni. Flannel waits for a Node, and so never starts.
+        keys["flannel-backend"] = json!("host-gw");
+    }
     flags.add_to(&mut keys);
     let etcd_arguments = rehearsal.and_then(|rehearsal| rehearsal.arguments.get("etcd-arg")).cloned();
     keys["etcd-arg"] = json!(sandbox_limits::add_quota(etcd_arguments.unwrap_or_default(), snapshot_bytes));
@@ -570,6 +607,8 @@ UMask=0077
 PrivateNetwork=yes
 PrivateTmp=yes
 ProtectSystem=strict
+ProtectControlGroups=yes
+ProtectKernelTunables=yes
 ReadWritePaths={at}
 TemporaryFileSystem=/etc/rancher /run:mode=0755
 BindReadOnlyPaths=-{data}:{at}/k3s/data

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use serde_json::Value;
+
 use super::sandbox_flags::PROVIDER;
 use crate::config::revisions::Revision;
 use crate::config::{Settings, plain_key, texts};
@@ -16,6 +18,11 @@ const API: &str = "kube-apiserver-arg";
 const FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const GATES: &str = "feature-gates=";
+const KUBELET: &str = "kubelet-arg";
+const NODE_FLAGS: [&str; 2] = [KUBELET, "kube-proxy-arg"];
+/// No kubelet knows this argument, so none starts in the sandbox. k3s sorts the arguments, and the kubelet names
+/// the first one that it refuses. If that is this one, it has accepted all others.
+pub(super) const LAST_ARGUMENT: &str = "zz-no-such-flag";
 
 #[derive(Clone, Default)]
 pub struct Rehearsal {
@@ -26,27 +33,22 @@ pub struct Rehearsal {
     pub skipped: Vec<String>,
     /// Those of them that a component in the sandbox would at least parse.
     local_arguments: BTreeMap<String, Vec<String>>,
+    /// The arguments of the kubelet and of kube-proxy that an agent does not have.
+    node_arguments: BTreeMap<String, Vec<String>>,
 }
 
 impl Rehearsal {
     /// A server with these settings, and with the drop-ins of this revision.
     pub fn of(settings: &Settings, revision: &Revision) -> Self {
-        let keys = own::with_users_keys(&settings.k3s, &Paths::of(settings)).0.server_config;
-        let drop_ins = revision.files.iter().filter(|(name, _)| name.starts_with(DROP_INS));
-        let drop_ins = drop_ins.filter_map(|(_, text)| read_mapping(text).ok()).flatten();
-        let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (key, value) in keys.into_iter().chain(drop_ins) {
-            let given = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
-            let given =
-                given.iter().map(|one| one.as_str().map_or_else(|| texts(one).concat(), str::to_owned));
-            all.entry(plain_key(&key).to_owned()).or_default().extend(given);
-        }
-        Self::of_arguments(all)
+        let k3s = own::with_users_keys(&settings.k3s, &Paths::of(settings)).0;
+        let of_servers = collect_arguments(k3s.server_config, revision);
+        let node_arguments = list_node_arguments(&of_servers, &collect_arguments(k3s.agent_config, revision));
+
+        Self { node_arguments, ..Self::of_arguments(of_servers) }
     }
 
     fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
         let (mut arguments, mut skipped, mut gates) = (BTreeMap::new(), Vec::new(), Vec::new());
-        let name = |one: &str| one.trim_start_matches('-').split('=').next().unwrap_or_default().to_owned();
         // All components of k3s share one process, so the API server knows the kubelet's feature gates.
         for flag in ["kubelet-arg", "kube-proxy-arg", API] {
             let (of_gates, rest): (Vec<String>, _) =
@@ -76,7 +78,7 @@ impl Rehearsal {
             arguments.extend((!works.is_empty()).then_some((flag, works)));
         }
         skipped.dedup();
-        Self { binary: None, arguments, skipped, local_arguments }
+        Self { arguments, skipped, local_arguments, ..Self::default() }
     }
 
     /// It starts no k3s if a change leaves the arguments of the sandbox as they are.
@@ -105,10 +107,56 @@ impl Rehearsal {
         whole
     }
 
+    /// A rehearsal in which the kubelet and kube-proxy only read their arguments, and k3s then ends. `None` if this
+    /// machine's agent has them all.
+    pub(super) fn of_node(&self) -> Option<Self> {
+        let mut arguments = Some(self.node_arguments.clone()).filter(|all| !all.is_empty())?;
+        arguments.entry(KUBELET.to_owned()).or_default().push(LAST_ARGUMENT.to_owned());
+
+        Some(Self { arguments, ..Self::default() })
+    }
+
+    pub(super) fn is_of_node(&self) -> bool {
+        self.arguments.contains_key(KUBELET)
+    }
+
     /// Whether there is anything to try.
     pub fn starts_k3s(&self) -> bool {
         self.binary.is_some() || !self.arguments.is_empty()
     }
+}
+
+fn name(argument: &str) -> &str {
+    argument.trim_start_matches('-').split('=').next().unwrap_or_default()
+}
+
+/// The values of each flag, with those of the revision's drop-ins.
+fn collect_arguments(keys: BTreeMap<String, Value>, revision: &Revision) -> BTreeMap<String, Vec<String>> {
+    let drop_ins = revision.files.iter().filter(|(name, _)| name.starts_with(DROP_INS));
+    let drop_ins = drop_ins.filter_map(|(_, text)| read_mapping(text).ok()).flatten();
+
+    let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (key, value) in keys.into_iter().chain(drop_ins) {
+        let given = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
+        let given = given.iter().map(|one| one.as_str().map_or_else(|| texts(one).concat(), str::to_owned));
+        all.entry(plain_key(&key).to_owned()).or_default().extend(given);
+    }
+    all
+}
+
+fn list_node_arguments(
+    of_servers: &BTreeMap<String, Vec<String>>,
+    of_agents: &BTreeMap<String, Vec<String>>,
+) -> BTreeMap<String, Vec<String>> {
+    let list = |flag: &str| {
+        let is_tried = |one: &String| of_agents.get(flag).is_some_and(|theirs| theirs.contains(one));
+        // k3s itself reads these two, from paths that the sandbox may hide.
+        let is_file = |one: &String| matches!(name(one), "config" | "config-dir");
+
+        let new = of_servers.get(flag)?.iter().filter(|one| !is_tried(one) && !is_file(one));
+        Some((flag.to_owned(), new.cloned().collect::<Vec<_>>())).filter(|(_, new)| !new.is_empty())
+    };
+    NODE_FLAGS.into_iter().filter_map(list).collect()
 }
 
 #[cfg(test)]
@@ -134,5 +182,21 @@ mod tests {
 
         let whole = rehearsal.with_local_arguments();
         assert_eq!((whole.arguments.len(), whole.arguments["kube-apiserver-arg"].len()), (2, 4));
+        assert!(!whole.is_of_node());
+    }
+
+    #[test]
+    fn a_kubelet_gets_only_the_arguments_that_the_agent_lacks_and_can_never_start() {
+        let of = |flag: &str, items: &[&str]| {
+            BTreeMap::from([(flag.to_owned(), items.iter().map(ToString::to_string).collect::<Vec<_>>())])
+        };
+        let rehearse = |of_servers| {
+            let node_arguments = list_node_arguments(&of_servers, &of(KUBELET, &["max-pods=9"]));
+            Rehearsal { node_arguments, ..Rehearsal::default() }.of_node().map(|node| node.arguments)
+        };
+
+        assert_eq!(rehearse(of(KUBELET, &["max-pods=9", "config=/etc/rancher/kubelet.yaml"])), None);
+        assert_eq!(rehearse(of(KUBELET, &["max-pods=9", "v=2"])), Some(of(KUBELET, &["v=2", LAST_ARGUMENT])));
+        assert_eq!(rehearse(of("kube-proxy-arg", &["v=2"])).unwrap()[KUBELET], [LAST_ARGUMENT]);
     }
 }

@@ -100,7 +100,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     60 K3sSnapshotter ["snapshotter cannot be enabled for"];
     40 K3sServerNotReady ["Waiting to retrieve agent configuration; server is not ready"];
     // These are not rows of that table.
-    58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"];
+    58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"], ["kube-proxy conntrack configuration: unknown flag: "], ["kube-proxy conntrack configuration: invalid argument "];
     59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
     61 K3sBootstrapDataTaken ["no bootstrap data found"];
     64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
