@@ -94,10 +94,7 @@ impl Sensor for Inspector {
     const MAX_AGE: Duration = Duration::from_secs(15);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let mut seen = match crate::config::database_address(&self.settings) {
-            Ok(place) => database::inspect(&place, self.token.expose()).await,
-            Err(cause) => Known::unknown("the database", cause.to_string()),
-        };
+        let mut seen = inspect_with(&self.settings, self.token.expose()).await;
         if let Known::Yes(seen) = &mut seen {
             lock(&self.revision).compare(seen);
         }
@@ -109,7 +106,7 @@ impl Sensor for Inspector {
 /// The external database. It has no settings where k3s's own etcd keeps the cluster.
 pub(super) struct Database {
     settings: Option<DatastoreSettings>,
-    token: Secret,
+    pub(super) token: Secret,
     revision: Arc<Mutex<Revision>>,
     state_dir: PathBuf,
     probe: Probe<Inspector>,
@@ -226,6 +223,14 @@ impl Database {
 
     pub(super) fn stop(&mut self) {
         self.probe.stop();
+    }
+}
+
+/// Inspects the database with the password that its file has now.
+pub(super) async fn inspect_with(settings: &DatastoreSettings, token: &str) -> Known<DatabaseSeen> {
+    match crate::config::database_address(settings) {
+        Ok(place) => database::inspect(&place, token).await,
+        Err(cause) => Known::unknown("the database", cause.to_string()),
     }
 }
 

@@ -13,14 +13,17 @@ use crate::backup::drill;
 use crate::backup::rehearsal::Rehearsal;
 use crate::config::Settings;
 use crate::config::revisions::Revisions;
+use crate::database::DatabaseSeen;
 use crate::decide::Observed;
-use crate::decide::new_settings::{CheckResult, DueChecks, gives_up_rehearsal, list_due_checks};
+use crate::decide::new_settings::{
+    CheckResult, DueChecks, find_database_fault, gives_up_rehearsal, list_due_checks,
+};
 use crate::edge::clock;
 use crate::edge::http::Http;
 use crate::edge::systemd::{Init, InitKind};
 use crate::k3s::source_check::check_named_release;
 use crate::k3s::supervisor::SupervisorApi;
-use crate::types::{CaHash, Known, server_url};
+use crate::types::{CaHash, ClusterId, Known, Secret, server_url};
 
 /// The pause after a failure that a mirror or a person may end.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
@@ -37,6 +40,8 @@ pub(super) struct SettingsCheck {
     rehearsal: Rehearsal,
     settings: Settings,
     ca: CaHash,
+    cluster: ClusterId,
+    database_token: Secret,
     init: Arc<dyn Init>,
     http: Arc<Http>,
 }
@@ -63,6 +68,8 @@ impl Real {
                 rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
                 settings: self.settings.clone(),
                 ca: self.k3s.token_ca(&certificate.ca_hash),
+                cluster: certificate.cluster_id.clone(),
+                database_token: self.database.token.clone(),
                 init: Arc::clone(&self.k3s.init),
                 http: Arc::clone(&self.http),
             }
@@ -106,6 +113,13 @@ impl SettingsCheck {
             }
         }
 
+        if self.due.database {
+            if let Some(cause) = find_database_fault(&self.inspect_database().await, &self.cluster) {
+                return CheckResult::DatabaseUnusable(cause);
+            }
+            self.due.database = false;
+        }
+
         if self.due.release {
             if let Err(cause) = check_named_release(&self.settings.k3s).await {
                 return CheckResult::ReleaseMissing(format!("{cause:#}"));
@@ -141,6 +155,12 @@ impl SettingsCheck {
             }
         }
         Ok(())
+    }
+
+    async fn inspect_database(&self) -> Known<DatabaseSeen> {
+        let Some(datastore) = &self.settings.k3s.datastore else { return Known::Absent };
+
+        super::database::inspect_with(datastore, self.database_token.expose()).await
     }
 
     /// The password goes to no server with another CA.

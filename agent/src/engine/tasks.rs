@@ -19,7 +19,7 @@
 //! | the pods' network | `pod_test/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
-//! | check of new settings | `settings_check.rs` | on a new spare with settings that no server has | once; 15 s while it fails or has no result | |
+//! | check of new settings | `settings_check.rs` | on a new spare with an external database, or with settings that no server has | once; 15 s while it fails or has no result | |
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | check of the store | `backup/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backup/sources.rs` | on a server that serves, with automatic restores | a day | |

@@ -132,7 +132,9 @@ impl PublishedSettings {
     }
 
     pub fn compared(&self) -> Compared<'_> {
-        Compared { parameters: &self.parameters, digests: &self.digests }
+        let only_reports = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
+
+        Compared { parameters: &self.parameters, digests: &self.digests, only_reports }
     }
 
     /// A value, or else its default.

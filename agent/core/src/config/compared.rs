@@ -35,6 +35,8 @@ pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'stat
 pub struct Compared<'a> {
     pub parameters: &'a Parameters,
     pub digests: &'a str,
+    /// Whether it is known to have `healing.mode = "off"`.
+    pub only_reports: bool,
 }
 
 /// A setting that new machines cannot bring into a running cluster.
@@ -68,7 +70,16 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
             advice: advise_on_procedure(one.name(), allowed)?,
         })
     });
-    of_parameters.chain(of_digests).chain(find_growth_conflict(new, server)).collect()
+    let of_healing = find_healing_conflict(new, server).filter(|_| other_parts.contains(&"healing"));
+    of_parameters.chain(of_digests).chain(of_healing).chain(find_growth_conflict(new, server)).collect()
+}
+
+fn find_healing_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conflict> {
+    (new.only_reports && !server.only_reports).then(|| Conflict {
+        key: "healing.mode".to_owned(),
+        detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
+        advice: "put it back. Or first run on a server: muster config set healing.mode off".to_owned(),
+    })
 }
 
 /// A healer with Muster 0.4.0 or older knows only its own number, and would demote each further server. Such a
@@ -167,6 +178,10 @@ fn advise_on_procedure(name: &str, allowed: &[String]) -> Option<String> {
 mod tests {
     use super::*;
 
+    fn compared<'a>(parameters: &'a Parameters, digests: &'a str) -> Compared<'a> {
+        Compared { parameters, digests, only_reports: false }
+    }
+
     fn find_advice(key: &str, ours: Option<&str>, theirs: Option<&str>) -> Option<String> {
         let of = |value: Option<&str>| {
             Parameters(value.iter().map(|value| (key.into(), (*value).into())).collect())
@@ -174,8 +189,8 @@ mod tests {
         let ours = of(ours);
         let theirs = of(theirs);
 
-        let new = Compared { parameters: &ours, digests: "" };
-        list_conflicts(new, Compared { parameters: &theirs, digests: "" }, &[]).pop().map(|one| one.advice)
+        let new = compared(&ours, "");
+        list_conflicts(new, compared(&theirs, ""), &[]).pop().map(|one| one.advice)
     }
 
     #[test]
@@ -211,8 +226,8 @@ mod tests {
             let of = |number: &str| Parameters([("servers".into(), number.into())].into_iter().collect());
             let ours = of(ours);
             let theirs = of(theirs);
-            let new = Compared { parameters: &ours, digests: &current };
-            list_conflicts(new, Compared { parameters: &theirs, digests }, &[]).len()
+            let new = compared(&ours, &current);
+            list_conflicts(new, compared(&theirs, digests), &[]).len()
         };
 
         assert_eq!(count("5", "3", &older), 1);
@@ -221,13 +236,27 @@ mod tests {
     }
 
     #[test]
+    fn a_refresh_does_not_switch_healing_off() {
+        let parameters = Parameters::default();
+        let on = "aaa".repeat(SECTIONS.len());
+        let off = "aaaaaaaaaaaabbbaaaaaaaaa";
+        let new = Compared { only_reports: true, ..compared(&parameters, off) };
+        let count = |new, server| list_conflicts(new, server, &[]).len();
+
+        assert_eq!(count(new, compared(&parameters, &on)), 1);
+        assert_eq!(count(compared(&parameters, &on), new), 0);
+        assert_eq!(count(new, Compared { digests: &on, ..new }), 0, "only another key of healing differs");
+        assert_eq!(count(new, compared(&parameters, off)), 0, "an older Muster with the same file");
+    }
+
+    #[test]
     fn a_held_argument_is_a_conflict_unless_it_is_allowed_or_the_server_is_older() {
         let parameters = Parameters::default();
         let theirs = "aaa".repeat(list_parts().count());
         let ours = format!("{}bbb", &theirs[DIGEST_LENGTH..]);
         let count = |theirs: &str, allowed: &[String]| {
-            let new = Compared { parameters: &parameters, digests: &ours };
-            list_conflicts(new, Compared { parameters: &parameters, digests: theirs }, allowed).len()
+            let new = compared(&parameters, &ours);
+            list_conflicts(new, compared(&parameters, theirs), allowed).len()
         };
 
         assert_eq!(count(&theirs, &[]), 1);

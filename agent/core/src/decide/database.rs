@@ -65,14 +65,7 @@ pub fn bar(seen: &Observed) -> Option<Blocker> {
         Known::Yes(database) => database,
     };
     if let Some(certificate) = &seen.record.certificate {
-        let rights = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
-        return match (&database.cluster, rights) {
-            // Ignore which token encrypts the keys: it may have been changed while the cluster served.
-            (Some(uid), _) if cluster_of(uid) == certificate.cluster_id => database.restored.then(restored),
-            // A user without read permission finds nothing.
-            (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
-            (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
-        };
+        return find_member_blocker(database, &certificate.cluster_id);
     }
     if database.keys == Keys::Foreign {
         let detail = "the database holds a cluster that was created with another token";
@@ -87,6 +80,19 @@ pub fn bar(seen: &Observed) -> Option<Blocker> {
         (_, Some(founder)) if founder.node == seen.node.id.as_str() => None,
         (_, None) => Some(Blocker::Free),
         (_, Some(founder)) => Some(Blocker::Taken(taken(seen, &founder.node, &founder.name))),
+    }
+}
+
+/// Why no server of this cluster may run on the database.
+pub(super) fn find_member_blocker(database: &DatabaseSeen, cluster: &ClusterId) -> Option<Blocker> {
+    let rights = database.faults.iter().find(|fault| matches!(fault, Fault::Rights(_)));
+
+    match (&database.cluster, rights) {
+        // Ignore which token encrypts the keys: it may have been changed while the cluster served.
+        (Some(uid), _) if cluster_of(uid) == *cluster => database.restored.then(restored),
+        // A user without read permission finds nothing.
+        (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
+        (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
     }
 }
 

@@ -12,6 +12,7 @@ use super::ready::{lacks_binary, lacks_host};
 use super::rules::RuleResult;
 use crate::config::{HealingMode, Settings};
 use crate::gossip::{Claim, Role, WantedRole};
+use crate::k3s::facts::digest_of;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
@@ -33,6 +34,8 @@ pub enum Lack {
     Fitness(String),
     #[error("it checks the settings that the servers do not have, and rehearses new flags in a sandbox")]
     SettingsCheck,
+    #[error("it asks its cloud whether this group runs servers")]
+    GroupName,
     #[error("it could not replace a server with its settings")]
     UsableSettings,
 }
@@ -46,6 +49,11 @@ pub struct Answers {
     /// Whether it has a notice that its configuration lets it follow.
     pub is_ending: bool,
     pub may_go: bool,
+}
+
+/// A short ID for the group with this name, which may be a long path.
+pub fn identify_group(name: &str) -> Box<str> {
+    digest_of(name)[..8].into()
 }
 
 pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
@@ -92,13 +100,15 @@ fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Lack> 
     if !seen.heal.restart.wellness.runs_pods() {
         return Some(Lack::Pods);
     }
-    if role == Role::Server || settings.role == WantedRole::Agent {
+    if role == Role::Server {
         return None;
     }
 
     // Otherwise a refresh could replace every server by a machine that cannot be one.
     match new_settings::judge(seen, settings) {
+        Verdict::Usable if settings.role == WantedRole::Agent => return None,
         Verdict::Usable => {}
+        Verdict::Pending if settings.role == WantedRole::Agent => return Some(Lack::GroupName),
         Verdict::Pending => return Some(Lack::SettingsCheck),
         Verdict::Unusable(_) => return Some(Lack::UsableSettings),
     }
@@ -147,7 +157,9 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
     let lack = find_lack(seen, settings, plan)?;
     let next = match lack {
         Lack::Fitness(_) => "fix the group's image or machine type. For workers, set role = \"agent\"",
-        Lack::Membership | Lack::Pods | Lack::Vote | Lack::SettingsCheck => "continues by itself",
+        Lack::Membership | Lack::Pods | Lack::Vote | Lack::SettingsCheck | Lack::GroupName => {
+            "continues by itself"
+        }
         // It has a reason of its own, also without a hook.
         Lack::UsableSettings => return None,
     };

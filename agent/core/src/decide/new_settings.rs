@@ -5,17 +5,21 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::change::revision;
-use super::observed::Observed;
-use crate::config::Settings;
+use super::database::{Blocker, find_member_blocker};
+use super::observed::{GroupFailure, Observed};
 use crate::config::compared::{
     Compared, Conflict, SERVER_CONFIG, find_release_conflict, list_conflicts, list_other_parts,
 };
+use crate::config::{HealingMode, Settings};
+use crate::database::DatabaseSeen;
 use crate::gossip::{Claim, Role, Unusable, WantedRole};
 use crate::k3s::step::Release;
-use crate::types::{Datastore, Rule, Why, brief};
+use crate::types::{ClusterId, Datastore, Known, Rule, Why, brief};
 
 /// How long a rehearsal without a result is repeated.
 const REHEARSAL_PATIENCE: Duration = Duration::from_secs(300);
+/// How long a worker waits for a failing API to name its group. Workers need no role in the cloud.
+const GROUP_PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
@@ -42,6 +46,8 @@ pub struct DueChecks {
     pub release: bool,
     /// A server that can tell whether the password of `k3s.token-file` is right.
     pub password: Option<IpAddr>,
+    /// Machines publish nothing about their user and password for an external database.
+    pub database: bool,
 }
 
 /// The result of the [`DueChecks`]. A `String` is the cause.
@@ -56,6 +62,7 @@ pub enum CheckResult {
     FlagsFail(String),
     ReleaseMissing(String),
     PasswordRefused,
+    DatabaseUnusable(String),
 }
 
 /// A server whose settings have arrived.
@@ -65,6 +72,9 @@ struct Server<'a> {
 }
 
 pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
+    if settings.role == WantedRole::Agent {
+        return judge_worker(seen);
+    }
     if !is_candidate(seen, settings) {
         return Verdict::Usable;
     }
@@ -92,6 +102,48 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
             "the servers refuse the password in k3s.token-file",
             "give it the content of /etc/rancher/k3s/muster-server-token on a server",
         ),
+        CheckResult::DatabaseUnusable(cause) => unusable(
+            &format!("k3s.datastore does not work there: {cause}"),
+            "correct its user, password or certificates, and let new machines reach the database",
+        ),
+    }
+}
+
+/// A refresh with `role = "agent"` would leave its group without servers, unless other groups have the spares.
+fn judge_worker(seen: &Observed) -> Verdict {
+    let group = &seen.discovery.group;
+    if !group.is_new {
+        return Verdict::Usable;
+    }
+    let servers = || seen.other_servers().filter(|claim| !claim.is_departing());
+
+    let Some(own) = &group.id else {
+        let may_learn = matches!(group.failure, Some(GroupFailure::Request(_)))
+            && seen.age(seen.watch.started) < GROUP_PATIENCE;
+        let matters = servers().any(|claim| claim.group.is_some());
+        return if may_learn && matters { Verdict::Pending } else { Verdict::Usable };
+    };
+
+    let is_in_own = |claim: &&Claim| claim.group.as_ref() == Some(own);
+    let spares_elsewhere = seen.live_in_own().filter(|claim| claim.is_spare() && !is_in_own(claim)).count();
+    if servers().filter(is_in_own).count() <= spares_elsewhere {
+        return Verdict::Usable;
+    }
+    unusable(
+        "role is agent, and its group runs servers, which would get no successors",
+        "remove role = \"agent\". Workers need a group of their own",
+    )
+}
+
+/// Why a server could not use the database that this machine has inspected.
+pub fn find_database_fault(database: &Known<DatabaseSeen>, cluster: &ClusterId) -> Option<String> {
+    match database {
+        Known::Absent => None,
+        Known::Unknown(unread) => Some(unread.to_string()),
+        Known::Yes(database) => match find_member_blocker(database, cluster)? {
+            Blocker::Silent(why) | Blocker::Wrong(why) => Some(why.detail.into_owned()),
+            Blocker::Free | Blocker::Taken(_) | Blocker::Restored(_) => None,
+        },
     }
 }
 
@@ -104,13 +156,15 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     let first = servers.first().filter(|_| find_conflict(seen, settings, &servers).is_none())?;
 
     let has_other_flags = |server: &Server<'_>| {
-        list_other_parts(read_own(seen).digests, server.settings.digests, false).contains(&SERVER_CONFIG)
+        list_other_parts(read_own(seen, settings).digests, server.settings.digests, false)
+            .contains(&SERVER_CONFIG)
     };
     let has_own_password = settings.k3s.token.is_some() && seen.datastore() == Datastore::Etcd;
     let due = DueChecks {
         flags: servers.iter().all(has_other_flags),
         release: find_older_release(settings, &servers).is_some(),
         password: has_own_password.then_some(first.claim.address),
+        database: settings.k3s.datastore.is_some(),
     };
     Some(due).filter(|due| *due != DueChecks::default())
 }
@@ -169,10 +223,14 @@ fn is_candidate(seen: &Observed, settings: &Settings) -> bool {
         && seen.other_servers().any(Claim::serves)
 }
 
-fn read_own(seen: &Observed) -> Compared<'_> {
+fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
     let digests = seen.heal.restart.revision.claim.as_ref().map_or("", |own| &own.digests);
 
-    Compared { parameters: &seen.shared.values, digests }
+    Compared {
+        parameters: &seen.shared.values,
+        digests,
+        only_reports: settings.healing.mode == HealingMode::Off,
+    }
 }
 
 /// A revision is no difference, so only servers with the same one as this machine count.
@@ -187,7 +245,7 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
             seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?
         };
         let digests = claim.restart.revision.as_ref().map_or("", |its| &its.digests);
-        Some(Server { claim, settings: Compared { parameters, digests } })
+        Some(Server { claim, settings: Compared { parameters, digests, only_reports: claim.only_reports } })
     });
     comparable.collect()
 }
@@ -195,7 +253,9 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
 /// One server that agrees is enough: the servers then differ among themselves, which they report.
 fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
     let with = |server: &Server<'_>| {
-        list_conflicts(read_own(seen), server.settings, &settings.k3s.allow_change).into_iter().next()
+        list_conflicts(read_own(seen, settings), server.settings, &settings.k3s.allow_change)
+            .into_iter()
+            .next()
     };
     let with_all: Option<Vec<Conflict>> = servers.iter().map(with).collect();
 

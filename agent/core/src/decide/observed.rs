@@ -79,6 +79,8 @@ pub struct GroupSeen {
     pub awaits_metadata: bool,
     /// Whether its cloud says that a group controls its life. Only AWS does.
     pub has_lifecycle: bool,
+    /// The [`identify_group`](super::group::identify_group) of its group, once the cloud has named that.
+    pub id: Option<Box<str>>,
     pub in_warm_pool: bool,
     /// Whether Muster's launch hook keeps this machine out of service.
     pub awaits_arrival: bool,

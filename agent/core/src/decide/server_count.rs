@@ -1,7 +1,8 @@
 //! The number of servers that the cluster should have while a refresh changes `servers`.
 //!
 //! All machines take the highest number of those that stay and may be servers. So it rises with the first new
-//! machine and falls with the last old one, whichever server does the healing.
+//! machine and falls with the last old one, whichever server does the healing. A spare that has failed as a server
+//! does not count: each of its tries would otherwise promote another spare, and demote it again.
 
 use super::change::revision::is_current;
 use super::join::give_up;
@@ -30,7 +31,7 @@ fn counts(claim: &Claim) -> bool {
     if claim.role == Role::Server {
         return !claim.is_departing();
     }
-    claim.may_become_server() && !claim.checks_settings && claim.unusable.is_none()
+    claim.may_become_server() && !claim.has_given_up && !claim.checks_settings && claim.unusable.is_none()
 }
 
 /// Whether the servers count this machine. They do not get the parameters of a machine that polls.
@@ -43,7 +44,8 @@ fn counts_itself(seen: &Observed, settings: &Settings) -> bool {
         return true;
     }
 
-    let may_be_server = settings.role != WantedRole::Agent && give_up::unfit(seen).is_none();
+    let is_fit = seen.record.gave_up.is_none() && give_up::unfit(seen).is_none();
+    let may_be_server = settings.role != WantedRole::Agent && is_fit;
     may_be_server && !seen.peers.asks && judge(seen, settings) == Verdict::Usable
 }
 
@@ -111,6 +113,7 @@ mod tests {
         assert_eq!(count_with(|spare| spare.checks_settings = true), 3);
         assert_eq!(count_with(|spare| spare.unusable = Some(Box::default())), 3);
         assert_eq!(count_with(|spare| spare.wants = WantedRole::Agent), 3);
+        assert_eq!(count_with(|spare| spare.has_given_up = true), 3);
     }
 
     #[test]

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use crate::config::Settings;
+use crate::config::{HealingMode, Settings};
 use crate::decide::new_settings::{self, Verdict};
 use crate::decide::{
     Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
 };
-use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim};
+use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, WantedRole};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::order::{Receipt, older};
@@ -98,6 +98,9 @@ pub fn build_claim(
         hands_over: true,
         checks_settings: verdict == Verdict::Pending,
         unusable: verdict.into_unusable().map(Box::new),
+        group: seen.discovery.group.id.clone().filter(|_| settings.role != WantedRole::Agent),
+        only_reports: settings.healing.mode == HealingMode::Off,
+        has_given_up: !server && record.gave_up.is_some(),
         traffic: crate::decide::traffic::claim_traffic(seen),
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
         restores: requested_backup(seen).filter(|_| record.certificate.is_none()),

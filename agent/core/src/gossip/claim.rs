@@ -443,6 +443,15 @@ pub struct Claim {
     pub checks_settings: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unusable: Option<Box<Unusable>>,
+    /// A short digest of the name of its autoscaling group. Workers do not publish it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Box<str>>,
+    /// Whether it has `healing.mode = "off"`. Muster 0.4.0 does not say.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_reports: bool,
+    /// Whether it has ever given up a server's place.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_given_up: bool,
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
@@ -521,6 +530,9 @@ impl Claim {
             hands_over: false,
             checks_settings: false,
             unusable: None,
+            group: None,
+            only_reports: false,
+            has_given_up: false,
             traffic: TrafficClaim::default(),
             balances: false,
             answers: false,

@@ -43,7 +43,7 @@ impl RunningCluster {
 
         if is_for_workers {
             return Ok(vec![format!(
-                "These workers can join {}. Their settings were not compared.",
+                "These workers can join {}, but not in the servers' group. Their settings were not compared.",
                 self.name
             )]);
         }

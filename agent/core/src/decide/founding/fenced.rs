@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{api, founders, restore};
+use crate::config::discovery::Find;
 use crate::config::{FoundingMode, Settings};
 use crate::decide::observed::{Neighbours, Observed, SourceSeen};
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
@@ -87,9 +88,37 @@ fn neighbours_are_unknown(seen: &Observed, settings: &Settings) -> Option<RuleRe
             Why::new(Rule::PreparingHost, detail, "continues by itself")
         }
         Neighbours::Silent(addresses) => explain_silence(seen, settings, addresses)?,
-        Neighbours::NoServer | Neighbours::Server { .. } => return None,
+        Neighbours::NoServer => explain_missing_list(seen, settings)?,
+        Neighbours::Server { .. } => return None,
     };
     stays_out(Phase::Seeking, why)
+}
+
+/// Without the cloud's list, a machine of an autoscaling group cannot ask its neighbours.
+fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
+    let group = &seen.discovery.group;
+    let is_in_group = group.has_lifecycle || group.id.is_some();
+    if !is_in_group || seen.opened().is_some() || restore::is_proven(seen, settings) {
+        return None;
+    }
+
+    let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != Find::Metadata);
+    let is_listing = |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.word() == source.source);
+    let mut sources = seen.discovery.sources.iter().filter(is_listing);
+    if sources.clone().any(|source| source.found.is_some()) {
+        return None;
+    }
+
+    let detail = format!(
+        "cannot tell whether this group has a cluster, because the cloud has not listed its machines. {}",
+        sources.next()?.state()
+    );
+    if seen.age(seen.watch.started) < BOOT_PERIOD {
+        return Some(Why::new(Rule::PreparingHost, detail, "Muster retries"));
+    }
+    let next = "Muster retries. Check the permissions: docs/discovery.md#least-privilege. Only if the group has no \
+                cluster: muster founding open";
+    Some(Why::new(Rule::GroupHasCluster, detail, next))
 }
 
 /// Silent machines may be the servers of a cluster. If they are too few for a quorum, they are awaited only while

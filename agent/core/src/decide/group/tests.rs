@@ -7,7 +7,7 @@ use crate::decide::pod_test::PodResult;
 use crate::decide::tests::{
     address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
 };
-use crate::decide::{Act, Binary, Obstacle, UnitSeen, decide};
+use crate::decide::{Act, Binary, Obstacle, SourceSeen, UnitSeen, decide};
 use crate::founding::testing::id;
 use crate::types::Known;
 
@@ -310,4 +310,69 @@ fn a_starved_machine_repeats_its_rehearsal_but_not_without_end() {
     assert!(!gives_up(1, 900), "one slow try");
     assert!(!gives_up(4, 180));
     assert!(gives_up(2, 540));
+}
+
+#[test]
+fn a_worker_does_not_arrive_in_a_group_whose_servers_would_get_no_successors() {
+    let old = settings(&[]);
+    let worker = Settings { role: WantedRole::Agent, ..old.clone() };
+    let mut seen = new_agent(&worker, &old);
+    for peer in view(&mut seen).peers.values_mut() {
+        peer.claim_mut().group = Some(identify_group("servers"));
+    }
+
+    seen.discovery.group.id = Some(identify_group("workers"));
+    assert!(ask(&seen, &worker).has_arrived);
+
+    seen.discovery.group.id = Some(identify_group("servers"));
+    assert_eq!(ask(&seen, &worker), Answers::default());
+    assert!(find_unusable(&seen, &worker).unwrap().contains("role is agent"));
+
+    let born = seen.record.certificate.clone().unwrap();
+    for number in [5, 6, 7] {
+        assert!(!ask(&seen, &worker).has_arrived);
+        hears(&mut seen, Claim { role: Role::Agent, ready: Some(true), ..server(number, &born, &old) }, &old);
+    }
+    assert!(ask(&seen, &worker).has_arrived, "the servers move to another group");
+}
+
+#[test]
+fn a_worker_waits_for_a_throttled_cloud_to_name_its_group_but_not_without_end() {
+    let old = settings(&[]);
+    let worker = Settings { role: WantedRole::Agent, ..old.clone() };
+    let mut seen = new_agent(&worker, &old);
+    view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().group = Some(identify_group("servers"));
+    seen.discovery.group.failure = Some(GroupFailure::Request("Throttling".into()));
+
+    seen.now = seen.watch.started + Duration::from_secs(200);
+    assert_eq!(ask(&seen, &worker), Answers { needs_time: true, ..Answers::default() });
+
+    seen.now = seen.watch.started + Duration::from_secs(300);
+    assert!(ask(&seen, &worker).has_arrived);
+}
+
+#[test]
+fn a_group_creates_no_cluster_before_its_cloud_has_listed_the_machines() {
+    let mut ours = settings(&[]);
+    ours.discovery.clouds = vec![crate::config::testing::cloud()];
+    let find_wait = |is_in_group: bool, found: Option<usize>, seconds: u64| {
+        let mut seen = alone(&ours);
+        seen.now = seen.watch.started + Duration::from_secs(seconds);
+        for number in [2, 3] {
+            hears(&mut seen, claim(number, &ours), &ours);
+        }
+        seen.discovery.group.has_lifecycle = is_in_group;
+        let source = ours.discovery.clouds[0].kind.word().to_owned();
+        seen.discovery.sources = vec![SourceSeen { source, found, ..SourceSeen::default() }];
+
+        let plan = decide(&seen, &ours);
+        let why = plan.why.iter().find(|why| why.detail.contains("has not listed"))?;
+        assert!(plan.commit.is_none());
+        Some(why.rule.to_string())
+    };
+
+    assert_eq!(find_wait(true, None, 60).as_deref(), Some("preparing-host"));
+    assert_eq!(find_wait(true, None, 3_600).as_deref(), Some("group-has-cluster"));
+    assert_eq!(find_wait(true, Some(0), 60), None);
+    assert_eq!(find_wait(false, None, 60), None);
 }

@@ -469,7 +469,7 @@ rules! {
             | "creates no cluster; joins when a machine of that cluster answers"
             | "if that cluster is yours: compare the token and `cluster` with its machines. If not: take the address out of `api.addresses`";
         GroupHasCluster "group-has-cluster" Either:
-            "a machine that the cloud lists next to this one does not answer in gossip. It is a server of k3s, or [may be one](configuration.md#change-the-cluster-by-its-file)"
+            "a machine that the cloud lists next to this one does not answer in gossip. It is a server of k3s, or [may be one](configuration.md#change-the-cluster-by-its-file). Or the cloud has never listed this group"
             | "creates no cluster; joins when a machine of that cluster answers"
             | "compare `cluster`, the token and `gossip-port` with that machine, and open TCP port 6443. To create a cluster anyway: `muster founding open`";
         ApiUnknown "api-unknown" Either:

@@ -32,6 +32,7 @@ pub(super) struct Aws {
     token: CachedToken,
     identity: Option<AwsInstance>,
     transition: Option<hooks::Transition>,
+    group_id: Option<Box<str>>,
 }
 
 /// Facts that never change on a machine.
@@ -60,7 +61,7 @@ struct SpotNotice {
 
 impl Aws {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), identity: None, transition: None }
+        Self { settings, token: CachedToken::default(), identity: None, transition: None, group_id: None }
     }
 
     /// Asks the metadata service, with its token. If it rejects the token, a new one is used once.

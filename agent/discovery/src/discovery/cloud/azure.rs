@@ -14,7 +14,7 @@ use super::{
     OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
 };
 use crate::config::{CloudSettings, Find};
-use crate::decide::group::{Answers, GroupSeen};
+use crate::decide::group::{Answers, GroupSeen, identify_group};
 use crate::edge::clock;
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
@@ -32,6 +32,7 @@ pub(super) struct Azure {
     token: CachedToken,
     /// Whether the scheduled events ever answered.
     was_reported: bool,
+    group_id: Option<Box<str>>,
 }
 
 struct AzureInstance {
@@ -65,7 +66,7 @@ pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> 
 
 impl Azure {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default(), was_reported: false }
+        Self { settings, token: CachedToken::default(), was_reported: false, group_id: None }
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
@@ -266,7 +267,10 @@ impl Azure {
 #[async_trait]
 impl Provider for Azure {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
-        let id = self.identity(api).await?.resource_id.unwrap_or_default();
+        let AzureInstance { resources, scale_set, resource_id, .. } = self.identity(api).await?;
+        self.group_id = scale_set.map(|name| identify_group(&format!("{resources}/{name}").to_lowercase()));
+
+        let id = resource_id.unwrap_or_default();
         match id.splitn(6, '/').collect::<Vec<_>>()[..] {
             // Azure does not keep the case of a resource group, so its controllers use lower case.
             ["", "subscriptions", subscription, _, group, machine] => Ok(format!(
@@ -278,7 +282,7 @@ impl Provider for Azure {
     }
 
     async fn answer_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
-        let mut seen = GroupSeen::default();
+        let mut seen = GroupSeen { id: self.group_id.clone(), ..GroupSeen::default() };
         if !answers.is_ending {
             return Ok(seen);
         }

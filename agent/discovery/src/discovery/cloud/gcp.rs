@@ -13,7 +13,7 @@ use super::{
     OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
 };
 use crate::config::{CloudSettings, Find, GCP_KUBELET_GRACE};
-use crate::decide::group::{Answers, GroupSeen};
+use crate::decide::group::{Answers, GroupSeen, identify_group};
 use crate::edge::http::HttpResponse;
 use crate::types::{Fate, Instance, Secret, url_encoded};
 
@@ -28,11 +28,12 @@ pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,
 pub(super) struct Gcp {
     settings: CloudSettings,
     token: CachedToken,
+    group_id: Option<Box<str>>,
 }
 
 impl Gcp {
     pub(super) fn new(settings: CloudSettings) -> Self {
-        Self { settings, token: CachedToken::default() }
+        Self { settings, token: CachedToken::default(), group_id: None }
     }
 
     async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
@@ -114,12 +115,17 @@ impl Provider for Gcp {
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
         let project = self.project(api).await?;
         let json = self.metadata(api, "instance/?recursive=true").await?;
+        let manager =
+            text(&json, "/attributes/created-by").filter(|by| by.contains("/instanceGroupManagers/"));
+        self.group_id = manager.map(identify_group);
+
         let field = |place| text(&json, place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
         Ok(format!("gce://{project}/{}/{}", last(field("/zone")?), field("/name")?))
     }
 
     async fn answer_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
         Ok(GroupSeen {
+            id: self.group_id.clone(),
             notice_period: answers.is_ending.then_some(PREEMPTION_NOTICE),
             shutdown_period: Some(SHUTDOWN_PERIOD),
             ..GroupSeen::default()

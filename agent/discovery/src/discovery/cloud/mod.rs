@@ -113,7 +113,7 @@ impl Listing {
 /// One cloud's API.
 #[async_trait]
 trait Provider: Send {
-    /// This machine's provider ID, from the metadata service.
+    /// This machine's provider ID, from the metadata service. It is read before the group is answered.
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
     /// Answers this machine's group, in a cloud whose groups wait for that.
     async fn answer_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {

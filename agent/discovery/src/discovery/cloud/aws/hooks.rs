@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Api, Aws, Failure, Find, SpotNotice, accept, child_text, find_text, parse};
-use crate::decide::group::{Answers, GroupFailure, GroupSeen};
+use crate::decide::group::{Answers, GroupFailure, GroupSeen, identify_group};
 use crate::decide::hand_over::HOOK_PERIOD;
 use crate::discovery::cloud::error_text;
 use crate::edge::clock;
@@ -155,6 +155,7 @@ impl Aws {
             transition.schedule(outcome, now);
         }
 
+        seen.id.clone_from(&self.group_id);
         seen.awaits_arrival = transition.awaits_arrival;
         seen.hook_holds = !is_reclaimed && transition.held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
@@ -177,6 +178,8 @@ impl Aws {
             // A new instance may not be listed yet.
             return Ok((transition.target != "Detached").then_some(POLL_INTERVAL));
         };
+        self.group_id = Some(identify_group(&member.group));
+
         let hooks = match transition.hooks.clone() {
             Some(hooks) => hooks,
             None => transition.hooks.insert(self.describe_hooks(api, &member.group).await?).clone(),

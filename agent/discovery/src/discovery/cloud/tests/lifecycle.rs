@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::decide::group::GroupFailure;
+use crate::decide::group::{GroupFailure, identify_group};
 use crate::types::lock;
 
 const COMING: Answers = Answers { has_arrived: false, needs_time: true, is_ending: false, may_go: false };
@@ -163,7 +163,10 @@ async fn hooks_of_other_tools_are_never_answered() {
     lock(&instance.group).hooks = vec![["drain", "TERMINATING"], ["muster-launch", "TERMINATING"]];
 
     let seen = instance.answer_at(0, Answers { has_arrived: true, ..LEFT }).await;
-    assert_eq!(seen, GroupSeen { has_lifecycle: true, ..GroupSeen::default() });
+    assert_eq!(
+        seen,
+        GroupSeen { has_lifecycle: true, id: Some(identify_group("web")), ..GroupSeen::default() }
+    );
     assert!(instance.take_answers().is_empty());
 }
 
@@ -174,9 +177,10 @@ async fn each_missing_permission_is_named_until_it_is_granted() {
         let answers = if denied == COMPLETE { LEFT } else { LEAVING };
         lock(&instance.group).denied = denied;
         let failure = Some(GroupFailure::Denied { permission: format!("autoscaling:{denied}") });
+        let id = (denied != "DescribeAutoScalingInstances").then(|| identify_group("web"));
         assert_eq!(
             instance.answer_at(0, answers).await,
-            GroupSeen { has_lifecycle: true, failure, ..GroupSeen::default() }
+            GroupSeen { has_lifecycle: true, id, failure, ..GroupSeen::default() }
         );
 
         lock(&instance.group).denied = "";
@@ -274,6 +278,30 @@ async fn azure_finds_a_flexible_scale_set_and_all_scale_sets_with_a_tag() {
 
     let found = lookup(&mut cloud(settings(CloudKind::Azure, tag("cluster", "a"), &server))).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.2 10.0.0.4");
+}
+
+#[tokio::test]
+async fn google_and_azure_name_a_machines_group_in_their_metadata() {
+    const MANAGER: &str = "projects/1/zones/us-a/instanceGroupManagers/web";
+    let server = Server::start(None, |seen| {
+        let google = |body: &str| header("Metadata-Flavor", "Google", body);
+        match seen.path.split('?').next().unwrap() {
+            "/computeMetadata/v1/project/project-id" => google("shop"),
+            "/computeMetadata/v1/instance/" => google(
+                &json!({"name": "web-x1", "zone": "us-a", "attributes": {"created-by": MANAGER}}).to_string(),
+            ),
+            _ => reply(200, azure_instance("virtualMachineScaleSets/Web/virtualMachines/3")),
+        }
+    })
+    .await;
+
+    for (kind, name) in [(CloudKind::Gcp, MANAGER), (CloudKind::Azure, "my-group/web")] {
+        let mut cloud = cloud(settings(kind, Find::Metadata, &server));
+        cloud.read_provider_id().await.unwrap();
+
+        let seen = cloud.answer_group(Answers::default(), Instant::now()).await.unwrap();
+        assert_eq!(seen.id, Some(identify_group(name)));
+    }
 }
 
 #[tokio::test]
