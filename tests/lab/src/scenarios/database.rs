@@ -20,7 +20,7 @@ use crate::net::GATEWAY;
 use crate::scan::{Needle, Report};
 use crate::setup::layer;
 use crate::status::Why;
-use crate::{cgroup, probe, sweep, view};
+use crate::{cgroup, probe, sweep, view, wire};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-replace", "a server of a cluster in a PostgreSQL is destroyed, and a new machine takes its place", |ctx| replace(ctx, Kind::Postgres)),
@@ -461,10 +461,10 @@ pub(super) fn swapped(ctx: &mut Context, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-/// A wrong password is reported, before the founding and on a restarting server, and the corrected file takes
-/// effect. A new password is introduced as the manual describes.
+/// A wrong password is reported, before the founding, on a restarting server and on a spare, and the corrected
+/// file takes effect. A new password is introduced as the manual describes.
 pub(super) fn password(ctx: &mut Context, kind: Kind) -> Result<()> {
-    let (lab, database) = prepared(ctx, kind, 3, 3)?;
+    let (mut lab, database) = prepared(ctx, kind, 3, 3)?;
     let write = |host: &Host, text: &str| host.write_mode(PASSWORD_FILE, format!("{text}\n"), 0o600);
     for host in &lab.hosts {
         write(host, "not-the-password")?;
@@ -509,6 +509,20 @@ pub(super) fn password(ctx: &mut Context, kind: Kind) -> Result<()> {
         host.shell("systemctl restart k3s")?;
         ensure!(whole(ctx, &lab, &lab.hosts, 3, 60)? == uid, "another cluster than before");
     }
+
+    // A spare with the old password joins, and must not arrive.
+    let spare = ctx.add_host(&mut lab, 4, "node4")?;
+    tell(ctx, &database, &spare)?;
+    spare.start()?;
+    let line = named(ctx, &spare)?;
+    ensure!(line.rule == "settings-unusable" && line.detail.contains("password"), "{line:?}");
+    ctx.fact("line_of_a_spare", format!("{}; {}", line.detail, line.next));
+
+    let url = format!("http://{}:{}/arrived", spare.address(), wire::GOSSIP);
+    let has_arrived = || wire::get(&lab.net(), None, &url, Duration::from_secs(10)).is_ok();
+    ensure!(!has_arrived(), "the spare has arrived with a wrong password");
+    write(&spare, NEW)?;
+    ctx.until("the spare arrives", 60, || Ok(has_arrived().then_some(())))?;
     Ok(())
 }
 

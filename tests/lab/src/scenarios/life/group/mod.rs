@@ -219,7 +219,8 @@ pub fn run(
     options: &Options,
 ) -> Result<Vec<(Kind, Report)>> {
     let began = Instant::now();
-    let fleet = create_cluster(ctx, options)?;
+    let fleet = Fleet::create(ctx, SERVERS, !options.runs_only_site)?;
+    let fleet = launch_first_servers(ctx, fleet)?;
     let server = fleet.machines[0].host.clone();
     let client = Client::new(fleet.lab.net(), &server)?;
     let cluster = ctx.until("the API answers", 60, || Ok(client.cluster(&server).ok()))?;
@@ -267,8 +268,7 @@ pub fn run(
     })
 }
 
-fn create_cluster(ctx: &mut Context, options: &Options) -> Result<Fleet> {
-    let mut fleet = Fleet::create(ctx, SERVERS, !options.runs_only_site)?;
+fn launch_first_servers(ctx: &mut Context, mut fleet: Fleet) -> Result<Fleet> {
     fleet.cloud.account().has_hooks = true;
     for _ in 0..SERVERS {
         fleet.launch(ctx, Launch::default())?;

@@ -42,7 +42,10 @@ fn keep_kubelet_arguments(host: &Host) -> Result<()> {
 
     let mut settings = read(LAUNCH_FILE);
     for table in ["k3s.server-config", "k3s.agent-config"] {
-        if settings.contains(table) {
+        let own = format!("{table}.kubelet-arg = [");
+        if settings.contains(&own) {
+            settings = settings.replace(&own, &format!("{table}.{}, ", arguments.trim_end_matches(']')));
+        } else if settings.contains(table) {
             settings += &format!("\n{table}.{arguments}\n");
         }
     }

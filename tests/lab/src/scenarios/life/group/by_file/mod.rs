@@ -4,26 +4,32 @@ mod every_key;
 mod refresh;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 
 use self::refresh::{Refresh, list_reasons};
 use super::fleet::Launch;
 use crate::conf::{CONFIG_FILE, K3S_SOURCE, TOKEN_FILE};
 use crate::host::Host;
+use crate::scenarios::mixed::find_released;
 use crate::scenarios::revisions::config;
 use crate::scenarios::{Context, Scenario};
 use crate::setup::layer;
 
+const RELEASED: &str = "b2f0af2";
 const RELABELS: &str = "it makes a newer release from the stand-in";
 
 pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "refresh-stops",
-        "a mistyped flag, a flag that k3s compares and another name of the cluster stop a refresh; the old file continues it",
+        "mistyped flags, a flag that k3s compares, a role, healing switched off and another name stop a refresh; the old file continues it",
         stop_and_go_back,
     )
     .long(),
     Scenario::new("refresh-servers", "a refresh raises the servers from three to five, and another one lowers them", resize)
         .long(),
+    Scenario::new("refresh-released", "a refresh replaces servers of the last release by this program", replace_released)
+        .long()
+        .with_released(RELEASED),
     Scenario::new(
         "refresh-ignored",
         "all servers come with a newer k3s and with a value that a revision overrides; the status names two commands",
@@ -52,22 +58,29 @@ fn with_settings(settings: &str) -> Launch {
 }
 
 fn stop_and_go_back(ctx: &mut Context) -> Result<()> {
-    let kubelet = serde_json::json!(ctx.conf().kubelet_args);
+    let usual = ctx.conf().kubelet_args;
+    // With five servers, the machine would otherwise try its flags as a voter.
+    let with_flags = |kubelet: &[&str], more: &str| {
+        let kubelet = json!(Vec::from_iter(usual.iter().map(String::as_str).chain(kubelet.iter().copied())));
+        format!("servers = 5\n[k3s.server-config]\nkubelet-arg = {kubelet}\n{more}\n")
+    };
     let mut refresh = Refresh::create(ctx)?;
     let server = refresh.fleet.machines[0].host.clone();
 
-    // With five servers, the machine would otherwise try its flag as a voter.
-    for (flag, words) in [
-        ("kube-apiserver-arg = [\"no-such-flag=1\"]", "--no-such-flag"),
-        ("embedded-registry = true", "embedded-registry is true"),
+    for (settings, words) in [
+        (with_flags(&[], "kube-apiserver-arg = [\"no-such-flag=1\"]"), "--no-such-flag"),
+        (with_flags(&["no-such-limit=9"], ""), "--no-such-limit"),
+        (with_flags(&[], "kube-proxy-arg = [\"no-such-mode=ipvs\"]"), "--no-such-mode"),
+        (with_flags(&[], "embedded-registry = true"), "embedded-registry is true"),
+        ("role = \"agent\"\n".to_owned(), "role is agent"),
+        ("healing.mode = \"off\"\nhost.reboots = \"by-hand\"\n".to_owned(), "healing.mode is off"),
     ] {
-        let settings = format!("servers = 5\n[k3s.server-config]\nkubelet-arg = {kubelet}\n{flag}\n");
         let machine = refresh.launch(with_settings(&settings))?;
         refresh.await_reason(&machine.host, "serving: agent")?;
         refresh.await_refusal(&machine, words)?;
 
         let why = refresh.await_reason(&server, words)?;
-        refresh.ctx.fact(flag, format!("{}: {}; {}", why.rule, why.detail, why.next));
+        refresh.ctx.fact(words, format!("{}: {}; {}", why.rule, why.detail, why.next));
         server.shell("! muster health --all")?;
         refresh.fleet.destroy(&machine)?;
     }
@@ -76,7 +89,15 @@ fn stop_and_go_back(ctx: &mut Context) -> Result<()> {
     check_preview(refresh.ctx, &server)?;
 
     refresh.replace(1, Launch::default)?;
-    refresh.await_voters(3)
+    refresh.await_voters(3)?;
+
+    let valid = with_flags(&["max-pods=99"], "").replace("servers = 5", "");
+    let machine = refresh.launch(with_settings(&valid))?;
+    refresh.await_arrival(&machine)?;
+    machine
+        .host
+        .shell("journalctl -u muster | grep -q \"rehearsal of this machine's flags has passed\"")
+        .map(drop)
 }
 
 fn launch_with_other_name(refresh: &mut Refresh<'_>) -> Result<()> {
@@ -143,6 +164,22 @@ fn resize(ctx: &mut Context) -> Result<()> {
     refresh.await_voters(3)?;
 
     ensure!(refresh.list_demoted().is_empty(), "these were demoted: {:?}", refresh.list_demoted());
+    await_no_change_left(&mut refresh)
+}
+
+fn replace_released(ctx: &mut Context) -> Result<()> {
+    let mut refresh = Refresh::create_with(ctx, Some(std::fs::read(find_released(RELEASED)?)?))?;
+    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "before-the-refresh"}});
+    let old = &refresh.fleet.machines[0].host;
+    old.write("/root/object.json", object.to_string())?;
+    old.shell("k3s kubectl create -f /root/object.json")?;
+
+    refresh.replace(3, Launch::default)?;
+    refresh.await_voters(3)?;
+
+    for host in refresh.fleet.hosts() {
+        host.shell("k3s kubectl get configmap before-the-refresh")?;
+    }
     await_no_change_left(&mut refresh)
 }
 

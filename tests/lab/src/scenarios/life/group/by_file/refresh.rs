@@ -10,7 +10,7 @@ use crate::host::Host;
 use crate::probe;
 use crate::scenarios::Context;
 use crate::scenarios::life::group::fleet::{Fleet, Launch, Machine};
-use crate::scenarios::life::group::{Options, create_cluster};
+use crate::scenarios::life::group::{SERVERS, launch_first_servers};
 use crate::status::Why;
 
 /// For one machine to arrive, or to leave.
@@ -35,7 +35,16 @@ pub(super) fn list_reasons(host: &Host) -> Vec<Why> {
 impl<'a> Refresh<'a> {
     /// Three servers in a group with hooks.
     pub fn create(ctx: &'a mut Context) -> Result<Self> {
-        let fleet = create_cluster(ctx, &Options::default())?;
+        Self::create_with(ctx, None)
+    }
+
+    /// The first servers may have another Muster than all later machines.
+    pub fn create_with(ctx: &'a mut Context, muster: Option<Vec<u8>>) -> Result<Self> {
+        let mut fleet = Fleet::create(ctx, SERVERS, true)?;
+        fleet.template.muster = muster.map(Into::into);
+        let mut fleet = launch_first_servers(ctx, fleet)?;
+        fleet.template.muster = None;
+
         ctx.until("each server knows the three voters", 60, || {
             let knows = |host: &Host| host.status().is_some_and(|status| status.k3s.voters.len() == 3);
             Ok(fleet.hosts().iter().all(knows).then_some(()))
