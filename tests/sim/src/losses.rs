@@ -136,7 +136,9 @@ pub fn run(script: Script) -> History {
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
         let has_restored = world.machines.iter().any(|machine| machine.record.era > 1);
-        if has_restored && !loss.ends_all_servers() {
+        // A hanging deletion can keep the successors out until the last voter is terminated.
+        let has_lost_all = loss.ends_all_servers() || loss == Loss::Outdated && world.are_all_voters_gone();
+        if has_restored && !has_lost_all {
             world.broken(|| "a backup is restored although a server has the data".to_owned());
         }
     }
@@ -396,6 +398,13 @@ impl World {
         }
         self.terminate(&restorers);
         self.launch(restorers.len());
+    }
+
+    /// Whether the first cluster has no voter left.
+    fn are_all_voters_gone(&self) -> bool {
+        let mut voters = self.etcds[0].members.iter().filter(|member| !member.learner);
+
+        voters.all(|member| self.machines[usize::from(member.number) - 1].gone)
     }
 
     fn names_a_backup(&self) -> bool {
