@@ -7,14 +7,14 @@ use std::time::Duration;
 use muster_core::config::{FoundingMode, Settings, testing};
 use muster_core::gossip::{Role, WantedRole};
 use muster_core::ledger::Data;
-use muster_core::types::{CaHash, ClusterId, Phase};
+use muster_core::types::{CaHash, ClusterId, Phase, Rule};
 
 use crate::cloud::Cloud;
 use crate::control::Control;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
-use crate::machine::Crash;
+use crate::machine::{Crash, Machine};
 use crate::outage::Outage;
 use crate::scene::Heals;
 use crate::world::World;
@@ -132,13 +132,17 @@ pub fn run(script: Script) -> History {
 
         world.say(0, || format!("loss: {loss:?}"));
         world.play_loss(loss, &mut dice);
-        let ends_well = if loss == Loss::StaleSurvivor { World::names_a_backup } else { World::has_healed };
+        // A hanging deletion can keep the successors out until the last voter is terminated.
+        let is_outlived = loss == Loss::Outdated && world.are_all_voters_gone();
+        let ends_well = match loss {
+            Loss::StaleSurvivor => World::names_a_backup,
+            _ if is_outlived => World::serves_beside_old_data,
+            _ => World::has_healed,
+        };
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
         let has_restored = world.machines.iter().any(|machine| machine.record.era > 1);
-        // A hanging deletion can keep the successors out until the last voter is terminated.
-        let has_lost_all = loss.ends_all_servers() || loss == Loss::Outdated && world.are_all_voters_gone();
-        if has_restored && !has_lost_all {
+        if has_restored && !loss.ends_all_servers() && !is_outlived {
             world.broken(|| "a backup is restored although a server has the data".to_owned());
         }
     }
@@ -405,6 +409,17 @@ impl World {
         let mut voters = self.etcds[0].members.iter().filter(|member| !member.learner);
 
         voters.all(|member| self.machines[usize::from(member.number) - 1].gone)
+    }
+
+    /// A server that was cut off before a restore may have newer writes. It keeps them, and says so.
+    fn serves_beside_old_data(&self) -> bool {
+        let is_settled = |machine: &Machine| {
+            machine.phase == Some(Phase::Serving)
+                || machine.why.iter().any(|why| why.rule == Rule::AnnulmentRefused)
+        };
+        let mut machines = self.machines.iter().filter(|machine| !machine.gone);
+
+        machines.clone().all(is_settled) && machines.any(|machine| self.api(machine.number).is_some())
     }
 
     fn names_a_backup(&self) -> bool {
