@@ -55,7 +55,7 @@ pub(super) enum UpgradeCommand {
     /// The machines fetch the program from the servers. Each one keeps its old program until the new one has served, and the first failure
     /// stops the others. k3s keeps running. A program that belongs to a package or a read-only image is left alone.
     #[command(
-        after_help = "Example:\n  muster upgrade muster ./muster-0.4.0-linux-amd64\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+        after_help = "Example:\n  muster upgrade muster ./muster-0.5.0-linux-amd64\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
     )]
     Muster {
         /// The new program. Name two files if the cluster has both x86-64 and arm64 machines.
