@@ -89,8 +89,12 @@ pub fn run(
     };
     let room = Room::default();
     let work = || {
-        while !wait::stopping() {
+        loop {
             let _place = room.enter(|| lock(&queue).is_empty());
+            // An interrupt also ends the wait for room.
+            if wait::stopping() {
+                break;
+            }
             let Some(group) = lock(&queue).pop_front() else { break };
             let mut left: Option<Lab> = None;
             for (at, &scenario) in group.iter().enumerate() {
@@ -122,7 +126,7 @@ pub fn run(
         }
     });
     let mut reports = std::mem::take(&mut *lock(&reports));
-    for (scenario, first_failure) in lock(&alone).drain(..) {
+    for (scenario, first_failure) in lock(&alone).drain(..).take_while(|_| !wait::stopping()) {
         let mut report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
         report.repeated_after = first_failure;
         each(&report);
