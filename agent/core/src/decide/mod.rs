@@ -111,7 +111,7 @@ const FIRST: &[First] = &[
     |seen, _, _| settled::moves_data_aside(seen),
     |seen, _, _| annul::goes_on(seen).map(RuleResult::Plan),
     |seen, settings, annulment| RuleResult::plan(annul::follow(seen, settings, annulment?)),
-    |seen, _, _| annul::annulled_but_live(seen).map(RuleResult::Plan),
+    |seen, settings, _| annul::annulled_but_live(seen, settings).map(RuleResult::Plan),
     // Others have created the cluster.
     |seen, settings, _| trust::certificate(seen, settings).map(RuleResult::Plan),
     |seen, settings, _| settled::two_clusters(seen, settings),

@@ -103,7 +103,7 @@ pub fn build_claim(
         has_given_up: !server && record.gave_up.is_some(),
         traffic: crate::decide::traffic::claim_traffic(seen),
         backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
-        restores: requested_backup(seen).filter(|_| record.certificate.is_none()),
+        restores: requested_backup(seen, record).filter(|_| record.certificate.is_none()),
         adoption: adoption::claim(seen, record),
         asks,
         why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),

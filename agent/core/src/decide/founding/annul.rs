@@ -477,11 +477,17 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
 }
 
 /// An annulled cluster that still runs blocks a new one. A machine that has not voted since returns to it.
-pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
+pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     let annulment = record.annulment.as_ref().filter(|_| record.certificate.is_none())?;
-    let restored = seen.is_restored(annulment.era);
-    let lives = |claim: &&Claim| holds(claim, annulment.era) && (!restored || claim.role == Role::Server);
+    // A restore keeps the agents. This machine may have followed the annulment without learning of the backup.
+    let is_kept = |agent: &Claim| {
+        seen.is_restored(annulment.era)
+            || restore::backup(seen, settings).is_some()
+            || has_restored_cluster(seen, agent)
+    };
+    let lives =
+        |claim: &&Claim| holds(claim, annulment.era) && (claim.role == Role::Server || !is_kept(claim));
     let live = seen.live();
     let holder = live.filter(lives).max_by_key(|claim| (claim.voter, &claim.owner))?;
     let cluster: &std::sync::Arc<Certificate> = holder.certificate.as_ref()?;
@@ -508,6 +514,14 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed) -> Option<Plan> {
     next.ever_certified = true;
     next.annulment = None;
     Some(commits(Phase::Joining, Why::new(Rule::AnnulmentUndone, detail, "this machine joins it"), next))
+}
+
+/// Whether a peer knows a later cluster with this agent's CA.
+fn has_restored_cluster(seen: &Observed, agent: &Claim) -> bool {
+    let Some(old) = &agent.certificate else { return false };
+    let mut chosen = seen.heard().filter_map(|claim| claim.certificate.as_ref());
+
+    chosen.any(|new| new.era > old.era && new.ca_hash == old.ca_hash)
 }
 
 /// The final check on every plan that discards k3s's data. A server's data in use may go only if another

@@ -116,11 +116,11 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
 }
 
 /// The backup that an operator named on this machine for the founding of this era, or that this machine began
-/// the era with.
-pub(crate) fn requested_backup(seen: &Observed) -> Option<String> {
-    match seen.open_request() {
+/// the era with. `record` is the one on disk: peers follow the first claim of an era, so that must name the backup.
+pub(crate) fn requested_backup(seen: &Observed, record: &Record) -> Option<String> {
+    match seen.permission.opened.as_ref().filter(|request| request.era == record.era) {
         Some(request) => request.restores.clone(),
-        None => seen.record.restores.clone(),
+        None => record.restores.clone(),
     }
 }
 

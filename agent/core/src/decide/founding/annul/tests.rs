@@ -470,6 +470,46 @@ fn nothing_is_founded_beside_an_annulled_cluster_that_lives() {
     assert_ne!(rule(&decide(&seen, &ours)), "annulled-cluster-lives");
 }
 
+#[test]
+fn the_first_claim_of_an_era_names_its_backup() {
+    let ours = settings(&[]);
+    let mut seen = alone(&ours);
+    let restorer = Claim { era: 2, annulment: says(1), restores: Some("one".into()), ..claim(4, &ours) };
+    hears(&mut seen, restorer, &ours);
+
+    let plan = follow(&seen, &ours, &says(1).unwrap());
+    let written = plan.commit.as_ref().unwrap();
+    let own = crate::engine::build_claim(&seen, &ours, &plan, written, Default::default());
+
+    assert_eq!((own.era, own.restores.as_deref()), (2, Some("one")));
+}
+
+#[test]
+fn an_old_agent_does_not_hold_a_restore_whose_backup_no_claim_names() {
+    let ours = settings(&[]);
+    let old = certificate(2);
+    let mut seen = alone(&ours);
+    record(&mut seen).open_next_era(says(1).unwrap());
+    record(&mut seen).register.promised = Some(ballot(1, 3));
+    hears(&mut seen, Claim { role: Role::Agent, voter: None, ..server(5, &old, &ours) }, &ours);
+    let is_held = |seen: &Observed| annulled_but_live(seen, &ours).is_some();
+    let after_choice = |ca_hash: &CaHash| {
+        let chosen = Certificate { era: 2, ca_hash: ca_hash.clone(), ..Certificate::clone(&certificate(3)) };
+        let mut seen = seen.clone();
+        hears(&mut seen, Claim { era: 2, certificate: Some(chosen.into()), ..claim(4, &ours) }, &ours);
+        seen
+    };
+
+    assert!(is_held(&after_choice(&certificate(3).ca_hash)), "an empty cluster is no restore");
+    let mut restored = after_choice(&old.ca_hash);
+    assert!(!is_held(&restored));
+    hears(&mut restored, server(2, &old, &ours), &ours);
+    assert!(is_held(&restored), "an old server has data");
+
+    record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("one".into()) };
+    assert!(!is_held(&seen), "this machine restores the cluster");
+}
+
 /// An agent whose servers are all gone moves to the cluster that was restored from its cluster's backup.
 #[test]
 fn an_agent_goes_on_in_the_cluster_that_came_after_its_own() {

@@ -171,7 +171,7 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
     let next = decide(&seen, &ours).commit.unwrap();
     assert_eq!((next.era, next.annulment.as_ref().map(|one| one.era)), (4, Some(3)));
     *record(&mut seen) = *next;
-    assert_eq!(restore::requested_backup(&seen).as_deref(), Some("one"));
+    assert_eq!(restore::requested_backup(&seen, &seen.record).as_deref(), Some("one"));
     assert_eq!(restore::backup(&seen, &ours).as_deref(), Some("one"));
     let own = ballot(1, 1);
     record(&mut seen).proposal = Some(Proposal { ballot: own.clone(), certificate: None });
