@@ -134,10 +134,11 @@ pub fn run(script: Script) -> History {
         world.play_loss(loss, &mut dice);
         // A hanging deletion can keep the successors out until the last voter is terminated.
         let is_outlived = loss == Loss::Outdated && world.are_all_voters_gone();
-        let ends_well = match loss {
-            Loss::StaleSurvivor => World::names_a_backup,
-            _ if is_outlived => World::serves_beside_old_data,
-            _ => World::has_healed,
+        let ends_well = |world: &World| match loss {
+            Loss::StaleSurvivor => world.names_a_backup(),
+            _ if is_outlived => world.serves_beside_old_data(Rule::AnnulmentRefused),
+            Loss::Outdated if world.has_recovered() => world.serves_beside_old_data(Rule::RecoveryUnproven),
+            _ => world.has_healed(),
         };
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
@@ -411,11 +412,14 @@ impl World {
         voters.all(|member| self.machines[usize::from(member.number) - 1].gone)
     }
 
-    /// A server that was cut off before a restore may have newer writes. It keeps them, and says so.
-    fn serves_beside_old_data(&self) -> bool {
+    fn has_recovered(&self) -> bool {
+        self.machines.iter().any(|machine| machine.record.recovery.is_some())
+    }
+
+    /// A server that was cut off before a restore or a recovery may have newer writes. It keeps them, and says so.
+    fn serves_beside_old_data(&self, reason: Rule) -> bool {
         let is_settled = |machine: &Machine| {
-            machine.phase == Some(Phase::Serving)
-                || machine.why.iter().any(|why| why.rule == Rule::AnnulmentRefused)
+            machine.phase == Some(Phase::Serving) || machine.why.iter().any(|why| why.rule == reason)
         };
         let mut machines = self.machines.iter().filter(|machine| !machine.gone);
 

@@ -22,9 +22,12 @@ impl Suite {
             Kind::Restoring => Self { name: "restores", command: "cargo sim --restoring", ..FOUNDING },
             Kind::Healing => HEALING,
             Kind::Recovery => RECOVERY,
-            Kind::Losses => {
-                Self { name: "losses", command: "cargo sim --losses", failed_once: &[28, 69], ..UPGRADING }
-            }
+            Kind::Losses => Self {
+                name: "losses",
+                command: "cargo sim --losses",
+                failed_once: &[28, 69, 432_188_918_951, 708_200_895_385],
+                ..UPGRADING
+            },
             Kind::Upgrading => UPGRADING,
             Kind::Overlapping => Self { name: "pairs", command: "cargo sim --overlapping", ..UPGRADING },
             Kind::Adopting => {
