@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-pub(super) use crate::config::testing::settings;
+pub(crate) use crate::config::testing::settings;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
 use crate::gossip::{Claim, Echo, Peer, PeerView};
 use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule};
 
-pub(super) fn address(n: u8) -> IpAddr {
+pub(crate) fn address(n: u8) -> IpAddr {
     [10, 0, 0, n].into()
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn quiet() -> K3sSeen {
 }
 
 /// Node 1 with a prepared host, alone, a minute after its start.
-pub(super) fn alone(settings: &Settings) -> Observed {
+pub(crate) fn alone(settings: &Settings) -> Observed {
     Observed {
         database: Known::Absent,
         now: Duration::from_secs(100),
@@ -85,11 +85,11 @@ pub(super) fn record(seen: &mut Observed) -> &mut Record {
     std::sync::Arc::make_mut(&mut seen.record)
 }
 
-pub(super) fn view(seen: &mut Observed) -> &mut PeerView {
+pub(crate) fn view(seen: &mut Observed) -> &mut PeerView {
     std::sync::Arc::make_mut(&mut seen.peers)
 }
 
-pub(super) fn heal_of(seen: &mut Observed) -> &mut crate::decide::heal::HealSeen {
+pub(crate) fn heal_of(seen: &mut Observed) -> &mut crate::decide::heal::HealSeen {
     Arc::make_mut(&mut seen.heal)
 }
 
@@ -99,14 +99,14 @@ pub(super) fn pause() -> Option<super::pause::PauseSeen> {
     Some(super::pause::PauseSeen { order, left: Duration::from_secs(3_600), kept_by: Vec::new() })
 }
 
-pub(super) fn claim(n: u8, settings: &Settings) -> Claim {
+pub(crate) fn claim(n: u8, settings: &Settings) -> Claim {
     Claim {
         register: Some(crate::founding::Register::default()),
         ..Claim::new(id(n), format!("node{n}"), address(n), settings.parameters().hash())
     }
 }
 
-pub(super) fn hears(seen: &mut Observed, claim: Claim, settings: &Settings) {
+pub(crate) fn hears(seen: &mut Observed, claim: Claim, settings: &Settings) {
     let gossip_address = std::net::SocketAddr::new(claim.address, 7846);
     let peer = Peer {
         parameters: Some(settings.parameters()),

@@ -1,6 +1,7 @@
 //! Derives the status from one tick.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::pause::StatusPause;
 use super::timeline::seconds;
@@ -18,6 +19,9 @@ use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
 use crate::types::version::FIRST_VERSION;
 use crate::types::{Known, Phase, Why, brief};
+
+/// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
+const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
 
 /// The part of a status that follows from a tick and the settings. The engine adds the rest.
 pub fn status(
@@ -138,7 +142,10 @@ pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, s
 
 fn without_muster(seen: &Observed) -> Vec<String> {
     let answers = |claim: &Claim| {
+        let silent_since = seen.heal.since.silent.get(&claim.owner);
+
         seen.heal.reach.get(&claim.address) == Some(&Reach::Answers)
+            && silent_since.is_some_and(|since| seen.now >= *since + MAX_PROBE_AGE)
             && seen.peers.live().all(|other| other.address != claim.address)
     };
     let silent = seen.peers.peers.values().filter(|peer| !peer.live && answers(&peer.claim));
@@ -210,6 +217,24 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_answer_from_before_a_power_cut_does_not_show_that_k3s_runs() {
+        use crate::decide::tests::{address, alone, claim, heal_of, hears, settings, view};
+        use crate::founding::testing::id;
+
+        let ours = settings(&[]);
+        let mut seen = alone(&ours);
+        let now = seen.now;
+        hears(&mut seen, claim(2, &ours), &ours);
+        view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
+        heal_of(&mut seen).since.silent.insert(id(2), now);
+        heal_of(&mut seen).reach.insert(address(2), Reach::Answers);
+        assert!(without_muster(&seen).is_empty());
+
+        seen.now += MAX_PROBE_AGE;
+        assert_eq!(without_muster(&seen), ["node2"]);
+    }
 
     #[test]
     fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
