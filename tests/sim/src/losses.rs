@@ -7,14 +7,14 @@ use std::time::Duration;
 use muster_core::config::{FoundingMode, Settings, testing};
 use muster_core::gossip::{Role, WantedRole};
 use muster_core::ledger::Data;
-use muster_core::types::{CaHash, ClusterId, Phase, Rule};
+use muster_core::types::{CaHash, ClusterId, Phase};
 
 use crate::cloud::Cloud;
 use crate::control::Control;
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
-use crate::machine::{Crash, Machine};
+use crate::machine::Crash;
 use crate::outage::Outage;
 use crate::scene::Heals;
 use crate::world::World;
@@ -132,18 +132,11 @@ pub fn run(script: Script) -> History {
 
         world.say(0, || format!("loss: {loss:?}"));
         world.play_loss(loss, &mut dice);
-        // A hanging deletion can keep the successors out until the last voter is terminated.
-        let is_outlived = loss == Loss::Outdated && world.are_all_voters_gone();
-        let ends_well = |world: &World| match loss {
-            Loss::StaleSurvivor => world.names_a_backup(),
-            _ if is_outlived => world.serves_beside_old_data(Rule::AnnulmentRefused),
-            Loss::Outdated if world.has_recovered() => world.serves_beside_old_data(Rule::RecoveryUnproven),
-            _ => world.has_healed(),
-        };
+        let ends_well = if loss == Loss::StaleSurvivor { World::names_a_backup } else { World::has_healed };
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
         let has_restored = world.machines.iter().any(|machine| machine.record.era > 1);
-        if has_restored && !loss.ends_all_servers() && !is_outlived {
+        if has_restored && !loss.ends_all_servers() {
             world.broken(|| "a backup is restored although a server has the data".to_owned());
         }
     }
@@ -403,27 +396,6 @@ impl World {
         }
         self.terminate(&restorers);
         self.launch(restorers.len());
-    }
-
-    /// Whether the first cluster has no voter left.
-    fn are_all_voters_gone(&self) -> bool {
-        let mut voters = self.etcds[0].members.iter().filter(|member| !member.learner);
-
-        voters.all(|member| self.machines[usize::from(member.number) - 1].gone)
-    }
-
-    fn has_recovered(&self) -> bool {
-        self.machines.iter().any(|machine| machine.record.recovery.is_some())
-    }
-
-    /// A server that was cut off before a restore or a recovery may have newer writes. It keeps them, and says so.
-    fn serves_beside_old_data(&self, reason: Rule) -> bool {
-        let is_settled = |machine: &Machine| {
-            machine.phase == Some(Phase::Serving) || machine.why.iter().any(|why| why.rule == reason)
-        };
-        let mut machines = self.machines.iter().filter(|machine| !machine.gone);
-
-        machines.clone().all(is_settled) && machines.any(|machine| self.api(machine.number).is_some())
     }
 
     fn names_a_backup(&self) -> bool {
