@@ -18,6 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-healer-killed", "a server dies, and the agents of the others are killed every few seconds until it is replaced", healer_killed).long(),
     Scenario::new("heal-five-lose-two", "five servers lose two with one spare: both are removed, the spare votes, and the fifth place is said to be free", five_lose_two).long(),
     Scenario::new("heal-odd-nodes", "a dead server's Node has lost k3s's labels, another's deletion never ends: etcd itself removes both members", odd_nodes).long(),
+    Scenario::new("heal-deletion-hangs", "the deletion of a live server's Node never ends, and another server dies: it is replaced", deletion_hangs).long(),
     Scenario::new("heal-flapping", "the link of a server comes and goes: it is never removed", flapping).long(),
     Scenario::new("heal-asymmetric", "a server hears everybody and nobody hears it: replaced; healed, it joins as an agent", asymmetric).long(),
     Scenario::new("heal-imaged-anew", "a server is imaged anew, same name, same address: its old member is removed, and it joins", imaged_anew).long(),
@@ -233,4 +234,29 @@ pub(super) fn odd_nodes(ctx: &mut Context) -> Result<()> {
         ensure!(logged, "no decision log tells that etcd was told to remove {}", dead.name);
     }
     Ok(())
+}
+
+fn deletion_hangs(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let servers: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
+    let (held, dead) = (&servers[0].name, servers[1]);
+
+    // With this annotation, k3s keeps the member. The finalizer keeps the Node.
+    let patch = serde_json::json!({"metadata": {
+        "annotations": {"etcd.k3s.cattle.io/removed-node-name": held},
+        "finalizers": ["example.com/hold"],
+    }});
+    super::volumes::patch(servers[0], &format!("nodes/{held}"), &patch)?;
+    kubectl(&lab.hosts, &format!("k3s kubectl delete node {held} --wait=false"))?;
+    dead.power_cut()?;
+
+    let rest: Vec<Host> = lab.hosts.iter().filter(|host| host.index != dead.index).cloned().collect();
+    let is_healed = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
+    voters(ctx, &rest, &is_healed, "the spare votes in place of the dead server", NOTICED + STUCK + FILLED)?;
+
+    let advice = format!("kubectl get node {held}");
+    ctx.until("the healer names the Node that hangs", NOTICED, || {
+        let mut reasons = rest.iter().flat_map(|host| host.status().unwrap_or_default().why);
+        Ok(reasons.any(|why| why.rule == "removing" && why.next.contains(&advice)).then_some(()))
+    })
 }

@@ -22,12 +22,12 @@ use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
-/// How long the deletion of a dead server's Node may take: k3s removes the member first, within seconds, and
+/// How long the deletion of a server's Node may take: k3s removes the member first, within seconds, and
 /// retries forever if the Node lacks the metadata for that.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
-const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 10] = [
+const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
     order_successor,
     // The drain of a healer that ends may take an hour, and must not keep a dead server in the cluster.
@@ -42,6 +42,7 @@ const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 10] = [
     // A dead server is removed before a live one.
     lost,
     is_draining,
+    has_a_stuck_removal,
     has_too_many_servers,
 ];
 
@@ -145,12 +146,29 @@ fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "normal for some seconds after a join")))
 }
 
+/// The Nodes in deletion whose members k3s has yet to remove.
+fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> {
+    let Healer { seen, members, .. } = *healer;
+
+    seen.heal.listed_nodes().filter(move |node| node.deleting && quorum::may_go(members, &node.name))
+}
+
 fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
-    let listed = |node: &&NodeSeen| quorum::may_go(healer.members, &node.name);
-    let deleting = healer.seen.heal.nodes.yes()?.iter().filter(|node| node.deleting);
-    let node = deleting.filter(listed).find(|node| !is_stuck(healer, node))?;
+    let node = list_removals(healer).find(|node| !is_stuck(healer, node))?;
     let detail = format!("{} is being removed", node.name);
     Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
+}
+
+/// k3s may remove this live member at any moment. So a vacancy is filled, but no server is demoted or rebooted.
+fn has_a_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
+    let name = &list_removals(healer).next()?.name;
+    let detail = format!("the Node {name} is being deleted, and k3s has not removed its member");
+    let next = format!("look for the finalizer that blocks it: kubectl get node {name} -o yaml");
+
+    let is_vacant = healer.voters() < healer.wanted_servers();
+    let mut advice = if is_vacant { vacancy(healer) } else { Advice::default() };
+    advice.why.push(Why::new(Rule::Removing, detail, next));
+    Some(advice)
 }
 
 fn has_a_learner(healer: &Healer<'_>) -> Option<Advice> {
@@ -187,10 +205,9 @@ fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
     }
 }
 
-/// Whether a dead server's Node has been in deletion for so long that k3s will not remove its member.
-fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    let lost = healer.judged.iter().any(|one| one.name == node.name && is_lost(healer, one));
-    lost && healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
+/// Whether a Node has been in deletion for so long that k3s may never remove its member.
+pub(super) fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }
 
 /// Follows up open orders: completed, overdue or in progress.

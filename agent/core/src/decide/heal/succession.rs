@@ -1,10 +1,11 @@
 //! The healer's side of a hand-over: it orders a successor for each departing server.
 
-use super::Order;
+use super::choose::is_stuck;
 use super::healer::{Advice, Healer};
 use super::quorum::{lists, voters};
 use super::remedy::Remedy;
 use super::verdict::Verdict;
+use super::{NodeSeen, Order};
 use crate::gossip::{Ask, Departure};
 use crate::types::{Rule, Why};
 
@@ -45,10 +46,12 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
 /// etcd admits no member while one is silent, and a join fails if a member is removed during its start.
 fn is_membership_unsettled(healer: &Healer<'_>) -> bool {
     let is_member = |name: &str| lists(healer.members, name);
+    let is_being_removed =
+        |node: &NodeSeen| node.deleting && is_member(&node.name) && !is_stuck(healer, node);
     let is_in_doubt = |verdict| matches!(verdict, Verdict::Dead | Verdict::Gone | Verdict::Stranger);
 
     healer.judged.iter().any(|one| !one.name.is_empty() && is_in_doubt(one.verdict))
-        || healer.seen.heal.listed_nodes().any(|node| node.deleting && is_member(&node.name))
+        || healer.seen.heal.listed_nodes().any(is_being_removed)
         || healer.live().any(|claim| claim.asks() == Some(Ask::Leaving) && is_member(&claim.name))
 }
 

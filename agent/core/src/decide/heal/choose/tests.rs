@@ -3,7 +3,7 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
-use crate::decide::tests::{alone, pause, settings, view};
+use crate::decide::tests::{alone, pause, record, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
 use crate::types::{Datastore, Known, MemberSeen, NodeId, NodeReady, ParametersHash, Phase};
@@ -126,6 +126,7 @@ impl World {
         (seen.now, seen.k3s.voter) = (Duration::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
         view(&mut seen).peers = self.peers.clone();
+        record(&mut seen).certificate = Some(certificate(1));
         let (certificate, members) = (&certificate(1), &self.members);
         choose(&Healer { seen: &seen, settings: &settings, certificate, members, judged: &judged })
     }
@@ -351,7 +352,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     assert_eq!(hangs.advice_after(310), acts("member-without-node", 3));
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
     hangs.seen.since.going.insert("uid3".into(), Duration::ZERO);
-    assert_eq!(hangs.advice_after(299), waits("removing"), "it is not dead for long enough");
+    assert_eq!(hangs.advice_after(299), waits("server-silent"), "it is not dead for long enough");
     // The only voter stays until there is another one, or the wait for its Node's deletion would never end.
     let mut last = world(1, 1);
     last.node(1).deleting = true;
@@ -364,6 +365,40 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
         alone.seen.since.going.insert(format!("uid{n}"), Duration::ZERO);
     }
     assert_eq!(alone.advice_after(10_000), waits("removal-refused"));
+}
+
+/// The deletion of the Node of server 2 has hung since second 250.
+fn with_hanging_deletion(servers: u8) -> World {
+    let mut world = world(servers, 1);
+    world.node(2).deleting = true;
+    world.seen.since.going.insert("uid2".into(), Duration::from_secs(250));
+    world.seen.since.uneven = Some(Duration::ZERO);
+    world
+}
+
+#[test]
+fn a_live_servers_hanging_deletion_holds_a_repair_for_only_a_minute() {
+    let [mut dead, mut ending, mut vacant] = [3, 3, 2].map(with_hanging_deletion);
+    dead.dies(3);
+    ending.hears(Claim { departure: Some(Departure::Requested), ..claim(3, Role::Server) }, true);
+    ending.hears(Claim { hands_over: true, ..claim(4, Role::Agent) }, true);
+
+    for (world, repair) in [
+        (&mut dead, acts("server-removed", 3)),
+        (&mut ending, acts("spare-promoted", 4)),
+        (&mut vacant, acts("spare-promoted", 3)),
+    ] {
+        assert_eq!(world.advice_after(309), waits("removing"));
+        assert_eq!(world.advice_after(310), repair);
+    }
+}
+
+#[test]
+fn no_server_is_demoted_while_the_deletion_of_another_hangs() {
+    let mut surplus = with_hanging_deletion(4);
+
+    assert_eq!(surplus.advice_after(10_000), waits("removing"));
+    assert!(surplus.at(10_000).why[0].next.contains("kubectl get node node2"));
 }
 
 #[test]
