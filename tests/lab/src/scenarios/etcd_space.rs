@@ -50,18 +50,16 @@ fn file_size(server: &Host) -> Result<u64> {
     status[0]["Status"]["dbSize"].as_u64().context("etcd reports no size")
 }
 
+fn signal_muster(lab: &Lab, signal: &str) -> Result<()> {
+    lab.hosts.iter().try_for_each(|host| host.shell(&format!("systemctl kill -s {signal} muster")).map(drop))
+}
+
 /// Muster is suspended meanwhile, because it would often prevent the alarm.
 fn fill_until_alarm(lab: &Lab, name: &str) -> Result<()> {
-    let signal = |signal: &str| {
-        lab.hosts
-            .iter()
-            .try_for_each(|host| host.shell(&format!("systemctl kill -s {signal} muster")).map(drop))
-    };
-
-    signal("STOP")?;
+    signal_muster(lab, "STOP")?;
     let refusal = write_objects(&lab.hosts[0], name, 60).err().context("etcd took every write")?;
     ensure!(format!("{refusal:#}").contains("space exceeded"), "{refusal:#}");
-    signal("CONT")
+    signal_muster(lab, "CONT")
 }
 
 fn wait_for_writes(ctx: &Context, lab: &Lab) -> Result<()> {
@@ -92,9 +90,13 @@ fn burst(ctx: &mut Context, servers: u8) -> Result<()> {
 
 fn fragmented(ctx: &mut Context) -> Result<()> {
     let lab = start_cluster(ctx, 3)?;
+
+    // After an early compaction, the remaining writes would fill the freed pages again.
+    signal_muster(&lab, "STOP")?;
     while file_size(&lab.hosts[0])? < QUOTA / 100 * 87 {
         write_objects(&lab.hosts[0], "one", 1)?;
     }
+    signal_muster(&lab, "CONT")?;
 
     ctx.until("every file has shrunk", 240, || {
         let runs = |host: &&Host| host.shell("systemctl is-active k3s").is_ok();
