@@ -241,6 +241,10 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
             let why = Why::new(Rule::SpareFailed, detail, "another machine is tried");
             return Some(Advice::act(why, Remedy::Withdraw { name: node.name.clone() }));
         }
+        // etcd admits nobody while it lists a dead member, so that removal must not wait for this join.
+        if !listed && healer.judged.iter().any(|one| is_lost(healer, one)) {
+            return None;
+        }
         let detail = format!("{} has been joining as a server for {} s", node.name, waited.as_secs());
         return Some(Advice::wait(Why::new(Rule::Promoting, detail, "one change at a time")));
     }

@@ -599,6 +599,18 @@ fn one_change_at_a_time() {
 }
 
 #[test]
+fn a_dead_server_is_removed_for_a_spare_that_was_ordered_before_its_verdict() {
+    let mut world = world(3, 1);
+    world.nodes().push(NodeSeen { order: Some(Order::Server), ..node(4, false) });
+    world.hears(Claim { phase: Phase::Joining, voter: None, ..claim(4, Role::Server) }, true);
+    world.seen.since.on_way.insert(name(4), Duration::from_secs(290));
+    world.dies(3);
+
+    assert_eq!(world.advice_after(299), waits("promoting"));
+    assert_eq!(world.advice_after(300), acts("server-removed", 3));
+}
+
+#[test]
 fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
     let ordered = |votes: bool| {
         let mut world = world(2, 2);
