@@ -37,17 +37,22 @@ fn start_cluster(ctx: &mut Context, servers: u8) -> Result<Lab> {
 
 /// Writes objects of one megabyte. `$n` in their name is their number.
 pub(super) fn write_objects(server: &Host, name: &str, count: u64) -> Result<()> {
+    write_objects_of(server, name, count, 1_000_000)
+}
+
+fn write_objects_of(server: &Host, name: &str, count: u64, bytes: u64) -> Result<()> {
+    let raw = bytes / 4 * 3;
     let put =
-        format!("head -c 750000 /dev/urandom | base64 -w 0 | ctl put /registry/lab.invalid/reports/{name}");
+        format!("head -c {raw} /dev/urandom | base64 -w 0 | ctl put /registry/lab.invalid/reports/{name}");
     server
         .shell(&format!("{ETCDCTL}; for n in $(seq {count}); do {put} >/dev/null || exit 1; done"))
         .map(drop)
 }
 
-fn file_size(server: &Host) -> Result<u64> {
+fn read_size(server: &Host, field: &str) -> Result<u64> {
     let status: Value =
         serde_json::from_str(&server.shell(&format!("{ETCDCTL}; ctl endpoint status -w json"))?)?;
-    status[0]["Status"]["dbSize"].as_u64().context("etcd reports no size")
+    status[0]["Status"][field].as_u64().context("etcd reports no size")
 }
 
 fn signal_muster(lab: &Lab, signal: &str) -> Result<()> {
@@ -60,6 +65,25 @@ fn fill_until_alarm(lab: &Lab, name: &str) -> Result<()> {
     let refusal = write_objects(&lab.hosts[0], name, 60).err().context("etcd took every write")?;
     ensure!(format!("{refusal:#}").contains("space exceeded"), "{refusal:#}");
     signal_muster(lab, "CONT")
+}
+
+/// Muster is suspended meanwhile, because it would compact too early.
+fn fill_with_old_revisions(lab: &Lab) -> Result<()> {
+    let server = &lab.hosts[0];
+    signal_muster(lab, "STOP")?;
+
+    loop {
+        write_objects_of(server, "one", 5, 150_000)?;
+        let in_use = read_size(server, "dbSizeInUse")?;
+        if in_use >= QUOTA / 100 * 84 {
+            return signal_muster(lab, "CONT");
+        }
+
+        // Writes leave up to a third of the file as free pages, and those count against the quota.
+        if read_size(server, "dbSize")? > in_use + QUOTA / 20 {
+            server.shell(&format!("{ETCDCTL}; ctl defrag --cluster"))?;
+        }
+    }
 }
 
 fn wait_for_writes(ctx: &Context, lab: &Lab) -> Result<()> {
@@ -90,20 +114,15 @@ fn burst(ctx: &mut Context, servers: u8) -> Result<()> {
 
 fn fragmented(ctx: &mut Context) -> Result<()> {
     let lab = start_cluster(ctx, 3)?;
-
-    // After an early compaction, the remaining writes would fill the freed pages again.
-    signal_muster(&lab, "STOP")?;
-    while file_size(&lab.hosts[0])? < QUOTA / 100 * 87 {
-        write_objects(&lab.hosts[0], "one", 1)?;
-    }
-    signal_muster(&lab, "CONT")?;
+    fill_with_old_revisions(&lab)?;
 
     ctx.until("every file has shrunk", 240, || {
         let runs = |host: &&Host| host.shell("systemctl is-active k3s").is_ok();
         let running: Vec<&Host> = lab.hosts.iter().filter(runs).collect();
         ensure!(running.len() >= 2, "two servers are down at once");
 
-        let shrunk = running.iter().filter(|host| file_size(host).is_ok_and(|size| size < QUOTA / 2));
+        let shrunk =
+            running.iter().filter(|host| read_size(host, "dbSize").is_ok_and(|size| size < QUOTA / 2));
         Ok((shrunk.count() == 3).then_some(()))
     })?;
     wait_for_writes(ctx, &lab)
