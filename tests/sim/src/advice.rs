@@ -143,7 +143,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::WrongCa, Looks),
     (Rule::K3sStarting, Looks),
     (Rule::ServerSilent, Restores),
-    (Rule::Removing, Looks),
+    (Rule::Removing, Runs),
     (Rule::NoSpare, Looks),
     (Rule::RemovalRefused, Restores),
     (Rule::MemberWithoutNode, Removes),

@@ -18,7 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-healer-killed", "a server dies, and the agents of the others are killed every few seconds until it is replaced", healer_killed).long(),
     Scenario::new("heal-five-lose-two", "five servers lose two with one spare: both are removed, the spare votes, and the fifth place is said to be free", five_lose_two).long(),
     Scenario::new("heal-odd-nodes", "a dead server's Node has lost k3s's labels, another's deletion never ends: etcd itself removes both members", odd_nodes).long(),
-    Scenario::new("heal-deletion-hangs", "the deletion of a live server's Node never ends, and another server dies: it is replaced", deletion_hangs).long(),
+    Scenario::new("heal-deletion-hangs", "the deletion of a live server's Node never ends, and another server dies: it is replaced once it is declared destroyed", deletion_hangs).long(),
     Scenario::new("heal-flapping", "the link of a server comes and goes: it is never removed", flapping).long(),
     Scenario::new("heal-asymmetric", "a server hears everybody and nobody hears it: replaced; healed, it joins as an agent", asymmetric).long(),
     Scenario::new("heal-imaged-anew", "a server is imaged anew, same name, same address: its old member is removed, and it joins", imaged_anew).long(),
@@ -251,6 +251,14 @@ fn deletion_hangs(ctx: &mut Context) -> Result<()> {
     dead.power_cut()?;
 
     let rest: Vec<Host> = lab.hosts.iter().filter(|host| host.index != dead.index).cloned().collect();
+    let declare = format!("muster recover --destroyed {}", dead.name);
+    ctx.until("the healer names the Node that hangs, and the way out", NOTICED + STUCK, || {
+        let mut reasons = rest.iter().flat_map(|host| host.status().unwrap_or_default().why);
+        Ok(reasons
+            .find(|why| why.rule == "removing" && why.next.contains(held) && why.next.contains(&declare)))
+    })?;
+    servers[2].shell(&format!("{declare} --yes"))?;
+
     let is_healed = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
     voters(ctx, &rest, &is_healed, "the spare votes in place of the dead server", NOTICED + STUCK + FILLED)?;
 

@@ -153,6 +153,13 @@ fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> 
     seen.heal.listed_nodes().filter(move |node| node.deleting && quorum::may_go(members, &node.name))
 }
 
+/// A member that is not lost, and whose Node is in deletion.
+fn find_live_removal<'a>(healer: &Healer<'a>) -> Option<&'a str> {
+    let is_live = |name: &&str| !healer.judged.iter().any(|one| one.name == *name && is_lost(healer, one));
+
+    list_removals(healer).map(|node| node.name.as_str()).find(is_live)
+}
+
 fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
     let node = list_removals(healer).find(|node| !is_stuck(healer, node))?;
     let detail = format!("{} is being removed", node.name);
@@ -293,6 +300,15 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         if !replaceable {
             let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
             waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next).about(name));
+            continue;
+        }
+        // Both removals together could leave one copy of the data, and a silent server may return.
+        if let Some(other) = find_live_removal(healer).filter(|_| one.evidence.terminated.is_none()) {
+            let next = format!(
+                "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
+                 Only if {name} is destroyed: muster recover --destroyed {name}"
+            );
+            waiting.get_or_insert(Why::new(Rule::Removing, diagnosis, next).about(name));
             continue;
         }
         if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {

@@ -686,7 +686,7 @@ rules! {
             | "delete the Nodes that you no longer need, or set `healing.forget-agents-s`";
         Removing "removing" Muster(Healing):
             "a server's Node is being deleted"
-            | "waits a minute for k3s. Then it replaces dead servers again, this one included"
+            | "waits a minute for k3s. Then it removes this member if it is dead, and others if they are terminated"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
         NoSpare "no-spare" Either:
             "a server is dead, and no machine can take its place"

@@ -380,6 +380,8 @@ fn with_hanging_deletion(servers: u8) -> World {
 fn a_live_servers_hanging_deletion_holds_a_repair_for_only_a_minute() {
     let [mut dead, mut ending, mut vacant] = [3, 3, 2].map(with_hanging_deletion);
     dead.dies(3);
+    assert_eq!(dead.advice_after(10_000), waits("removing"), "silence is not enough");
+    dead.seen.terminated.insert(address(3), "aws".into());
     ending.hears(Claim { departure: Some(Departure::Requested), ..claim(3, Role::Server) }, true);
     ending.hears(Claim { hands_over: true, ..claim(4, Role::Agent) }, true);
 
