@@ -153,11 +153,16 @@ fn list_removals<'a>(healer: &Healer<'a>) -> impl Iterator<Item = &'a NodeSeen> 
     seen.heal.listed_nodes().filter(move |node| node.deleting && quorum::may_go(members, &node.name))
 }
 
-/// A member that is not lost, and whose Node is in deletion.
-fn find_live_removal<'a>(healer: &Healer<'a>) -> Option<&'a str> {
-    let is_live = |name: &&str| !healer.judged.iter().any(|one| one.name == *name && is_lost(healer, one));
+/// The Node whose deletion keeps this lost server in the cluster. Both removals together could leave one copy
+/// of the data, and a server that is only silent may return.
+fn find_blocking_removal<'a>(healer: &Healer<'a>, lost: &Judged) -> Option<&'a str> {
+    if lost.evidence.terminated.is_some() {
+        return None;
+    }
+    let counts_as_copy =
+        |name: &&str| !healer.judged.iter().any(|one| one.name == *name && is_lost(healer, one));
 
-    list_removals(healer).map(|node| node.name.as_str()).find(is_live)
+    list_removals(healer).map(|node| node.name.as_str()).find(counts_as_copy)
 }
 
 fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
@@ -302,8 +307,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next).about(name));
             continue;
         }
-        // Both removals together could leave one copy of the data, and a silent server may return.
-        if let Some(other) = find_live_removal(healer).filter(|_| one.evidence.terminated.is_none()) {
+        if let Some(other) = find_blocking_removal(healer, one) {
             let next = format!(
                 "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
                  Only if {name} is destroyed: muster recover --destroyed {name}"
