@@ -238,8 +238,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 /// Keeps k3s configured, enabled and started.
 fn keeps(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
-    let server =
-        server::running_through(seen, role, case.runs()).or_else(|| server::stable_server(seen, certificate));
+    let server = server::running_through(seen, role).or_else(|| server::stable_server(seen, certificate));
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
 }

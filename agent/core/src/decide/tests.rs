@@ -453,6 +453,25 @@ fn nothing_is_joined_before_its_ca_was_seen() {
 }
 
 #[test]
+fn a_joining_agent_is_stopped_before_its_file_names_another_server() {
+    let ours = settings(&[]);
+    let (mut seen, born) = certified(&ours);
+    record(&mut seen).data = Data::joining(Role::Agent, &born);
+    seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Starting);
+    seen.k3s.configured_server = Known::Yes(address(7));
+    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sClusterUnreachable, "no route".into())];
+    seen.watch.settled_since = seen.now;
+    let through = |number| super::plan::configure(&born, Role::Agent, Some(address(number)));
+
+    assert_eq!(decide(&seen, &ours).acts, [through(7)]);
+    seen.now += Duration::from_secs(60);
+    assert_eq!(decide(&seen, &ours).acts, [Act::Stop { role: Role::Agent }]);
+    seen.k3s.agent_unit = Known::Yes(UnitSeen::Inactive);
+    assert_eq!(decide(&seen, &ours).acts, [through(2), Act::Start { role: Role::Agent }]);
+}
+
+#[test]
 fn servers_join_one_at_a_time_in_the_order_of_the_certificate() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
@@ -852,6 +871,11 @@ fn an_agent_whose_server_is_gone_is_sent_through_another() {
         })
     };
     assert_eq!(names(&decide(&recovered, &ours)), Some(address(7)));
+    // A file that changed under a running k3s would hide for good that it is cut off.
+    recovered.k3s.agent_unit = Known::unknown("the unit", "no answer");
+    assert_eq!(names(&decide(&recovered, &ours)), Some(address(7)));
+    silent(&mut recovered, 60);
+    assert_eq!(decide(&recovered, &ours).acts, [Act::Stop { role: Role::Agent }]);
     silent(&mut seen, 60);
     let plan = decide(&seen, &ours);
     assert_eq!((rule(&plan), plan.phase), ("server-gone", Phase::Degraded));

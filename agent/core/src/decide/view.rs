@@ -228,6 +228,11 @@ impl Observed {
         matches!(self.unit_of(role), Known::Yes(UnitSeen::Active | UnitSeen::Starting))
     }
 
+    /// Whether k3s runs in a role, or its unit could not be read.
+    pub(super) fn may_run(&self, role: Role) -> bool {
+        self.runs(role) || self.unit_of(role).is_unknown()
+    }
+
     /// Whether this machine has joined: its own member votes and is healthy, the API is ready, and the Node
     /// is Ready. An agent needs only the last.
     pub(super) fn is_ready(&self, role: Role) -> bool {

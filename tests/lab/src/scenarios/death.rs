@@ -8,9 +8,10 @@ use rand::seq::SliceRandom;
 
 use super::Scenario;
 use super::context::{CLOSELY, Context, founder, without};
+use super::heal::role;
 use crate::host::Host;
 use crate::lab::Lab;
-use crate::rules;
+use crate::{probe, rules};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -33,6 +34,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "all hosts lose power and return in any order: the same cluster; then the founder is reinstalled, and only joins",
         power_cut,
     ),
+    Scenario::new(
+        "server-dies-during-join",
+        "an agent's k3s waits for a server that has died: it joins through another one",
+        during_join,
+    )
+    .long(),
 ];
 
 const DATA: &str = "/var/lib/rancher/k3s";
@@ -183,4 +190,23 @@ pub(super) fn power_cut(ctx: &mut Context) -> Result<()> {
 
 fn phase(host: &Host) -> String {
     host.status().map(|status| status.phase).unwrap_or_default()
+}
+
+fn during_join(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let agent = lab.hosts.iter().find(|host| role(host) == "agent").context("the cluster has no agent")?;
+    let config = agent.k3s_config().context("the agent has no configuration")?;
+    let (dying, staying): (Vec<Host>, Vec<Host>) =
+        without(&lab, agent).into_iter().partition(|host| config.contains(&format!("//{}:", host.address())));
+    let is_ready = || probe::nodes(&staying[0]).ok().and_then(|nodes| nodes.get(&agent.name).copied());
+
+    // Without these files, k3s is where it was before its first answer from a server.
+    agent.shell("systemctl stop muster k3s-agent")?;
+    agent.shell(&format!("rm {DATA}/agent/*.crt {DATA}/agent/etc/*load-balancer.json"))?;
+    dying.first().context("the agent names no server")?.power_cut()?;
+    agent.shell("systemctl start --no-block k3s-agent")?;
+    ctx.until("the agent's Node is not Ready", 120, || Ok((is_ready() == Some(false)).then_some(())))?;
+
+    agent.shell("systemctl start muster")?;
+    ctx.until("the agent's Node is Ready", 120, || Ok((is_ready() == Some(true)).then_some(())))
 }

@@ -36,15 +36,22 @@ const REFUSED_FOR: Duration = Duration::from_secs(18);
 
 fn power_off(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
-    let servers = Vec::from_iter(lab.hosts.iter().filter(|host| role(host) == "server").cloned());
-    let [staying, absent, leaving] = &servers[..] else { bail!("the cluster has {} servers", servers.len()) };
+    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("the cluster has no spare")?;
+    let config = spare.k3s_config().context("the spare has no configuration")?;
+    let mut servers = Vec::from_iter(lab.hosts.iter().filter(|host| role(host) == "server").cloned());
+    // The spare has joined through the server that dies.
+    servers.sort_by_key(|host| config.contains(&format!("//{}:", host.address())));
+    let [staying, leaving, absent] = &servers[..] else { bail!("the cluster has {} servers", servers.len()) };
 
     leaving.shell("systemctl enable --now muster-leave.service")?;
-    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("the cluster has no spare")?;
     spare.shell("systemctl stop muster")?;
     // The pause must hold neither the dead server's removal nor the successor.
     staying.shell("muster pause --for 1h")?;
     absent.power_cut()?;
+    // It knows no other server, like an agent that has only just joined.
+    spare.shell(
+        "rm /var/lib/rancher/k3s/agent/etc/*load-balancer.json && systemctl kill --signal KILL --kill-who main k3s-agent",
+    )?;
     ctx.until("the absent server is missed", 60, || {
         Ok((read_peer(leaving, absent)?["live"] == false).then_some(()))
     })?;

@@ -218,7 +218,8 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
     let plan = match seen.checks.get(&server.address) {
         Some(Known::Yes(ca)) if *ca == certificate.ca_hash => {
             let start = (!case.runs()).then_some(Act::Start { role });
-            starts(case, [configure(certificate, role, Some(server.address))].into_iter().chain(start))
+            let through = server::waiting_in_vain_for(seen, role).unwrap_or(server.address);
+            starts(case, [configure(certificate, role, Some(through))].into_iter().chain(start))
         }
         Some(Known::Yes(ca)) => {
             let detail = format!(

@@ -54,7 +54,7 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     let server = seen.target(certificate)?;
     // k3s is stopped before its file changes. Otherwise the file would name a server that the running k3s
     // does not know.
-    let steps = if case.runs() {
+    let steps = if seen.may_run(role) {
         vec![Act::Stop { role }]
     } else {
         vec![configure(certificate, role, Some(server.address)), Act::Start { role }]
@@ -69,9 +69,15 @@ pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
 
 /// The server that a running agent was started with. Its file names that server, even if it is gone, until
 /// the agent is sent to another one. A server needs none: it finds the others by etcd's members.
-pub(in crate::decide) fn running_through(seen: &Observed, role: Role, running: bool) -> Option<IpAddr> {
+pub(in crate::decide) fn running_through(seen: &Observed, role: Role) -> Option<IpAddr> {
     let through = seen.k3s.configured_server.yes().copied();
-    through.filter(|address| role == Role::Agent && running && *address != seen.node.address)
+    through.filter(|address| role == Role::Agent && seen.may_run(role) && *address != seen.node.address)
+}
+
+/// The server that a running agent waits for in vain. Its file must keep that name until k3s is stopped: nothing
+/// else shows that it needs a restart.
+pub(super) fn waiting_in_vain_for(seen: &Observed, role: Role) -> Option<IpAddr> {
+    running_through(seen, role).filter(|address| !has_joined_as_server(seen, *address))
 }
 
 fn at(seen: &Observed, address: IpAddr) -> impl Iterator<Item = &Peer> {
