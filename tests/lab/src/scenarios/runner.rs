@@ -184,8 +184,13 @@ fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| binaries::workspace().join("target"), PathBuf::from);
     let dir = target.join("lab-logs").join(scenario);
+    // A repeat may fail for another reason than the first run.
+    let previous = dir.with_extension("previous");
+    if previous.exists() {
+        fs::remove_dir_all(&previous).with_context(|| format!("remove {}", previous.display()))?;
+    }
     if dir.exists() {
-        fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
+        fs::rename(&dir, &previous).with_context(|| format!("rename {}", dir.display()))?;
     }
     fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
     let put = |name: String, content: &[u8]| {
