@@ -448,7 +448,10 @@ impl World {
                 self.say(number, || "a person obeys: muster founding annul".to_owned());
                 self.annul_on(number);
             }
-            Command::Recover => self.recover(number),
+            Command::Recover => {
+                self.declare_destroyed(number);
+                self.recover(number);
+            }
             Command::Stay => {
                 if self.machine(number).healer.leave.take().is_some() {
                     self.coverage.fault("obeyed: leave --cancel");
@@ -499,6 +502,24 @@ impl World {
     pub fn keeps(&self, cluster: usize, member: &Member) -> bool {
         let machine = &self.machines[usize::from(member.number) - 1];
         !machine.gone && machine.disk.data == Data::Server { cluster, member: member.id }
+    }
+
+    /// Runs `muster recover --destroyed` in a cluster that serves, for each named machine that is really gone.
+    fn declare_destroyed(&mut self, number: u8) {
+        let Some(cluster) = self.api(number) else { return };
+        let find_name = |why: &Why| {
+            Some(why.next.split("muster recover --destroyed ").nth(1)?.split_whitespace().next()?.to_owned())
+        };
+        let names: Vec<String> = self.machine(number).why.iter().filter_map(find_name).collect();
+
+        for name in names {
+            let Some(node) = self.etcds[cluster].kube.nodes.get_mut(&name) else { continue };
+            if self.machines[usize::from(node.number) - 1].gone {
+                node.freed = true;
+                self.coverage.fault("obeyed: recover --destroyed");
+                self.say(number, || format!("a person obeys: muster recover --destroyed {name}"));
+            }
+        }
     }
 
     /// Runs `muster recover` if a majority of the voters' disks is really gone. The operator starts the other

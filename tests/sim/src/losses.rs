@@ -58,7 +58,7 @@ enum Loss {
     RefreshInPause,
     /// All machines shut down, perhaps while one server is down, and the group returns the next day.
     ScaledToZero,
-    /// A server is switched off in order and on again, perhaps during a pause.
+    /// A server is switched off in order and on again, perhaps during a pause, or just after another one has died.
     PoweredOff,
 }
 
@@ -365,6 +365,11 @@ impl World {
             Loss::PoweredOff => {
                 if dice.chance(500) {
                     self.pause(majority[0]);
+                }
+                if dice.chance(400) {
+                    self.destroy(majority[1]);
+                    self.launch(1);
+                    self.pass(Duration::from_secs(dice.below(40)));
                 }
                 self.shut_down(minority);
             }
