@@ -20,12 +20,6 @@ jobs:
     with:
       released: true
 
-  long-scenarios:
-    uses: ./.github/workflows/stages.yml
-    with:
-      arguments: --only packages,lab-rotating
-      released: true
-
   rustdoc:
     uses: ./.github/workflows/stages.yml
     with:
