@@ -596,9 +596,15 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::Settings;
+    use muster_core::gossip::WantedRole;
     use muster_core::types::SECTIONS;
 
     use super::*;
+    use crate::dice::Dice;
+    use crate::healing::{FORMATION_TIMEOUT, one, until};
+    use crate::history::Script;
+    use crate::scene::Heals;
 
     /// The advice for a rule, if it has any.
     fn advice(rule: Rule) -> Option<&'static str> {
@@ -616,6 +622,33 @@ mod tests {
         for (rule, _) in ADVICE {
             assert!(advice(*rule).is_some(), "{rule} has no advice");
         }
+    }
+
+    #[test]
+    fn next_to_a_hanging_deletion_a_dead_server_is_replaced_once_it_is_declared_destroyed() {
+        const LONG: Duration = Duration::from_secs(400);
+        let script = Script::of(1);
+        let settings = Settings { role: WantedRole::Auto, ..one(0, 3, script, &mut Dice::new(script.seed)) };
+        let mut world = World::new(script.seed, vec![settings; 4], script.control, false);
+        world.heals = Some(Heals::default());
+        world.prompt = None;
+        until(&mut world, FORMATION_TIMEOUT, World::come_back, World::is_whole).unwrap();
+
+        let [_, hanging, dead] = world.voters()[..] else { panic!("three servers must vote") };
+        let cluster = world.api(hanging).unwrap();
+        let name = world.machine(hanging).name.clone();
+        world.etcds[cluster].kube.nodes.get_mut(&name).unwrap().deleting = Some(world.now + LONG * 10);
+        world.destroy(dead);
+        let lists_dead = |world: &World| world.etcds[cluster].members.iter().any(|one| one.number == dead);
+
+        world.pass(LONG);
+        assert!(lists_dead(&world));
+
+        world.prompt = Some(Duration::from_secs(5));
+        world.pass(LONG);
+        assert!(world.violation.is_none(), "{:?}", world.violation);
+        assert!(!lists_dead(&world));
+        assert_eq!(world.voters().len(), 3);
     }
 
     #[test]
