@@ -127,6 +127,24 @@ fn new_machines_restore_only_on_the_clouds_proof() {
 }
 
 #[test]
+fn a_cluster_is_not_lost_while_a_live_machine_may_hold_its_data() {
+    let ours = restoring();
+    for (role, no_vote, may_hold_data) in [
+        (Role::Server, None, true),
+        (Role::Unknown, None, true),
+        (Role::Server, Some(NoVote::Joining), false),
+        (Role::Agent, None, false),
+    ] {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let other = Claim { role, no_vote, instance: Some(instance(2)), ..server(2, &certificate(2), &ours) };
+        hears(&mut seen, other, &ours);
+
+        let doubt = may_hold_data.then(|| Doubt::Survivor("node2".to_owned()));
+        assert_eq!(check_loss(&seen, &ours).err(), doubt, "{role:?} {no_vote:?}");
+    }
+}
+
+#[test]
 fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
     let ours = restoring();
     let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);

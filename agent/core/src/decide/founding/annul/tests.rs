@@ -46,6 +46,18 @@ fn member(n: u8) -> MemberSeen {
 }
 
 #[test]
+fn the_annulment_of_an_earlier_era_is_ignored() {
+    let ours = settings(&[]);
+    for (era, counts) in [(1, false), (2, true)] {
+        let mut seen = alone(&ours);
+        record(&mut seen).era = 2;
+        hears(&mut seen, Claim { era: era + 1, annulment: says(era), ..claim(4, &ours) }, &ours);
+
+        assert_eq!(judge(&seen, &ours).is_some(), counts, "era {era}");
+    }
+}
+
+#[test]
 fn the_escape_is_open_when_the_founder_is_gone_before_anybody_joined() {
     let ours = settings(&[]);
     let (mut seen, _) = waiting(&ours);
