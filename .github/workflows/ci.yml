@@ -20,6 +20,12 @@ jobs:
     with:
       released: true
 
+  long-scenarios:
+    uses: ./.github/workflows/stages.yml
+    with:
+      arguments: --only packages,lab-rotating
+      released: true
+
   rustdoc:
     uses: ./.github/workflows/stages.yml
     with:
