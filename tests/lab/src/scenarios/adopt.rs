@@ -27,9 +27,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .with_next_release(),
     Scenario::new(
         "adopt-grows",
-        "one server in sqlite and two agents are taken over, grow to three servers, and encrypt their Secrets",
-        grows,
-    )
+        "one server in sqlite and two agents are taken over, and `muster up --servers 3` promotes the agents",
+        |ctx| grows(ctx).map(drop),
+    ),
+    Scenario::new("adopt-grows-encrypts", "the same, and then one command encrypts the Secrets", |ctx| {
+        grows(ctx).and_then(|lab| encryption::by_revision(ctx, &lab))
+    })
     .long(),
     Scenario::new(
         "adopt-undo",
@@ -362,7 +365,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     upgrades_and_restores(ctx, &both, 1)
 }
 
-fn grows(ctx: &mut Context) -> Result<()> {
+fn grows(ctx: &mut Context) -> Result<Lab> {
     let lab = bare(ctx, 3)?;
     let (first, agents) = (&lab.hosts[0], &lab.hosts[1..]);
     install(first, "", "")?;
@@ -394,7 +397,7 @@ fn grows(ctx: &mut Context) -> Result<()> {
         let is_same = first.shell("muster config diff")?.contains("No machine differs");
         Ok((is_same && lab.hosts.iter().all(is_over)).then_some(()))
     })?;
-    encryption::by_revision(ctx, &lab)
+    Ok(lab)
 }
 
 fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()> {

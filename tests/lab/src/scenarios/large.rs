@@ -19,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("large-workers", "thirteen hosts from one file: ten gossip, the rest asks them, two with a worker token alone; a spare is lost and replaced", |ctx| workers(ctx, 13)).stand_in_only(TOO_MANY_HOSTS),
     Scenario::new("large-lost", "every server and spare loses its power: the workers say so, and one becomes a server when two servers are back", lost).long().stand_in_only(TOO_MANY_HOSTS),
     Scenario::new("large-forged", "whoever holds a worker token answers in a member's name, and is not believed", forged),
-    Scenario::new("large-forty", "forty hosts boot at once from one file; ten of them gossip, and a worker replaces a spare that is lost", |ctx| workers(ctx, 40)).nightly().stand_in_only(TOO_MANY_HOSTS),
+    Scenario::new("large-forty", "forty hosts boot at once from one file; ten of them gossip, and a worker replaces a spare that is lost", |ctx| workers(ctx, 40)).long().stand_in_only(TOO_MANY_HOSTS),
 ];
 
 pub(super) const TOO_MANY_HOSTS: &str = "more than ten real k3s do not fit on a small machine";

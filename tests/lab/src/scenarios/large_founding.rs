@@ -49,19 +49,7 @@ pub(super) fn advised(ctx: &mut Context) -> Result<()> {
     for host in &lab.hosts {
         host.write(conf::DROP_IN, "timing.settle-ms = 30000\n")?;
     }
-    // A machine that has counted too many withdraws, and slower ones do not count it. Three of those could
-    // safely create the cluster, so each host counts before the next one boots.
-    let (first, later) = lab.hosts.split_at(2);
-    lab.start(first)?;
-    for host in later {
-        lab.start(std::slice::from_ref(host))?;
-        ctx.until("it has counted the voters", 20, || {
-            let rules = ["view-settling", "waiting-for-founders", "too-many-founders"];
-            let reasons = host.status().unwrap_or_default().why;
-            Ok(reasons.iter().any(|why| rules.contains(&why.rule.as_str())).then_some(()))
-        })?;
-    }
-
+    lab.start(&lab.hosts)?;
     let mut lines = Vec::new();
     for host in &lab.hosts {
         let line = ctx.until("the advice names the line to write", 60, || {

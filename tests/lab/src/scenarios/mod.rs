@@ -123,9 +123,9 @@ const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the la
 pub enum When {
     /// By `.ci/run`, and also by `tests/run` if it is in `QUICK`.
     Always,
-    /// At night, and for one commit in ten: it takes minutes, or it is a variant of one that always runs.
+    /// At night: it takes minutes, or it is a variant of one that always runs.
     Long,
-    /// Only at night: it first builds tools or packages, or boots dozens of hosts.
+    /// At night: it first builds tools or packages for minutes.
     Nightly,
 }
 

@@ -44,7 +44,7 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
         let steps = schedule::draw_rounds(ctx.dice.random(), &[], Hooks::Sometimes).take(1).flatten();
         run(ctx, steps, &Options { agents: 2, ..Options::default() }).map(drop)
     })
-    .nightly(),
+    .long(),
     Scenario::new("group-agents", "300 agents come and go, and leave nothing behind", |ctx| {
         run(
             ctx,
@@ -53,7 +53,7 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
         )
         .map(drop)
     })
-    .nightly()
+    .long()
     .stand_in_only("it runs 13 hosts at once"),
 ];
 
