@@ -626,7 +626,7 @@ mod tests {
 
     #[test]
     fn next_to_a_hanging_deletion_a_dead_server_is_replaced_once_it_is_declared_destroyed() {
-        const LONG: Duration = Duration::from_secs(400);
+        const HEAL_TIME: Duration = Duration::from_secs(400);
         let script = Script::of(1);
         let settings = Settings { role: WantedRole::Auto, ..one(0, 3, script, &mut Dice::new(script.seed)) };
         let mut world = World::new(script.seed, vec![settings; 4], script.control, false);
@@ -637,15 +637,15 @@ mod tests {
         let [_, hanging, dead] = world.voters()[..] else { panic!("three servers must vote") };
         let cluster = world.api(hanging).unwrap();
         let name = world.machine(hanging).name.clone();
-        world.etcds[cluster].kube.nodes.get_mut(&name).unwrap().deleting = Some(world.now + LONG * 10);
+        world.etcds[cluster].kube.nodes.get_mut(&name).unwrap().deleting = Some(world.now + HEAL_TIME * 10);
         world.destroy(dead);
         let lists_dead = |world: &World| world.etcds[cluster].members.iter().any(|one| one.number == dead);
 
-        world.pass(LONG);
+        world.pass(HEAL_TIME);
         assert!(lists_dead(&world));
 
         world.prompt = Some(Duration::from_secs(5));
-        world.pass(LONG);
+        world.pass(HEAL_TIME);
         assert!(world.violation.is_none(), "{:?}", world.violation);
         assert!(!lists_dead(&world));
         assert_eq!(world.voters().len(), 3);
