@@ -92,6 +92,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let http = Arc::new(Http::new());
     let k3s = K3s::new(settings, &name, Arc::clone(&init), &http, &wake);
     let mut decisions = Decisions::new(&settings.state_dir);
+    decisions.resume_history(&settings.run_dir);
     decisions.note(&of_start(&id, &name, lock(&ledger).record()));
     let discovery = discover(settings, &gossip, &ledger, &wake);
     let host = host::Host::new(view.clone(), &wake);

@@ -16,6 +16,10 @@ use crate::types::{Phase, Recovery, Rule, brief, recovery};
 pub const SHOWN: usize = 6;
 /// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
 const SHORT_SILENCE: u64 = 20;
+/// After a longer gap, in seconds, an event from the last run would get a wrong time.
+const LONGEST_RESTART: u64 = 60;
+/// Within this many seconds of its start, Muster learns of the machines that were already silent.
+const FIRST_GOSSIP: u64 = 5;
 /// Each event adds its cost to a debt, which time pays off. Machines that flap so cannot fill the log.
 const COST: Duration = Duration::from_secs(600);
 /// The debt, in events, at which those of agents are left out, and at which all are.
@@ -65,8 +69,7 @@ impl Machine {
         if now.has_left() || went_while_leaving {
             found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
         } else if !now.live {
-            let lasts =
-                now.reboots || now.silent_seconds >= Some(SHORT_SILENCE.min(status.wanted.grace_seconds));
+            let lasts = has_lasting_silence(now, status);
             if self.role.is_none() && lasts && now.role == Role::Server && now.phase == Phase::Serving {
                 // It has been off since before this agent started, and nobody knows since when.
                 (self.role, self.silent) = (Some(Role::Server), true);
@@ -114,6 +117,10 @@ impl Machine {
     }
 }
 
+fn has_lasting_silence(peer: &StatusPeer, status: &Status) -> bool {
+    peer.reboots || peer.silent_seconds >= Some(SHORT_SILENCE.min(status.wanted.grace_seconds))
+}
+
 #[derive(Debug, Default)]
 pub struct History {
     machines: BTreeMap<String, Machine>,
@@ -131,6 +138,26 @@ pub struct History {
 }
 
 impl History {
+    /// Continues from the last status of the previous run, so that a restart of Muster does not hide the death of
+    /// a server.
+    pub fn resume(last: &Status, now_unix: i64) -> Self {
+        if now_unix.abs_diff(last.written_unix) > LONGEST_RESTART {
+            return Self::default();
+        }
+
+        let run_seconds = last.timeline.last().map_or(0.0, |phase| phase.at_seconds + phase.seconds) as u64;
+        let has_just_fallen_silent = |peer: &StatusPeer| {
+            !has_lasting_silence(peer, last) && peer.silent_seconds.unwrap_or(0) + FIRST_GOSSIP < run_seconds
+        };
+        let machines = by_name(last)
+            .into_values()
+            .filter(|peer| peer.role == Role::Server && peer.phase == Phase::Serving)
+            .filter(|peer| peer.live || has_just_fallen_silent(peer))
+            .map(|peer| (peer.name.clone(), Machine { role: Some(Role::Server), ..Machine::default() }))
+            .collect();
+        Self { machines, ..Self::default() }
+    }
+
     /// The events since the last status.
     pub fn observe(&mut self, now: Duration, status: &Status) -> Vec<Decision> {
         let mut found = self.of_cluster(status);
@@ -414,6 +441,25 @@ mod tests {
             watcher.after(|status| status.peers[1] = peer("node3", "agent")),
             ["node3 came back as an agent"]
         );
+    }
+
+    #[test]
+    fn a_restart_neither_hides_a_death_nor_repeats_it() {
+        let events_after_restart = |silent_seconds: Option<u64>, run_seconds: u64, gap_seconds: i64| {
+            let mut last = cluster();
+            (last.peers[1].live, last.peers[1].silent_seconds) = (silent_seconds.is_none(), silent_seconds);
+            let timeline =
+                serde_json::json!([{ "phase": "serving", "at_seconds": 0, "seconds": run_seconds }]);
+            last.timeline = serde_json::from_value(timeline).unwrap();
+
+            Watcher(History::resume(&last, last.written_unix + gap_seconds), last).after(silence(1, 25))
+        };
+
+        assert_eq!(events_after_restart(Some(9), 600, 2), ["node3 stopped answering"]);
+        assert_eq!(events_after_restart(None, 600, 2), ["node3 stopped answering"]);
+        assert!(events_after_restart(Some(25), 600, 2).is_empty(), "the last run has logged it");
+        assert!(events_after_restart(Some(9), 10, 2).is_empty(), "it died before the last run");
+        assert!(events_after_restart(None, 600, 3_600).is_empty(), "the time of its death is unknown");
     }
 
     #[test]

@@ -9,10 +9,12 @@ use std::time::Duration;
 use crate::decide::Act;
 use crate::decide::Fault;
 use crate::decide::heal::{Judged, Verdict};
+use crate::edge::{clock, fs};
 use crate::engine::Report;
 use crate::report::decisions::chain::Entry;
 use crate::report::decisions::derive::DecisionFilter;
 use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
+use crate::report::file::status_path;
 use crate::report::history::{History, SHOWN, event_of};
 use crate::report::{Status, StatusDecisions, StatusEvent};
 use crate::types::{Why, chain};
@@ -42,6 +44,15 @@ impl Decisions {
     /// Opens the log; one that cannot be opened is tried again with each decision.
     pub(crate) fn new(state_dir: &Path) -> Self {
         Self { directory: state_dir.to_owned(), ..Self::default() }
+    }
+
+    /// Takes over from the previous run, if that has left a readable status.
+    pub(crate) fn resume_history(&mut self, run_dir: &Path) {
+        if let Ok(Some(text)) = fs::read_text(&status_path(run_dir))
+            && let Ok(last) = serde_json::from_str(&text)
+        {
+            self.history = History::resume(&last, clock::wall_seconds());
+        }
     }
 
     /// Writes a decision, and syncs it where its kind requires that. False when it may not be on the disk.
@@ -185,10 +196,10 @@ mod tests {
         assert_eq!(why.rule, "decision-log-unwritable");
         assert!(why.detail.starts_with("2 decisions may not have been written: "), "{}", why.detail);
 
-        crate::edge::fs::remove(&path).unwrap();
+        fs::remove(&path).unwrap();
         decisions.log = None;
         assert!(decisions.note(&line("three")) && decisions.why().is_none());
-        let text = crate::edge::fs::read_text(&path).unwrap().unwrap();
+        let text = fs::read_text(&path).unwrap().unwrap();
         let rules: Vec<_> = ["log-gap", "three"].iter().map(|rule| text.contains(rule)).collect();
         assert_eq!((rules, text.lines().count()), (vec![true, true], 2), "{text}");
         let status = decisions.status();
@@ -221,18 +232,18 @@ mod tests {
         decisions.note(&Decision::new(Kind::Remedy, "node1", "one", "x"));
         decisions.retry(Duration::ZERO);
         assert!(decisions.why().is_some());
-        crate::edge::fs::remove(&path).unwrap();
+        fs::remove(&path).unwrap();
         decisions.log = None;
         decisions.retry(RETRY_DELAY);
         assert!(decisions.why().is_none());
-        assert!(crate::edge::fs::read_text(&path).unwrap().unwrap().contains("log-gap"));
+        assert!(fs::read_text(&path).unwrap().unwrap().contains("log-gap"));
     }
 
     #[test]
     fn a_directory_that_cannot_be_written_stops_nothing() {
         let state = tempfile::tempdir().unwrap();
         let place = state.path().join("file");
-        crate::edge::fs::append_synced(&place, b"x", 0o600).unwrap();
+        fs::append_synced(&place, b"x", 0o600).unwrap();
         let mut decisions = Decisions::new(&place.join("below"));
         assert!(!decisions.note(&Decision::new(Kind::Phase, "n", "serving", "x")));
         assert_eq!(
