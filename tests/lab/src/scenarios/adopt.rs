@@ -27,13 +27,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .with_next_release(),
     Scenario::new(
         "adopt-grows",
-        "one server in sqlite and two agents are taken over, and `muster up --servers 3` promotes the agents",
-        |ctx| grows(ctx).map(drop),
+        "one server in sqlite and two agents are taken over, grow to three servers, and encrypt their Secrets",
+        grows,
     ),
-    Scenario::new("adopt-grows-encrypts", "the same, and then one command encrypts the Secrets", |ctx| {
-        grows(ctx).and_then(|lab| encryption::by_revision(ctx, &lab))
-    })
-    .long(),
     Scenario::new(
         "adopt-undo",
         "two operators begin at once; three servers and an agent are taken over while a client writes, and given back",
@@ -365,7 +361,7 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     upgrades_and_restores(ctx, &both, 1)
 }
 
-fn grows(ctx: &mut Context) -> Result<Lab> {
+fn grows(ctx: &mut Context) -> Result<()> {
     let lab = bare(ctx, 3)?;
     let (first, agents) = (&lab.hosts[0], &lab.hosts[1..]);
     install(first, "", "")?;
@@ -397,7 +393,7 @@ fn grows(ctx: &mut Context) -> Result<Lab> {
         let is_same = first.shell("muster config diff")?.contains("No machine differs");
         Ok((is_same && lab.hosts.iter().all(is_over)).then_some(()))
     })?;
-    Ok(lab)
+    encryption::by_revision(ctx, &lab)
 }
 
 fn upgrades_and_restores(ctx: &Context, lab: &Lab, servers: usize) -> Result<()> {
