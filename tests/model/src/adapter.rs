@@ -159,6 +159,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
             // A late node claims that it does not take part.
             eligible: (*n < model.first_late() || model.control == Control::NoDoor) && model.may_found(*n),
             unlisted: !model.may_found(*n),
+            is_over_bound: false,
             era: 1,
             parameters: Parameters::default().hash(),
             register: Some(register(claim)),

@@ -67,7 +67,11 @@ fn begun(
     let same_era = |other: &&Other| other.era == own.era;
     // Every identity ever seen counts against the bound, so it is saved before any promise. This includes
     // machines that promised or voted and are no longer eligible, and nominees known only by their ballot.
-    let eligible = others.iter().filter(same_era).filter(|other| other.eligible).map(|other| &other.id);
+    let eligible = others
+        .iter()
+        .filter(same_era)
+        .filter(|other| other.eligible || other.is_over_bound)
+        .map(|other| &other.id);
     let known = registers.iter().flat_map(|(owner, register)| {
         let promised = register.promised.iter().flat_map(|promised| [*owner, &promised.node]);
         promised.chain(register.accepted.iter().map(|accepted| &accepted.ballot.node))

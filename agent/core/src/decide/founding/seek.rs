@@ -266,6 +266,7 @@ fn other(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
         live: peer.live,
         eligible: claim.eligible && !claim.door.closed && votes,
         unlisted: !votes,
+        is_over_bound: peer.live && claim.why == Rule::TooManyFounders,
         era: claim.era,
         parameters: claim.parameters.clone(),
         register: claim.register.clone(),

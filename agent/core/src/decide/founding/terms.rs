@@ -37,6 +37,8 @@ pub struct Other {
     /// Whether the parameters give it no vote, because they list other machines as founders. Its promises
     /// under other parameters do not count towards the bound.
     pub unlisted: bool,
+    /// Whether it is live, and has stopped voting because it heard too many voters. It still counts as one.
+    pub is_over_bound: bool,
     pub era: u64,
     pub parameters: ParametersHash,
     /// Its register, if it published one.

@@ -103,6 +103,25 @@ fn a_group_that_was_too_large_founds_with_the_line_that_it_is_told() {
 }
 
 #[test]
+fn a_slow_machine_counts_those_that_have_stopped_at_the_bound() {
+    let rule_under = |ours: &Settings| {
+        let mut seen = at(1, &[2, 3], ours);
+        for n in 4..=9 {
+            hears(
+                &mut seen,
+                Claim { eligible: false, why: "too-many-founders".into(), ..claim(n, ours) },
+                ours,
+            );
+        }
+        record(&mut seen).heard.clear();
+        first_why(seen, ours).0
+    };
+
+    assert_eq!(rule_under(&settings(&[])), "too-many-founders");
+    assert_eq!(rule_under(&listed()), "nominating");
+}
+
+#[test]
 fn founders_that_are_replaced_too_often_are_noticed() {
     let ours = listed();
     let mut seen = at(1, &[2, 3], &ours);

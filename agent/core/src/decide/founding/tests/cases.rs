@@ -47,6 +47,7 @@ fn other(n: u8) -> Other {
         live: true,
         eligible: true,
         unlisted: false,
+        is_over_bound: false,
         era: 1,
         parameters: Parameters::default().hash(),
         register: Some(Register::default()),

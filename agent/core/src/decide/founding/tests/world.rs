@@ -502,6 +502,7 @@ impl<'a> World<'a> {
                     live: *live,
                     eligible: snapshot.eligible,
                     unlisted: false,
+                    is_over_bound: false,
                     era: 1,
                     parameters: snapshot.parameters,
                     register: snapshot.register,
