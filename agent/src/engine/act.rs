@@ -137,6 +137,9 @@ impl Real {
                 self.floating.stop().await;
                 self.k3s.discard(number).await
             }
+            Act::RestartStrandedPods => {
+                self.k3s.stranded_pods.begin_restart(self.k3s.paths.data_dir.clone(), &self.wake)
+            }
             Act::Prune { data } => self.pruning.begin(&self.k3s.paths, data, &self.wake),
             Act::LocalVolume { step } => self.carry_out_volume_step(step).await?,
             Act::RemoveNode { name, by, seen_dead, is_agent, .. } => {

@@ -56,6 +56,7 @@ impl Whole {
                 | Act::Enable { .. }
                 | Act::LocalVolume { .. }
                 | Act::Prune { .. }
+                | Act::RestartStrandedPods
                 | Act::Mark
                 | Act::RecordInstance { .. }
                 | Act::Adopt { .. }

@@ -376,7 +376,9 @@ impl Door for One<'_> {
         self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
-            Act::Backup { .. } | Act::FreeSpace { .. } | Act::Prune { .. } => Outcome::Begun,
+            Act::Backup { .. } | Act::FreeSpace { .. } | Act::Prune { .. } | Act::RestartStrandedPods => {
+                Outcome::Begun
+            }
             Act::FinalBackup { step } => self.world.continue_final_backup(number, step),
             Act::HoldAddress { may } => {
                 self.world.hold_address(number, may);

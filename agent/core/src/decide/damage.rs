@@ -115,6 +115,35 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
+pub(super) fn restart_stranded_pods(seen: &Observed) -> Option<Act> {
+    let pods = &seen.k3s.damage.stranded_pods;
+    let is_wanted = !pods.addresses.is_empty() && pods.is_restart_due && !seen.k3s.damage.only_reports;
+
+    (is_wanted && pause::holds(seen).is_none()).then_some(Act::RestartStrandedPods)
+}
+
+/// Reports the stranded pods that Muster may not restart, or could not.
+pub(super) fn report_stranded_pods(seen: &Observed) -> Option<Why> {
+    let pods = &seen.k3s.damage.stranded_pods;
+    let example = pods.addresses.first()?;
+    let obstacle = if seen.k3s.damage.only_reports {
+        "healing.mode is \"off\"".to_owned()
+    } else if pause::holds(seen).is_some() {
+        "repairs are paused".to_owned()
+    } else {
+        format!("their restart has failed: {}", pods.failure.as_ref()?)
+    };
+
+    let name = &seen.node.name;
+    let detail = format!(
+        "pods on {name} have unreachable addresses from its earlier range, such as {example}, and {obstacle}"
+    );
+    let next = format!(
+        "delete these pods. To find them: kubectl get pods -A -o wide --field-selector spec.nodeName={name}"
+    );
+    Some(Why::new(Rule::PodNetwork, detail, next))
+}
+
 /// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
 /// word shows it.
 pub(super) fn of_etcd(seen: &Observed) -> Option<String> {

@@ -112,6 +112,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::StopForDrill { costs_quorum: true }
         | Act::LocalVolume { .. }
         | Act::Prune { .. }
+        | Act::RestartStrandedPods
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::PromoteLearner { .. }
@@ -224,7 +225,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::LocalVolume { .. } => Err(Refusal::no("another server holds the Lease, or nobody does")),
         // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
-        Act::RecordInstance { .. } => ledger(record.is_member()),
+        Act::RecordInstance { .. } | Act::RestartStrandedPods => ledger(record.is_member()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
             ledger(record.is_joining_server())?;

@@ -133,6 +133,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let tick = if heal::is_spare_needed(case) { WAITING_TICK } else { STEADY_TICK };
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
     plan.commit = learned(case);
+    plan.acts.extend(damage::restart_stranded_pods(seen));
     if case.is_server() {
         // Before the remedies: one that is refused must not leave a machine without its claims.
         plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
@@ -153,6 +154,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan.acts.extend(heal::record_instance(seen));
     plan.acts.extend(super::redundant::next_step(seen));
     plan.why.extend(notes);
+    plan.why.extend(damage::report_stranded_pods(seen));
     plan.why.extend(super::pod_test::report_tests(seen));
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));

@@ -193,6 +193,8 @@ pub enum Act {
     FinalBackup { step: FinalStep },
     /// Delete old data that the cluster also holds.
     Prune { data: super::redundant::Prunable },
+    /// Restart the pods whose address lies outside this Node's range.
+    RestartStrandedPods,
     /// As the healer, look after a volume on a machine's own disk.
     LocalVolume { step: super::local_volumes::VolumeStep },
     /// Write this machine's identity on its Node.

@@ -157,6 +157,8 @@ fn rule_of(act: &Act) -> Rule {
         Act::RaiseDatabase => Rule::DatastoreRestored,
         Act::Adopt { .. } | Act::StopInTurn { .. } => Rule::Adopting,
         Act::Mark | Act::RecordInstance { .. } => Rule::MarkFailed,
-        Act::Heal { .. } | Act::Repair { .. } | Act::LocalVolume { .. } => Rule::RemedyFailed,
+        Act::Heal { .. } | Act::Repair { .. } | Act::LocalVolume { .. } | Act::RestartStrandedPods => {
+            Rule::RemedyFailed
+        }
     }
 }

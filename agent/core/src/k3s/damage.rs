@@ -42,6 +42,17 @@ pub struct DamageSeen {
     pub copied_bytes: u64,
     /// Whether healing is off.
     pub only_reports: bool,
+    pub stranded_pods: StrandedPodsSeen,
+}
+
+/// The running pods whose address lies outside this Node's range.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StrandedPodsSeen {
+    pub addresses: Vec<std::net::IpAddr>,
+    /// False during a restart, and shortly after it.
+    pub is_restart_due: bool,
+    /// Why the last restart has failed.
+    pub failure: Option<String>,
 }
 
 /// The time that a database of this size adds to a start. k3s copies and defragments it before it answers.

@@ -7,6 +7,7 @@ pub(super) mod repair;
 pub(super) mod revisions;
 mod seen;
 mod sharing;
+mod stranded_pods;
 pub(super) mod supervisors;
 mod sync;
 
@@ -83,6 +84,7 @@ pub(super) struct K3s {
     /// Since when that check has run, and what it reads.
     checked: Option<(Duration, Scope)>,
     runtime_repair: repair::RuntimeRepair,
+    pub(super) stranded_pods: stranded_pods::StrandedPods,
     only_reports: bool,
     shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
@@ -153,6 +155,7 @@ impl K3s {
             file_check: tasks::Probe::new(wake),
             checked: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
+            stranded_pods: stranded_pods::StrandedPods::new(wake),
             only_reports: settings.healing.mode == crate::config::HealingMode::Off,
             shutdown_grace: crate::k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,

@@ -15,6 +15,7 @@ use crate::host::Host;
 use crate::lab::{self, Lab};
 use crate::pods;
 use crate::setup::images::AGENT_FILES;
+use crate::workloads::Workloads;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -45,6 +46,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("damage-hang", "k3s freezes on the only server, and Muster restarts it; then a program is damaged while it serves", hang).long(),
     Scenario::new("damage-slow-etcd", "a silent k3s is restarted only after its copy of etcd has stopped growing", load_slowly).long(),
     Scenario::new("damage-server", "under a running PostgreSQL, a server's etcd is damaged, its k3s freezes, and then never starts", break_running_server).real_only(NEEDS_PODS).long(),
+    Scenario::new("damage-new-range", "a Node is deleted and returns with another address range: its pods stop gracefully, and answer again", change_pod_range).real_only(NEEDS_PODS).long(),
     Scenario::new("damage-replaced", "one server's k3s never starts, another's disk is read-only: spares replace both, while the add-ons have no images", replaced).long(),
     Scenario::new("damage-founder", "the founder loses its power before k3s has saved its keys, and starts again", founder).long(),
 ];
@@ -357,6 +359,30 @@ fn break_running_server(ctx: &mut Context) -> Result<()> {
     let began = Instant::now();
     make_useless(ctx, &server)?;
     await_repair(ctx, "useless_seconds", began)
+}
+
+fn change_pod_range(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(1).agents(1).with_workloads().up()?;
+    let (server, agent) = (with_role(&lab, "server")?, with_role(&lab, "agent")?);
+    ctx.verify_workloads(&server, &lab.hosts)?;
+
+    server.shell("muster pause")?;
+    let is_paused = || Ok(agent.shell("muster status; true")?.to_lowercase().contains("pause").then_some(()));
+    ctx.until("the agent knows of the pause", 20, is_paused)?;
+    server.shell(&format!("kubectl delete node {}", agent.name))?;
+    agent.shell("systemctl restart --no-block k3s-agent")?;
+    let reason = ctx.until("the agent reports its stranded pods", 30, || {
+        let reasons = agent.status().unwrap_or_default().why;
+        Ok(reasons.into_iter().find(|why| why.detail.contains("earlier range")))
+    })?;
+    ctx.fact("line", reason.detail);
+
+    server.shell("muster resume")?;
+    ctx.until("the slow pod has used its grace period, and answers again", 30, || {
+        Ok(Workloads::read_slow_log(&agent).ok().filter(|log| log.contains("stopped")))
+    })?;
+    ensure!(agent.shell("muster log -v")?.contains("restart-pods"), "the restart was not logged");
+    ctx.verify_workloads(&server, &lab.hosts)
 }
 
 /// Keeps a server's k3s from starting, and waits until the server has given way.

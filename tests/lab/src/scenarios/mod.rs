@@ -439,6 +439,7 @@ mod tests {
                 "damage-each-cut",
                 "damage-each-overwritten",
                 "damage-server",
+                "damage-new-range",
                 "damage-live",
                 "pods-broken",
                 "sandbox-limits",

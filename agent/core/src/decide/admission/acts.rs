@@ -32,7 +32,9 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
             vec![Operation::Repair]
         }
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
-        Act::RemoveNode { .. } | Act::Repair { .. } | Act::FreeSpace { .. } => vec![Operation::Repair],
+        Act::RemoveNode { .. } | Act::Repair { .. } | Act::FreeSpace { .. } | Act::RestartStrandedPods => {
+            vec![Operation::Repair]
+        }
 
         // These continue a change that is already on disk. Stopping halfway would do more harm.
         Act::ChangeToken { .. }

@@ -4,6 +4,7 @@ use super::*;
 use crate::backup::BackupsSeen;
 use crate::config::Settings;
 use crate::decide::UnitSeen;
+use crate::decide::heal::tests::healer;
 use crate::decide::tests::{
     address, certified, decide, etcd_voter, heal_of, hears, pause, record, rule, server, settings, view,
 };
@@ -43,6 +44,34 @@ fn repairs(plan: &Plan) -> bool {
 
 fn moves_data(plan: &Plan) -> bool {
     plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
+}
+
+#[test]
+fn stranded_pods_are_restarted_or_else_reported() {
+    let ours = settings(&[]);
+    let restarts_and_reports = |seen: &Observed| {
+        let plan = decide(seen, &ours);
+        (
+            plan.acts.contains(&Act::RestartStrandedPods),
+            plan.why.iter().any(|why| why.rule == Rule::PodNetwork),
+        )
+    };
+    let (mut seen, _) = healer(&ours);
+    seen.k3s.damage.stranded_pods.is_restart_due = true;
+    assert_eq!(restarts_and_reports(&seen), (false, false));
+
+    seen.k3s.damage.stranded_pods.addresses.push([10, 42, 3, 2].into());
+    assert_eq!(restarts_and_reports(&seen), (true, false));
+    assert_eq!(restarts_and_reports(&without_healing(&seen)), (false, true));
+
+    let mut paused = seen.clone();
+    heal_of(&mut paused).pause = pause();
+    assert_eq!(restarts_and_reports(&paused), (false, true));
+
+    seen.k3s.damage.stranded_pods.is_restart_due = false;
+    assert_eq!(restarts_and_reports(&seen), (false, false));
+    seen.k3s.damage.stranded_pods.failure = Some("containerd does not answer".to_owned());
+    assert_eq!(restarts_and_reports(&seen), (false, true));
 }
 
 #[test]

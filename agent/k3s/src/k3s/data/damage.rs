@@ -33,7 +33,7 @@ use crate::edge::fs::mounts::Mounts;
 use crate::edge::fs::{self, FsError};
 use crate::k3s::{K3sRole, Paths};
 use crate::types::Unread;
-pub use muster_core::k3s::damage::{DamageSeen, DamagedFile, time_to_load};
+pub use muster_core::k3s::damage::{DamageSeen, DamagedFile, StrandedPodsSeen, time_to_load};
 
 const CONTAINERD: &str = "agent/containerd";
 const KUBELET: &str = "var/lib/kubelet";

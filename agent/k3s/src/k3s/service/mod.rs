@@ -12,3 +12,4 @@ pub mod pod_network;
 pub mod pod_processes;
 pub mod proxy;
 pub mod repeated_error;
+pub mod stranded_pods;

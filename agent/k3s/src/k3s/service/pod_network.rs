@@ -19,7 +19,7 @@ use crate::edge::fs;
 
 const RESULTS: &str = "var/lib/cni/results";
 /// The addresses that k3s's own network has given out, one file for each.
-const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
+pub(super) const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
 const HOST_PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PLUGIN_BOUNDS: Bounds = Bounds { deadline: Duration::from_secs(20), most_bytes: 64 << 10 };
 

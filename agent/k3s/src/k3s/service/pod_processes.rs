@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::edge::fs::{self, FsError};
 
 /// The directory in which k3s's containerd keeps each running container's configuration.
-const BUNDLES: &str = "run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
-const CONTAINERD_SOCKET: &str = "/run/k3s/containerd/containerd.sock";
+pub(super) const BUNDLES: &str = "run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
+pub(super) const CONTAINERD_SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 
 /// Which pods are meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -377,6 +377,11 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         Act::FinalBackup { step: crate::decide::final_backup::FinalStep::StopK3s } => {
             step("k3s server", "stop-last-server", "stop k3s, so that the final backup has every write")
         }
+        Act::RestartStrandedPods => step(
+            "pods",
+            "restart-pods",
+            "restart the pods whose address is from an earlier range of this Node",
+        ),
         Act::Prune { data } => {
             let paths = Vec::from_iter(data.paths.iter().map(|path| path.display().to_string()));
             step("old data", "prune", &format!("delete what the cluster also holds: {}", paths.join(", ")))
