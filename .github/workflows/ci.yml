@@ -23,7 +23,7 @@ jobs:
   long-scenarios:
     uses: ./.github/workflows/stages.yml
     with:
-      arguments: --only packages,lab-rotating
+      arguments: --only packages,lab-largest
       released: true
 
   rustdoc:

@@ -123,7 +123,7 @@ const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the la
 pub enum When {
     /// By `.ci/run`, and also by `tests/run` if it is in `QUICK`.
     Always,
-    /// At night: it takes minutes, or it is a variant of one that always runs.
+    /// At night, and for some commits: it takes minutes, or it is a variant of one that always runs.
     Long,
     /// At night: it first builds tools or packages for minutes.
     Nightly,
@@ -229,6 +229,7 @@ pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates
 
 /// The files with scenarios, those that take longest first: scenarios are started in this order.
 const FILES: &[&[Scenario]] = &[
+    adopt::SCENARIOS,
     surroundings::SCENARIOS,
     damage::SCENARIOS,
     damage_live::SCENARIOS,
@@ -277,7 +278,6 @@ const FILES: &[&[Scenario]] = &[
     liar::SCENARIOS,
     manual::SCENARIOS,
     tutorial::SCENARIOS,
-    adopt::SCENARIOS,
     invite::SCENARIOS,
     unit::SCENARIOS,
     divide::SCENARIOS,
@@ -331,12 +331,22 @@ const QUICK: &[&str] = &[
     "unit-watchdog",
 ];
 
+/// The long scenarios that boot dozens of hosts, which takes too long for `.ci/run`.
+const LARGEST: &[&str] = &[
+    "group-steps",
+    "group-agents",
+    "refresh-every-key",
+    "database-found-20-postgres",
+    "database-found-20-mysql",
+    "large-forty",
+];
+
 pub fn every() -> impl Iterator<Item = Scenario> {
     FILES.iter().flat_map(|file| file.iter().copied())
 }
 
-/// Selects scenarios by a comma-separated list. Each word is `quick`, `rest`, `all` for both, `long`,
-/// `nightly`, a name, or a prefix followed by `*`.
+/// Selects scenarios by a comma-separated list. Each word is `quick`, `rest`, `all` for both, `rotating`,
+/// `largest`, `long` for these two, `nightly`, a name, or a prefix followed by `*`.
 ///
 /// # Errors
 /// A word matches no scenario.
@@ -346,6 +356,8 @@ pub fn select(words: &str) -> Result<Vec<Scenario>> {
         "quick" => QUICK.contains(&s.name),
         "rest" => s.when == When::Always && !QUICK.contains(&s.name),
         "long" => s.when == When::Long,
+        "largest" => LARGEST.contains(&s.name),
+        "rotating" => s.when == When::Long && !LARGEST.contains(&s.name),
         "nightly" => s.when == When::Nightly,
         _ => s.name == word || word.strip_suffix('*').is_some_and(|start| s.name.starts_with(start)),
     };
@@ -404,6 +416,8 @@ mod tests {
         let runs = ["quick", "rest", "long", "nightly"].map(|word| select(word).unwrap().len());
         assert_eq!((runs[0], runs[0] + runs[1]), (QUICK.len(), select("all").unwrap().len()));
         assert_eq!(runs.iter().sum::<usize>(), every().count());
+        let [largest, rotating] = ["largest", "rotating"].map(|word| select(word).unwrap().len());
+        assert_eq!((largest, largest + rotating), (LARGEST.len(), runs[2]));
         assert_eq!(select("heal-rolling").unwrap().len(), 1);
         assert_eq!(select("formation").unwrap().len(), 1);
         let packages = select("package-*").unwrap();
