@@ -49,6 +49,7 @@ use crate::balance::Ready;
 use crate::config::Settings;
 use crate::decide::admission::Admitted;
 use crate::decide::guard::{GuardFacts, Question};
+use crate::decide::heal::LeaveRequest;
 use crate::decide::{Act, Memory, Observed, Standstill};
 use crate::discovery::Discovery;
 use crate::edge::http::Http;
@@ -228,6 +229,11 @@ impl World for Real {
     }
 
     fn is_outdated(&self) -> bool {
+        // Only a power-off puts the request there. systemd would not start Muster again, and nothing would leave.
+        if requests::read::<LeaveRequest>(&self.settings.run_dir).yes().is_some() {
+            return false;
+        }
+
         let record = lock(&self.ledger).record().clone();
         self.self_upgrade.begins_trial
             || self.rotation.is_over()

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::Scenario;
 use super::context::Context;
 use super::heal::{role, voters};
+use super::packages::pid;
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -15,6 +16,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "orders-power-off",
         "a server powers off while the quorum needs it: it keeps trying, and leaves when a spare votes",
         power_off,
+    )
+    .long(),
+    Scenario::new(
+        "orders-power-off-token",
+        "a server powers off right after a change of the token: its Muster does not restart, and it leaves",
+        power_off_with_new_token,
     )
     .long(),
     Scenario::new(
@@ -78,6 +85,33 @@ fn power_off(ctx: &mut Context) -> Result<()> {
     )?;
     ctx.until("it is off", 120, || Ok(leaving.running().is_none().then_some(())))?;
     staying.shell("kubectl get nodes").map(drop)
+}
+
+fn power_off_with_new_token(ctx: &mut Context) -> Result<()> {
+    const HOLD_START: &str =
+        "[Service]\nExecStartPre=/bin/sh -c 'until test -e /root/go; do sleep 1; done'\n";
+
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("the cluster has no spare")?;
+    let mut servers = Vec::from_iter(lab.hosts.iter().filter(|host| role(host) == "server").cloned());
+    // Muster restarts for a new token in the order of the identities.
+    servers.sort_by_cached_key(|host| read_peer(spare, host).ok().map(|peer| peer["id"].to_string()));
+    let [leaving, next, _] = &servers[..] else { bail!("the cluster has {} servers", servers.len()) };
+
+    spare.write("/etc/systemd/system/k3s.service.d/hold.conf", HOLD_START)?;
+    leaving.shell("systemctl enable --now muster-leave.service")?;
+
+    let earlier_pid = pid(next, "muster")?;
+    leaving.shell("muster token rotate >/dev/null && systemctl poweroff")?;
+    ctx.until("the next server restarts Muster", 90, || {
+        Ok((pid(next, "muster")? != earlier_pid).then_some(()))
+    })?;
+    ensure!(pid(leaving, "muster")? != "0", "Muster has stopped on the server that must still leave");
+
+    spare.write("/root/go", "")?;
+    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
+    voters(ctx, std::slice::from_ref(next), &is_replaced, "the spare votes, and the server has left", 120)?;
+    ctx.until("it is off", 60, || Ok(leaving.running().is_none().then_some(())))
 }
 
 /// The entry of `peer` in the status of `host`.
