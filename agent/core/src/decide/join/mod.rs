@@ -10,7 +10,7 @@ pub(super) mod server;
 use super::heal::quorum::lists;
 use super::observed::Observed;
 use super::plan::{
-    FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, discards,
+    FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, WAITING_TICK, acts, ask_members, commits, configure, discards,
     not_chosen, waits,
 };
 use super::ready::waits_to_run;
@@ -78,7 +78,11 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
         Known::Yes(ca) if *ca == certificate.ca_hash => {
             let detail = "this machine's provisional cluster was chosen";
             let why = Why::new(Rule::Founded, detail, "from now on this machine can only join");
-            commits(Phase::Founding, why, seen.record.with_data(Data::member(Role::Server, certificate)))
+            let next = seen.record.with_data(Data::member(Role::Server, certificate));
+
+            // In this tick, because Muster restarts before the next one if a restore has brought other settings.
+            let disarm = configure(certificate, Role::Server, server::stable_server(seen, certificate));
+            Plan { acts: vec![disarm], ..commits(Phase::Founding, why, next) }
         }
         Known::Yes(_) | Known::Absent => {
             discard(seen, "the CA on this disk is not the one on the certificate".to_owned())

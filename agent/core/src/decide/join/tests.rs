@@ -32,6 +32,9 @@ fn a_provisional_cluster_becomes_the_one_only_under_its_founder_and_its_ca() {
         let born = certificate(founder);
         let plan = provisional(&seen, &born);
         assert_eq!(rule(&plan), wanted, "{founder} {disk_ca:?}");
+        let disarms =
+            matches!(plan.acts[..], [Act::Configure { wanted: crate::decide::K3sWanted::InCluster { .. } }]);
+        assert_eq!(disarms, wanted == "founded", "{founder} {disk_ca:?}");
         let data = plan.commit.map(|next| next.data);
         let is_right = match wanted {
             "founded" => data == Some(Data::Member { role: Role::Server, cluster: born.cluster_id.clone() }),
