@@ -53,13 +53,25 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
         return None;
     }
     let members = seen.members.yes()?;
-    let voters = voters(members).filter(|member| seen.find_departure(&member.node).is_none()).count();
+    let voters = voters(members).filter(|member| !frees_its_place(case, &member.node)).count();
     let wanted = count_wanted_servers(seen, settings);
     if voters < wanted || lists(members, &seen.node.name) {
         return None;
     }
     let reason = format!("there are {voters} of {wanted} servers without this one");
     RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
+}
+
+/// Whether the server of this name is departing, or was when it fell silent. Its successor's order outlasts that
+/// silence, so a successor that went back would be promoted again and again.
+fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
+    let claims = case.seen.of_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
+
+    // Names are used again, so a live machine counts first.
+    claims
+        .map(|(claim, is_live)| (is_live, claim.departure.is_some()))
+        .max()
+        .is_some_and(|(_, departs)| departs)
 }
 
 /// The voters to save in the ledger, if they changed. Without a quorum etcd cannot list them.

@@ -506,6 +506,17 @@ fn who_finds_the_servers_complete_goes_back() {
     view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().certificate =
         record(&mut seen).certificate.clone();
     assert!(discards(&decide(&seen, &ours)));
+
+    let mut successor = seen.clone();
+    let born = seen.record.certificate.clone().unwrap();
+    let departure = Some(crate::gossip::Departure::Overdue);
+    hears(&mut successor, Claim { departure, ..server(4, &born, &ours) }, &ours);
+    assert!(!discards(&decide(&successor, &ours)), "a server departs");
+    view(&mut successor).peers.get_mut(&id(4)).unwrap().live = false;
+    assert!(!discards(&decide(&successor, &ours)), "the departing server has fallen silent");
+    hears(&mut successor, Claim { name: "node4".into(), ..server(5, &born, &ours) }, &ours);
+    assert!(discards(&decide(&successor, &ours)), "another server has taken its name");
+
     seen.k3s.server_data = Known::Yes(());
     assert!(!discards(&decide(&seen, &ours)), "with data it may be a member by now");
 }
