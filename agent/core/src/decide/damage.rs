@@ -125,16 +125,29 @@ pub(super) fn restart_stranded_pods(seen: &Observed) -> Option<Act> {
 /// Reports the stranded pods that Muster may not restart, or could not.
 pub(super) fn report_stranded_pods(seen: &Observed) -> Option<Why> {
     let pods = &seen.k3s.damage.stranded_pods;
+    let name = &seen.node.name;
+    if let Some(unread) = &pods.unread {
+        let detail = format!("the addresses of the pods on {name} are not checked: Muster {unread}");
+        return Some(Why::new(
+            Rule::PodNetwork,
+            detail,
+            "check that path and its disk: new pods need it, too",
+        ));
+    }
+
     let example = pods.addresses.first()?;
     let obstacle = if seen.k3s.damage.only_reports {
         "healing.mode is \"off\"".to_owned()
     } else if pause::holds(seen).is_some() {
         "repairs are paused".to_owned()
+    } else if let Some(failure) = &pods.failure {
+        format!("their restart has failed: {failure}")
+    } else if pods.restarts > 1 {
+        "a restart has not helped".to_owned()
     } else {
-        format!("their restart has failed: {}", pods.failure.as_ref()?)
+        return None;
     };
 
-    let name = &seen.node.name;
     let detail = format!(
         "pods on {name} have unreachable addresses from its earlier range, such as {example}, and {obstacle}"
     );

@@ -51,8 +51,12 @@ pub struct StrandedPodsSeen {
     pub addresses: Vec<std::net::IpAddr>,
     /// False during a restart, and shortly after it.
     pub is_restart_due: bool,
+    /// How many restarts have begun since there were no such pods.
+    pub restarts: u32,
     /// Why the last restart has failed.
     pub failure: Option<String>,
+    /// Why the addresses are unknown.
+    pub unread: Option<Unread>,
 }
 
 /// The time that a database of this size adds to a start. k3s copies and defragments it before it answers.

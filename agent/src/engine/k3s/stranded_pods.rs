@@ -8,12 +8,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::edge::clock;
-use crate::edge::exec::ExecError;
 use crate::engine::Outcome;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 use crate::k3s::data::damage::StrandedPodsSeen;
 use crate::k3s::service::stranded_pods::{find_sandboxes, restart_all};
-use crate::types::chain;
+use crate::types::Unread;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(120);
@@ -21,24 +20,34 @@ const RETRY_DELAY: Duration = Duration::from_secs(120);
 struct AddressCheck;
 
 impl Sensor for AddressCheck {
-    type Reading = Vec<IpAddr>;
+    type Reading = (Vec<IpAddr>, Option<Unread>);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        output.publish(find_sandboxes(Path::new("/")).into_keys().collect());
+        output.publish(match find_sandboxes(Path::new("/")) {
+            Ok(sandboxes) => (sandboxes.into_keys().collect(), None),
+            Err(unread) => (Vec::new(), Some(unread)),
+        });
         CHECK_INTERVAL
     }
 }
 
 pub(crate) struct StrandedPods {
     check: Probe<AddressCheck>,
-    restart: Job<Result<(), ExecError>>,
+    restart: Job<anyhow::Result<()>>,
+    restarts: u32,
     failure: Option<String>,
     retry_at: Duration,
 }
 
 impl StrandedPods {
     pub(super) fn new(wake: &Arc<Notify>) -> Self {
-        Self { check: Probe::new(wake), restart: Job::default(), failure: None, retry_at: Duration::ZERO }
+        Self {
+            check: Probe::new(wake),
+            restart: Job::default(),
+            restarts: 0,
+            failure: None,
+            retry_at: Duration::ZERO,
+        }
     }
 
     pub(super) fn check_if(&mut self, is_wanted: bool) {
@@ -47,18 +56,26 @@ impl StrandedPods {
 
     pub(super) fn read(&mut self, now: Duration) -> StrandedPodsSeen {
         if let Some(result) = self.restart.poll() {
-            self.failure = result.err().map(|error| chain(&error));
+            self.failure = result.err().map(|error| format!("{error:#}"));
         }
-        let addresses = self.check.get(now);
+        let (addresses, unread) = self.check.get(now);
         if addresses.is_empty() {
+            self.restarts = 0;
             self.failure = None;
         }
 
         let is_restart_due = !self.restart.runs() && now >= self.retry_at;
-        StrandedPodsSeen { addresses, is_restart_due, failure: self.failure.clone() }
+        StrandedPodsSeen {
+            addresses,
+            is_restart_due,
+            restarts: self.restarts,
+            failure: self.failure.clone(),
+            unread,
+        }
     }
 
     pub(crate) fn begin_restart(&mut self, data_dir: PathBuf, wake: &Arc<Notify>) -> Outcome {
+        self.restarts += 1;
         self.retry_at = clock::since_boot() + RETRY_DELAY;
         self.restart.begin(wake, async move { restart_all(Path::new("/"), &data_dir).await });
         Outcome::Begun

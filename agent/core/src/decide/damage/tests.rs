@@ -69,8 +69,16 @@ fn stranded_pods_are_restarted_or_else_reported() {
     assert_eq!(restarts_and_reports(&paused), (false, true));
 
     seen.k3s.damage.stranded_pods.is_restart_due = false;
-    assert_eq!(restarts_and_reports(&seen), (false, false));
+    for (restarts, reports) in [(2, true), (1, false)] {
+        seen.k3s.damage.stranded_pods.restarts = restarts;
+        assert_eq!(restarts_and_reports(&seen), (false, reports));
+    }
     seen.k3s.damage.stranded_pods.failure = Some("containerd does not answer".to_owned());
+    assert_eq!(restarts_and_reports(&seen), (false, true));
+
+    seen.k3s.damage.stranded_pods.addresses.clear();
+    seen.k3s.damage.stranded_pods.unread =
+        Some(crate::types::Unread { what: "subnet.env".into(), cause: "an input/output error".into() });
     assert_eq!(restarts_and_reports(&seen), (false, true));
 }
 

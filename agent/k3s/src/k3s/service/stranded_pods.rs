@@ -12,6 +12,7 @@ use super::pod_network::RESERVATIONS;
 use super::pod_processes::{BUNDLES, CONTAINERD_SOCKET};
 use crate::config::Cidr;
 use crate::edge::{exec, fs};
+use crate::types::Unread;
 
 /// The ranges from which flannel's plug-in gives new pods their addresses.
 const RANGES_FILE: &str = "run/flannel/subnet.env";
@@ -21,14 +22,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const WITHOUT_PROOF: &str = "a pod is restarted only on proof";
 
 /// The IDs of the running sandboxes that are stranded, by their addresses.
-pub fn find_sandboxes(root: &Path) -> BTreeMap<IpAddr, String> {
-    let ranges = read_ranges(root);
+pub fn find_sandboxes(root: &Path) -> Result<BTreeMap<IpAddr, String>, Unread> {
+    let ranges = parse_ranges(&fs::known_text(&root.join(RANGES_FILE)).into_result()?.unwrap_or_default());
     let is_outside = |address: IpAddr| {
         ranges.iter().any(|range| range.is_ipv4() == address.is_ipv4())
             && !ranges.iter().any(|range| range.contains(address))
     };
     let reservations = root.join(RESERVATIONS);
-    let names = fs::known_names(&reservations).assume_absent(WITHOUT_PROOF).unwrap_or_default();
+    let names = fs::known_names(&reservations).into_result()?.unwrap_or_default();
 
     let read_stranded = |name: &String| {
         let address = name.parse().ok().filter(|address| is_outside(*address))?;
@@ -40,12 +41,10 @@ pub fn find_sandboxes(root: &Path) -> BTreeMap<IpAddr, String> {
         }
         Some((address, id.to_owned()))
     };
-    names.iter().filter_map(read_stranded).collect()
+    Ok(names.iter().filter_map(read_stranded).collect())
 }
 
-fn read_ranges(root: &Path) -> Vec<Cidr> {
-    let text = fs::known_text(&root.join(RANGES_FILE)).assume_absent(WITHOUT_PROOF).unwrap_or_default();
-
+fn parse_ranges(text: &str) -> Vec<Cidr> {
     text.lines()
         .filter_map(|line| line.split_once('='))
         .filter(|(key, _)| matches!(*key, "FLANNEL_SUBNET" | "FLANNEL_IPV6_SUBNET"))
@@ -55,11 +54,11 @@ fn read_ranges(root: &Path) -> Vec<Cidr> {
 
 /// Ends only each sandbox's pause process. The kubelet then gives the containers their grace period, and starts
 /// them in a new sandbox. `crictl stopp` would kill them at once, and deleting a pod would lose its `emptyDir`.
-pub async fn restart_all(root: &Path, data_dir: &Path) -> Result<(), exec::ExecError> {
+pub async fn restart_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let ctr = data_dir.join("data/current/bin/ctr").display().to_string();
     let mut outcome = Ok(());
 
-    for id in BTreeSet::from_iter(find_sandboxes(root).into_values()) {
+    for id in BTreeSet::from_iter(find_sandboxes(root)?.into_values()) {
         let arguments = [
             "--address",
             CONTAINERD_SOCKET,
@@ -73,7 +72,7 @@ pub async fn restart_all(root: &Path, data_dir: &Path) -> Result<(), exec::ExecE
         ];
         outcome = outcome.and(exec::run(&ctr, &arguments, COMMAND_TIMEOUT).await.map(drop));
     }
-    outcome
+    Ok(outcome?)
 }
 
 #[cfg(test)]
@@ -88,7 +87,7 @@ mod tests {
             fs::create_directory(fs::directory_of(&path), 0o700).unwrap();
             fs::write_volatile(&path, text.as_bytes(), 0o600).unwrap();
         };
-        let stranded = || Vec::from_iter(find_sandboxes(root.path()).into_values());
+        let stranded = || Vec::from_iter(find_sandboxes(root.path()).unwrap().into_values());
 
         for (address, id, directories) in [
             ("10.42.3.2", "old", &[BUNDLES, FLANNEL_SANDBOXES][..]),
@@ -108,5 +107,9 @@ mod tests {
 
         put(RANGES_FILE, "FLANNEL_SUBNET=10.42.4.1/24\nFLANNEL_IPV6_SUBNET=fd00:0:0:4::1/64\n");
         assert_eq!(stranded(), ["old", "old-ipv6"]);
+
+        fs::remove(&root.path().join(RANGES_FILE)).unwrap();
+        fs::create_directory(&root.path().join(RANGES_FILE), 0o700).unwrap();
+        assert!(find_sandboxes(root.path()).is_err(), "the ranges are unreadable");
     }
 }
