@@ -17,7 +17,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "health-cluster",
     "a real Prometheus and muster health --all: silent machines and a lost quorum are findings, and go away with their causes",
     cluster,
-)];
+).alone()];
 
 /// The exit code, and the rules that fire.
 fn asked(host: &Host) -> Result<(i64, Vec<String>)> {
