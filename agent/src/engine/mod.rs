@@ -122,6 +122,11 @@ impl Real {
         self.gossip.shutdown().await;
     }
 
+    /// Whether this machine is a server or an agent, or is joining as one.
+    pub(crate) fn has_role(&self) -> bool {
+        lock(&self.ledger).record().role().is_some()
+    }
+
     /// The address of the gossip socket.
     pub fn gossip_address(&self) -> SocketAddr {
         self.gossip.address()
@@ -229,7 +234,7 @@ impl World for Real {
     }
 
     fn is_outdated(&self) -> bool {
-        // Only a power-off puts the request there. systemd would not start Muster again, and nothing would leave.
+        // Only a power-off puts the request there. A restart would interrupt the hand-over, whose time is short.
         if requests::read::<LeaveRequest>(&self.settings.run_dir).yes().is_some() {
             return false;
         }

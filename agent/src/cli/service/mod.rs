@@ -3,4 +3,5 @@
 pub(super) mod boot;
 pub(super) mod gate;
 pub(super) mod parked;
+mod restart;
 pub(super) mod run;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
+use super::restart;
 use crate::cli::DONE;
 use crate::config::for_older;
 use crate::config::{ConfigWatcher, Env, Flags, K3sOnDisk, Loaded, load_making_token};
@@ -22,31 +23,59 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the exit waits for work on files. A copy of gigabytes would outlast systemd's patience.
 const LAST_WORK: Duration = Duration::from_secs(4);
 
+#[derive(PartialEq, Eq)]
+enum Ending {
+    /// Unless it has stopped the service, the service manager starts it again, with fresh credentials and mounts.
+    Exit,
+    RestartInPlace,
+}
+
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
     crate::report::log::begin();
     engine::record_panics();
+    restart::reap_children();
+
     let runtime = crate::cli::runtime()?;
-    let ended = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut world = None;
-        tokio::select! {
-            ended = serve(flags, &mut world) => ended?,
-            _ = terminate.recv() => tracing::info!("told to stop; k3s keeps running"),
-            _ = interrupt.recv() => tracing::info!("interrupted; k3s keeps running"),
-        }
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-        if let Some(world) = world {
-            world.shut_down().await;
-        }
-        Ok(DONE)
-    });
+    let ending = runtime.block_on(serve_until_stopped(flags));
     runtime.shut_down(LAST_WORK);
-    ended
+
+    if ending? == Ending::RestartInPlace {
+        tracing::warn!("Muster cannot restart in place, so it exits: {}", restart::replace_program());
+    }
+    Ok(DONE)
+}
+
+async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let earliest_restart = tokio::time::sleep(restart::MIN_INTERVAL);
+    let mut world = None;
+    let mut ending = Ending::Exit;
+    tokio::select! {
+        served = serve(flags, &mut world) => ending = served?,
+        _ = terminate.recv() => tracing::info!("told to stop; k3s keeps running"),
+        _ = interrupt.recv() => tracing::info!("interrupted; k3s keeps running"),
+    }
+
+    if ending == Ending::Exit {
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    }
+    if let Some(world) = world {
+        world.shut_down().await;
+    }
+    if ending == Ending::Exit || restart::stop_catching(terminate).await? {
+        return Ok(Ending::Exit);
+    }
+
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => Ok(Ending::Exit),
+        () = earliest_restart => Ok(Ending::RestartInPlace),
+    }
 }
 
 /// Runs the agent. The world that it creates stays in `made` when this ends.
-async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<()> {
+async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<Ending> {
     if let Err(cause) = console::allow_in_older_unit().await {
         tracing::warn!("Muster cannot write to the console until you run muster up: {cause:#}");
     }
@@ -61,7 +90,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     }
     let settings = loaded.settings.clone();
     if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
-        return Ok(());
+        return Ok(Ending::RestartInPlace);
     }
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::begin(settings.metrics_listen);
@@ -74,13 +103,13 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
                 if why.rule == Rule::NoNodeAddress {
                     // The advice is to change a setting.
                     if !loaded.fingerprint.holds() {
-                        return Ok(());
+                        return Ok(Ending::Exit);
                     }
                     why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
                 }
                 let is_foreign_state = why.is_any(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
                 if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
-                    return Ok(());
+                    return Ok(Ending::Exit);
                 }
                 let unwritable = why.rule == Rule::LedgerUnwritable;
                 let is_port_free = why.rule != Rule::AlreadyRunning;
@@ -111,7 +140,10 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     tracing::info!(
         "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );
-    Ok(())
+
+    // The installed Muster restarts the one on trial.
+    let stays = world.has_role() && !crate::cli::upgrade::trial::is_candidate();
+    Ok(if stays { Ending::RestartInPlace } else { Ending::Exit })
 }
 
 /// Reads the configuration until it is valid. A half-written file causes one clear message and a retry, never

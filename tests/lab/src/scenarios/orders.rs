@@ -9,6 +9,7 @@ use super::Scenario;
 use super::context::Context;
 use super::heal::{role, voters};
 use super::packages::pid;
+use super::token::has_restarted;
 use crate::host::Host;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -22,6 +23,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "orders-power-off-token",
         "a server powers off right after a change of the token: its Muster does not restart, and it leaves",
         power_off_with_new_token,
+    )
+    .long(),
+    Scenario::new(
+        "orders-power-off-restart",
+        "a server powers off at the moment when its Muster restarts, and still leaves",
+        power_off_during_restart,
     )
     .long(),
     Scenario::new(
@@ -101,17 +108,36 @@ fn power_off_with_new_token(ctx: &mut Context) -> Result<()> {
     spare.write("/etc/systemd/system/k3s.service.d/hold.conf", HOLD_START)?;
     leaving.shell("systemctl enable --now muster-leave.service")?;
 
-    let earlier_pid = pid(next, "muster")?;
     leaving.shell("muster token rotate >/dev/null && systemctl poweroff")?;
-    ctx.until("the next server restarts Muster", 90, || {
-        Ok((pid(next, "muster")? != earlier_pid).then_some(()))
-    })?;
+    ctx.until("the next server restarts Muster", 90, || Ok(has_restarted(next).then_some(())))?;
     ensure!(pid(leaving, "muster")? != "0", "Muster has stopped on the server that must still leave");
+    ensure!(!has_restarted(leaving), "a restart has interrupted the hand-over");
 
     spare.write("/root/go", "")?;
     let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
     voters(ctx, std::slice::from_ref(next), &is_replaced, "the spare votes, and the server has left", 120)?;
     ctx.until("it is off", 60, || Ok(leaving.running().is_none().then_some(())))
+}
+
+fn power_off_during_restart(ctx: &mut Context) -> Result<()> {
+    const AT_RESTART: &str =
+        "journalctl -fu muster | { grep -q 'the service restarts' && systemctl poweroff; }";
+
+    let lab = ctx.cluster().servers(3).agents(1).default_waits().up()?;
+    let servers = Vec::from_iter(lab.hosts.iter().filter(|host| role(host) == "server").cloned());
+    let (leaving, staying) = servers.split_first().context("the cluster has no server")?;
+
+    leaving.shell("systemctl enable --now muster-leave.service")?;
+    leaving.shell(&format!("systemd-run sh -c \"{AT_RESTART}\""))?;
+    staying[0].shell("muster token rotate >/dev/null")?;
+
+    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
+    voters(ctx, staying, &is_replaced, "the spare votes, and the server has left", 150)?;
+    ctx.until("it is off", 60, || Ok(leaving.running().is_none().then_some(())))?;
+
+    let log = leaving.journal(Some("muster-leave"), &[])?;
+    ensure!(log.contains("this machine has left the cluster"), "{log}");
+    Ok(())
 }
 
 /// The entry of `peer` in the status of `host`.

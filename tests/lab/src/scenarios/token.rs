@@ -166,10 +166,6 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     let (rest, stolen) = (&all[..4], &all[4]);
     stolen.power_off()?;
     // A Muster that still restarts for the first token would be left out, too.
-    let has_restarted = |host: &Host| {
-        host.shell("test $(systemctl show --value -p NRestarts muster) -gt 0 && systemctl is-active muster")
-            .is_ok()
-    };
     ctx.until("each Muster has restarted", 90, || Ok(rest.iter().all(has_restarted).then_some(())))?;
     ctx.until("the server misses it", 60, || {
         let peers = server.status().unwrap_or_default().peers;
@@ -190,4 +186,11 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     std::thread::sleep(Duration::from_secs(10));
     ensure!(!has(stolen), "a machine that was off got the token");
     Ok(())
+}
+
+/// Whether Muster runs again after a restart within its process.
+pub(super) fn has_restarted(host: &Host) -> bool {
+    let log = host.shell("journalctl -o cat _SYSTEMD_INVOCATION_ID=$(systemctl show -P InvocationID muster)");
+
+    log.is_ok_and(|log| log.matches("gossip listens").count() > 1)
 }
