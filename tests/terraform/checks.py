@@ -417,13 +417,19 @@ def the_module_is_destroyed():
     assert not list_groups() and not client("s3").list_buckets()["Buckets"]
 
 
+def apply_released(old):
+    """The released modules fail on a launch that the group has retried, so their state is made without one."""
+    with unittest.mock.patch.object(AutoScalingResponse, "describe_scaling_activities", lambda call: ActionResult({"Activities": []})):
+        old.apply()
+
+
 def a_released_state_keeps_its_machines():
     urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
     group = client("ec2").create_security_group(GroupName="own", Description="own")["GroupId"]
     released = {"image": publish_stock_image(), "subnets": create_subnets(), "security_groups": [group], "founding": "never"}
     old = Module("tests/terraform/released")
     old.set(**released)
-    old.apply()
+    apply_released(old)
 
     old.load("cloud-init/aws")
     for more in [{}, {"program": args.muster, "workers": 1}]:
@@ -443,8 +449,7 @@ def an_aws_state_of_0_4_keeps_its_machines():
     shutil.copy("cloud-init/aws/user-data.yaml", source)
     old = Module(source)
     old.set(program=args.muster)
-    with unittest.mock.patch.object(AutoScalingResponse, "describe_scaling_activities", lambda call: ActionResult({"Activities": []})):
-        old.apply()
+    apply_released(old)
 
     old.load("cloud-init/aws")
     changes = {one["address"]: one["change"]["actions"] for one in old.plan()}
