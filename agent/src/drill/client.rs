@@ -211,7 +211,8 @@ impl DrillClient {
             self.last = Some(lease);
         }
         let Some(over) = self.last.as_ref().filter(|last| last.holder == self.holder) else { return answers };
-        let sent = clock::since_boot();
+        // A failed read has held this write up. Without that time, an outage would seem seconds shorter.
+        let sent = if answers { clock::since_boot() } else { sent };
         let written =
             api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         // An earlier, unanswered write succeeded after all. The next round reads it.
