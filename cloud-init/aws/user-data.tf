@@ -21,7 +21,7 @@ locals {
     local.is_current && role == "server" ? [
       "backup.bucket = \"${aws_s3_bucket.muster.bucket}/backups\"",
       "backup.region = \"${data.aws_region.this.name}\"",
-      "backup.restore = \"latest\"",
+      "backup.restore = \"${var.restore}\"",
     ] : [],
   ) }
 

@@ -44,6 +44,6 @@ locals {
 
   backup_settings = local.stores_backups ? [
     "backup.bucket = \"${local.backup_bucket}/backups\"",
-    "backup.restore = \"latest\"",
+    "backup.restore = \"${var.restore}\"",
   ] : []
 }

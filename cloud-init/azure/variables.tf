@@ -114,6 +114,17 @@ variable "backups" {
   default     = null
 }
 
+variable "restore" {
+  description = "After the loss of all servers, new machines restore the latest backup by themselves (latest), or wait for you (ask)"
+  type        = string
+  default     = "latest"
+  nullable    = false
+  validation {
+    condition     = contains(["latest", "ask"], var.restore)
+    error_message = "Write latest or ask."
+  }
+}
+
 variable "destroy_backups" {
   description = "Let terraform destroy delete the bucket although it has backups"
   type        = bool

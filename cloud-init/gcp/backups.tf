@@ -30,6 +30,6 @@ locals {
 
   backup_settings = local.stores_backups ? [
     "backup.bucket = \"gs://${google_storage_bucket.backups.name}/backups\"",
-    "backup.restore = \"latest\"",
+    "backup.restore = \"${var.restore}\"",
   ] : []
 }

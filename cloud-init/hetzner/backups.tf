@@ -3,7 +3,10 @@ locals {
   backup_key_file = "/etc/muster/store-key"
 
   backup_settings = var.backup_store == null ? [] : concat(
-    [for key, value in var.backup_store : "backup.${key} = ${jsonencode(value)}" if value != null],
+    [
+      for key, value in merge(var.backup_store, { restore = coalesce(var.backup_store.restore, var.restore) }) :
+      "backup.${key} = ${jsonencode(value)}" if value != null
+    ],
     ["backup.credentials-file = \"${local.backup_key_file}\""],
   )
 

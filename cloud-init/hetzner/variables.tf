@@ -112,14 +112,25 @@ variable "ssh_keys" {
 }
 
 variable "backup_store" {
-  description = "An existing bucket for backups in an S3-compatible store. Without conditional writes, set restore to ask"
+  description = "An existing bucket for backups in an S3-compatible store. Its restore overrides the input of that name"
   type = object({
     bucket   = string
     endpoint = optional(string)
     region   = optional(string)
-    restore  = optional(string, "latest")
+    restore  = optional(string)
   })
   default = null
+}
+
+variable "restore" {
+  description = "After the loss of all servers, new machines restore the latest backup by themselves (latest), or wait for you (ask)"
+  type        = string
+  default     = "latest"
+  nullable    = false
+  validation {
+    condition     = contains(["latest", "ask"], var.restore)
+    error_message = "Write latest or ask."
+  }
 }
 
 variable "backup_key" {

@@ -155,10 +155,12 @@ def google_and_azure_store_backups():
             cloud,
             place | {"image": OWN_IMAGE, "image_is_current": True},
             place | {"program": args.muster, "settings": '[backup]\nbucket = "own"'},
+            place | {"program": args.muster, "restore": "ask"},
             place | {"program": args.muster},
         )
-        older_image, own_store, state = applies.succeeded()
+        older_image, own_store, asking, state = applies.succeeded()
 
+        assert asking.machine("server").settings["backup"]["restore"] == "ask"
         assert state.machine("server").settings["backup"] == {"bucket": state.outputs["bucket"] + "/backups", "restore": "latest"}
         for machine in [state.machine("worker"), older_image.machine("server"), own_store.machine("server")]:
             assert "backup" not in machine.settings
