@@ -152,11 +152,7 @@ impl Real {
         self.spec_with(wanted, &self.k3s_settings(wanted))
     }
 
-    pub(super) fn spec_with(
-        &self,
-        wanted: &K3sWanted,
-        k3s: &K3sSettings,
-    ) -> Result<Option<K3sSpec>, SpecError> {
+    pub(super) fn node_names(&self) -> NodeNames {
         // An adopted k3s keeps choosing the interface, unless its own flags name one.
         let is_adopting = lock(&self.ledger).record().adopting().is_some();
         let peers = self.view.borrow().clone();
@@ -166,13 +162,21 @@ impl Real {
             if is_adopting { Some(false) } else { crate::k3s::config::own::names_interface(&self.k3s.paths) },
             cluster,
         );
-        let node = NodeNames {
+        NodeNames {
             name: self.node.name.clone(),
             address: self.node.address,
             second: self.node.second,
             interface,
             api_names: self.api_names(),
-        };
+        }
+    }
+
+    pub(super) fn spec_with(
+        &self,
+        wanted: &K3sWanted,
+        k3s: &K3sSettings,
+    ) -> Result<Option<K3sSpec>, SpecError> {
+        let node = self.node_names();
         let (paths, passwords) = (&self.k3s.paths, &self.k3s.passwords);
         let encrypting = |spec: K3sSpec| Some(spec.with_encryption(self.encrypts(k3s)));
         match wanted {
@@ -197,6 +201,7 @@ impl Real {
 
     pub(super) async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
+        self.follow_restored_settings()?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;
         if self.database.is_used() && spec.role == K3sRole::Server {

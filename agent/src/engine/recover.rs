@@ -16,6 +16,7 @@ use super::k3s::K3s;
 use super::state_files::RESTORED_RELEASE;
 use super::tasks::Job;
 use crate::backup::snapshot;
+use crate::config::K3sSettings;
 use crate::decide::heal::RestoreSeen;
 use crate::decide::recover::ResetSeen;
 use crate::decide::{Binary, K3sSeen, K3sWanted, tasks};
@@ -88,6 +89,8 @@ pub(super) struct Reset {
     pub(super) accepts_older_patch: bool,
     /// The backup that no other machine may restore any more.
     pub(super) sealed: Option<String>,
+    /// k3s's settings in the restored backup, which Muster itself does not have yet.
+    pub(super) settings: Option<K3sSettings>,
     damaged: BTreeSet<String>,
     /// The backup that `failure` is about.
     backup: String,

@@ -17,7 +17,8 @@ use crate::types::{lock, server_url};
 impl Real {
     /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
-        let mut settings = own::with_users_keys(&self.settings.k3s, &self.k3s.paths).0;
+        let configured = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s);
+        let mut settings = own::with_users_keys(configured, &self.k3s.paths).0;
         if self.joins() {
             // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
             settings.allow_change.clear();

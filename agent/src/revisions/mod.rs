@@ -8,6 +8,7 @@ pub(crate) mod local_files;
 pub(crate) mod named_files;
 pub(crate) mod preview;
 pub(crate) mod rescue;
+pub(crate) mod restored;
 #[cfg(test)]
 pub(crate) mod testing;
 

@@ -45,6 +45,10 @@ pub enum Mood {
     Careless,
     /// Conditions are refused, as by some other stores.
     Unconditional,
+    /// `If-Match` is true only for a tag without its quotes, as in Ceph.
+    Ceph,
+    /// `If-Match` is never true.
+    Unmatched,
 }
 
 #[derive(Debug, Clone)]
@@ -403,8 +407,13 @@ fn said(request: &Request, state: &mut State) -> Answer {
             if state.mood == Mood::Unconditional && (new || wanted.is_some()) {
                 return error(501, "NotImplemented");
             }
+            let matching = match state.mood {
+                Mood::Ceph => found.as_deref().map(|tag| tag.trim_matches('"')),
+                Mood::Unmatched => None,
+                _ => found.as_deref(),
+            };
             if state.mood != Mood::Careless
-                && (new && found.is_some() || wanted.is_some_and(|wanted| found.as_ref() != Some(wanted)))
+                && (new && found.is_some() || wanted.is_some_and(|wanted| matching != Some(wanted.as_str())))
             {
                 return error(412, "PreconditionFailed");
             }
@@ -706,6 +715,8 @@ mod tests {
             (Mood::Well, &[][..]),
             (Mood::ReadOnly, &["write"]),
             (Mood::WriteOnly, &["read back", "list", "delete"]),
+            (Mood::Ceph, &[]),
+            (Mood::Unmatched, &["write with a condition"]),
             (Mood::Careless, &["write with a condition"]),
             (Mood::Unconditional, &["write with a condition"]),
         ] {
@@ -764,7 +775,14 @@ mod tests {
 
     #[tokio::test]
     async fn one_nominee_brings_a_cluster_back_and_another_only_where_it_was_heard() {
+        for mood in [Mood::Well, Mood::Ceph] {
+            compete_for_the_marker(mood).await;
+        }
+    }
+
+    async fn compete_for_the_marker(mood: Mood) {
         let place = Place::new();
+        place.bucket.feels(mood);
         let store = place.store("correct-horse-battery-staple");
         let one = restorer;
         let claim = async |who: Restorer, heard: &[&str], replaces: Option<&str>| {
@@ -820,6 +838,19 @@ mod tests {
             ));
             assert!(store.restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_store_that_matches_no_tag_lets_a_restorer_seal_and_cannot_judge_a_rival() {
+        let place = Place::new();
+        place.bucket.feels(Mood::Unmatched);
+        let store = place.store("correct-horse-battery-staple");
+        let heard = BTreeSet::from(["a".to_owned()]);
+
+        assert_eq!(store.claim("0011", &restorer("a", 1), &heard, None).await.unwrap(), ClaimResult::Ours);
+        assert_eq!(store.claim("0011", &restorer("b", 2), &heard, None).await.unwrap(), ClaimResult::Untold);
+        assert_eq!(store.seal("0011", "a").await.unwrap(), ClaimResult::Untold);
+        assert!(store.restorer("0011").await.unwrap().unwrap().sealed);
     }
 
     #[tokio::test]

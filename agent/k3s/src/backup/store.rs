@@ -352,7 +352,7 @@ impl Store {
         match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
             PutResult::Done => Ok(ClaimResult::Ours),
             PutResult::Unmet => Err(failed("its mark has changed")),
-            // Only an operator's command reaches this case.
+            // Without this condition, no machine takes the mark over unless an operator commands it.
             PutResult::Unconditional => {
                 self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Untold)
             }

@@ -12,22 +12,28 @@ use crate::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
 use crate::backup::store::{ClaimResult, Store};
 use crate::backup::{Finder, snapshot};
 use crate::config::sources::revision;
-use crate::decide::K3sWanted;
+use crate::config::{Env, Flags, K3sSettings};
 use crate::edge::fs;
+use crate::edge::systemd::InitKind;
 use crate::engine::Outcome;
 use crate::engine::Real;
 use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
 use crate::engine::state_files::RESTORED_RELEASE;
 use crate::identity::BackupKey;
 use crate::k3s::Paths;
-use crate::k3s::config::place;
 use crate::k3s::config::render::WantedFile;
-use crate::k3s::config::spec::Passwords;
+use crate::k3s::config::spec::{K3sSpec, NodeNames, Passwords};
+use crate::k3s::config::{own, place};
+use crate::k3s::data::discard;
 use crate::k3s::data::reset::{self, ResetFiles, restored, unfinished};
 use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
+use crate::k3s::secrets::{encryption, key_file};
 use crate::k3s::step::{Release, step};
-use crate::types::Secret;
+use crate::ledger::Data;
+use crate::revisions::check::Checker;
+use crate::revisions::restored::{apply, read_k3s_settings};
+use crate::types::{Secret, lock};
 
 /// The inputs of a restore.
 struct RestoreJob {
@@ -42,9 +48,11 @@ struct RestoreJob {
     accepts_older_patch: bool,
     paths: Paths,
     files: ResetFiles,
-    /// The files for the reset: without `secrets-encryption`, and with it.
-    rendered: [Vec<WantedFile>; 2],
-    encrypts: bool,
+    node: NodeNames,
+    /// This machine's own settings, for a backup that has none.
+    settings: K3sSettings,
+    flags: Flags,
+    init: InitKind,
 }
 
 impl Real {
@@ -58,9 +66,6 @@ impl Real {
         let Some(finder) = self.backups.finder() else {
             return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
         };
-        let Some(spec) = self.spec(&K3sWanted::Provisional)? else {
-            return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
-        };
         if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
@@ -71,7 +76,6 @@ impl Real {
         };
         let files = restore_files(&self.k3s.paths, ballot);
         let at = |peer: &crate::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
-        let snapshot = restored(&self.k3s.paths, &backup);
         let job = RestoreJob {
             peers: view.peers.values().filter(has).map(at).collect(),
             terms,
@@ -79,11 +83,10 @@ impl Real {
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
             accepts_older_patch: self.reset.accepts_older_patch,
-            rendered: [false, true].map(|encrypts| {
-                let spec = spec.clone().with_encryption(encrypts);
-                reset::files(&spec, &self.k3s.paths, &files, Some(&snapshot), self.k3s.init.kind())
-            }),
-            encrypts: spec.encrypts(),
+            node: self.node_names(),
+            settings: self.settings.k3s.clone(),
+            flags: self.k3s.revisions.flags.clone(),
+            init: self.k3s.init.kind(),
             paths: self.k3s.paths.clone(),
             backup,
             finder,
@@ -100,6 +103,20 @@ impl Real {
             start(init.as_ref(), &log).await
         });
         Ok(Outcome::Begun)
+    }
+
+    /// Keeps k3s on the settings of the backup that this machine has restored, until Muster restarts with them.
+    pub(crate) fn follow_restored_settings(&mut self) -> anyhow::Result<()> {
+        let (paths, flags) = (&self.k3s.paths, &self.k3s.revisions.flags);
+        let checker = Checker { paths, env: Env::of_process(), flags, address: None };
+
+        let data = lock(&self.ledger).record().data.clone();
+        match data {
+            Data::Provisional { restores: Some(_), .. } => self.reset.settings = read_k3s_settings(&checker)?,
+            Data::Member { .. } => {}
+            _ => self.reset.settings = None,
+        }
+        Ok(())
     }
 
     /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
@@ -210,7 +227,7 @@ impl RestoreJob {
         }
 
         let source = room.join(SNAPSHOT);
-        let mut gone = self.terms.gone_nodes;
+        let mut gone = self.terms.gone_nodes.clone();
         if self.terms.forgets_members {
             gone.extend(snapshot::list_members(&source)?);
         }
@@ -220,27 +237,33 @@ impl RestoreJob {
         snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
         tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
 
-        let server = self.paths.data_dir.join("server");
-        fs::remove_tree(&server)?;
+        let is_retry = fs::known_there(&self.files.log).into_result()?.is_some();
+        discard::clear_for_restore(&self.paths, is_retry)?;
         fs::remove_synced(&self.files.log)?;
+        self.configure_reset(room, &target)
+    }
+
+    /// Writes the files with which k3s restores the snapshot, under the settings of the backup in `room`.
+    fn configure_reset(&self, room: &Path, snapshot: &Path) -> anyhow::Result<()> {
+        let paths = &self.paths;
+        let server = paths.data_dir.join("server");
         fs::create_directory(&server, 0o700)?;
-        // The other settings of the backup apply once the cluster serves. It cannot serve without this one.
-        let revisions = revision::FILE.read(&room.join("files")).into_result()?;
-        let flag = revisions
-            .as_ref()
-            .and_then(|all| all.in_force().values.get("k3s.server-config.secrets-encryption"));
-        let encrypts = self.encrypts || flag.is_some_and(|flag| *flag == true);
-        if encrypts {
-            crate::k3s::secrets::key_file::before_restore(&self.paths, &target)?;
+
+        let checker = Checker { paths, env: Env::of_process(), flags: &self.flags, address: None };
+        apply(&checker, revision::FILE.read(&room.join("files")).into_result()?.as_ref())?;
+        let backed_up = read_k3s_settings(&checker)?;
+        let settings = own::with_users_keys(backed_up.as_ref().unwrap_or(&self.settings), paths).0;
+
+        let spec = K3sSpec::founder(&self.node, &settings, paths, &self.passwords)?
+            .with_encryption(encryption::is_wanted(&settings, paths));
+        if spec.encrypts() {
+            key_file::before_restore(paths, snapshot)?;
         }
+
         // k3s takes no token from its configuration for a reset on an empty machine.
         let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
-        let token = WantedFile { path: server.join("token"), content: token, mode: 0o600 };
-        place::put(&[token])?;
-        place::put(&self.rendered[usize::from(encrypts)])?;
-        if let Some(revisions) = revisions {
-            crate::revisions::REQUEST.replace(&self.paths.state_dir, &revisions)?;
-        }
+        place::put(&[WantedFile { path: server.join("token"), content: token, mode: 0o600 }])?;
+        place::put(&reset::files(&spec, paths, &self.files, Some(snapshot), self.init))?;
         Ok(())
     }
 }

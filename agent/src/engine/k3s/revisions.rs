@@ -90,7 +90,7 @@ impl RevisionStore for Disk<'_> {
 pub(crate) struct ClusterSettings {
     exchange: Arc<Exchange>,
     pub(crate) keeper: RevisionKeeper,
-    flags: Flags,
+    pub(crate) flags: Flags,
     /// The settings with which the agent has started, and the files of the revision in force.
     loaded: Option<Loaded>,
     local_files: Vec<LocalFile>,

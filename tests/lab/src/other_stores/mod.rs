@@ -1,6 +1,8 @@
 //! Other people's servers for the three protocols of stores. Each runs on the lab's switch, where it reaches
 //! only the lab's hosts.
 
+mod ceph;
+
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -18,6 +20,8 @@ use crate::worker::Worker;
 
 /// The variables that name the servers' programs.
 pub const SEAWEEDFS: &str = "MUSTER_LAB_SEAWEEDFS";
+/// `radosgw`, with the other programs of Ceph next to it.
+pub const CEPH: &str = "MUSTER_LAB_CEPH";
 pub const AZURITE: &str = "MUSTER_LAB_AZURITE";
 pub const FAKE_GCS: &str = "MUSTER_LAB_FAKE_GCS";
 
@@ -52,7 +56,15 @@ impl OtherStore {
             "server -dir=. -ip={GATEWAY} -master.telemetry=false -master.volumeSizeLimitMB=1024 -volume.max=30 \
              -s3 -s3.port={PORT} -s3.config=users.json"
         );
-        let mut server = Server::start(net, SEAWEEDFS, &arguments, directory)?;
+        Self::with_s3_bucket(net, Server::start(net, SEAWEEDFS, &arguments, directory)?)
+    }
+
+    /// Ceph's gateway speaks S3, and wants the tag in a condition without its quotes.
+    pub fn ceph(net: &Net) -> Result<Self> {
+        Self::with_s3_bucket(net, ceph::start_gateway(net)?)
+    }
+
+    fn with_s3_bucket(net: &Net, mut server: Server) -> Result<Self> {
         let url = format!("http://{GATEWAY}:{PORT}");
         let user = format!("{KEY_ID}:{SECRET}");
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user];
@@ -134,25 +146,39 @@ impl OtherStore {
 }
 
 struct Server {
-    process: Child,
+    processes: Vec<Child>,
     directory: tempfile::TempDir,
 }
 
 impl Server {
     fn start(net: &Net, variable: &str, arguments: &str, directory: tempfile::TempDir) -> Result<Self> {
         let program = std::env::var_os(variable).with_context(|| format!("{variable} is not set"))?;
-        let log = std::fs::File::create(directory.path().join("log"))?;
+        let mut server = Self { processes: Vec::new(), directory };
+        let mut command = server.command(net, &Path::new(&program).canonicalize()?, arguments)?;
+        server.processes.push(command.spawn()?);
+        Ok(server)
+    }
 
-        let process = Command::new("ip")
+    /// A program on the switch, in the server's directory and with its log.
+    fn command(&self, net: &Net, program: &Path, arguments: &str) -> Result<Command> {
+        let log =
+            std::fs::File::options().create(true).append(true).open(self.directory.path().join("log"))?;
+
+        let mut command = Command::new("ip");
+        command
             .args(["netns", "exec", &net.switch()])
-            .arg(Path::new(&program).canonicalize()?)
+            .arg(program)
             .args(arguments.split_whitespace())
-            .current_dir(directory.path())
+            .current_dir(self.directory.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        Ok(Self { process, directory })
+            .stderr(log);
+        Ok(command)
+    }
+
+    fn read_log(&self) -> Result<String> {
+        let log = std::fs::read_to_string(self.directory.path().join("log"))?;
+        Ok(crate::run::last_lines(&log, 10))
     }
 
     /// Repeats the request until the server has started.
@@ -163,9 +189,9 @@ impl Server {
             let curl = curl.args(["-fsS", "--max-time", "20", "--noproxy", "*", "--request", "PUT"]);
             let Err(error) = curl.args(options).arg(url).ok() else { return Ok(()) };
 
-            if self.process.try_wait()?.is_some() || began.elapsed() > START_TIMEOUT {
-                let log = std::fs::read_to_string(self.directory.path().join("log"))?;
-                bail!("the store creates no bucket: {error:#}\n{}", crate::run::last_lines(&log, 10));
+            let has_ended = self.processes.iter_mut().any(|process| !matches!(process.try_wait(), Ok(None)));
+            if has_ended || began.elapsed() > START_TIMEOUT {
+                bail!("the store creates no bucket: {error:#}\n{}", self.read_log()?);
             }
             std::thread::sleep(Duration::from_secs(1));
         }
@@ -174,8 +200,10 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        for process in &mut self.processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
     }
 }
 

@@ -30,6 +30,7 @@ mod form;
 mod golden;
 mod gone;
 mod hand_over;
+mod hardened_restore;
 mod heal;
 mod heal_long;
 mod heal_shape;
@@ -268,6 +269,7 @@ const FILES: &[&[Scenario]] = &[
     heal_long::SCENARIOS,
     backups::SCENARIOS,
     stores::SCENARIOS,
+    hardened_restore::SCENARIOS,
     clouds::SCENARIOS,
     token::SCENARIOS,
     volumes::SCENARIOS,
@@ -469,6 +471,7 @@ mod tests {
                 "store-azurite",
                 "store-fake-gcs",
                 "store-memory",
+                "store-ceph",
                 "token-new-cas",
                 "budgets",
                 "cuts-image",

@@ -158,8 +158,8 @@ fn round_trip(ctx: &mut Context, open: fn(&Net) -> Result<OtherStore>) -> Result
     host.shell("muster backup now").map(drop)
 }
 
-fn write_and_store(ctx: &Context, host: &Host) -> Result<()> {
-    host.shell("kubectl label namespace default told=before")?;
+pub(super) fn write_and_store(ctx: &Context, host: &Host) -> Result<()> {
+    host.shell("kubectl label namespace default told=before --overwrite")?;
     let made: Value = serde_json::from_str(&host.shell("muster backup now --output json")?)?;
 
     ctx.until("that backup is in the store", 60, || {

@@ -68,16 +68,8 @@ const DEPTH: u32 = 2;
 
 /// The renames in order; empty if there is nothing to move.
 pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError> {
-    let mut moves = Vec::new();
-    if let Some(data) = resolved(&paths.data_dir)? {
-        let aside = spare(&data, "discarded", mounts)?;
-        let mut view = View { data: &data, mounts, moves: &mut moves };
-        // `agent/etc` moves too, because the agent's remembered server addresses lead back to the old
-        // cluster.
-        for part in ["server", "agent"] {
-            view.give_up(Path::new(part), &data.join(part), &aside.join(part))?;
-        }
-    }
+    // `agent/etc` moves too, because the agent's remembered server addresses lead back to the old cluster.
+    let mut moves = plan_parts(paths, mounts, &["server", "agent"])?;
     let password = paths.node_password();
     if fs::known_there(&password).into_result()?.is_some() {
         let directory = fs::directory_of(&password);
@@ -86,6 +78,37 @@ pub fn plan(paths: &Paths, mounts: &Mounts) -> Result<Vec<Rename>, DiscardError>
         moves.push(Rename { from: password, to });
     }
     Ok(moves)
+}
+
+/// The renames that empty these directories of what k3s makes.
+fn plan_parts(paths: &Paths, mounts: &Mounts, parts: &[&str]) -> Result<Vec<Rename>, DiscardError> {
+    let mut moves = Vec::new();
+    if let Some(data) = resolved(&paths.data_dir)? {
+        let aside = spare(&data, "discarded", mounts)?;
+        let mut view = View { data: &data, mounts, moves: &mut moves };
+        for part in parts {
+            view.give_up(Path::new(part), &data.join(part), &aside.join(part))?;
+        }
+    }
+    Ok(moves)
+}
+
+/// Makes room in `server` for a backup. If `is_retry`, an earlier attempt has made what is there. That is deleted
+/// instead of moved, because a copy for each attempt would fill the disk.
+pub fn clear_for_restore(paths: &Paths, is_retry: bool) -> Result<(), DiscardError> {
+    let mounts = Mounts::now().into_result()?.unwrap_or_default();
+    let moves = plan_parts(paths, &mounts, &["server"])?;
+    if !is_retry {
+        return Ok(perform(&moves).map(drop)?);
+    }
+
+    for Rename { from, .. } in &moves {
+        match fs::known_entry(from).into_result()? {
+            Some(entry) if entry.is_dir() => fs::remove_tree(from)?,
+            _ => fs::remove(from)?,
+        }
+    }
+    Ok(())
 }
 
 struct View<'a> {
@@ -230,7 +253,11 @@ pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
 
 fn is_a_persons(part: &Path) -> bool {
     let name = part.strip_prefix("server").ok().and_then(Path::to_str).unwrap_or_default();
-    !name.is_empty() && !name.contains('/') && !K3S_MAKES.iter().any(|begin| name.starts_with(begin))
+    // k3s writes no such file there, whatever its name begins with.
+    let is_policy = [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending));
+    let is_of_k3s = !is_policy && K3S_MAKES.iter().any(|begin| name.starts_with(begin));
+
+    !name.is_empty() && !name.contains('/') && !is_of_k3s
 }
 
 fn is_disk(part: &Path) -> bool {

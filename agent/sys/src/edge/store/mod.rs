@@ -29,6 +29,13 @@ const MOST_PAGES: usize = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version(UpdateVersion);
 
+impl Version {
+    fn without_quotes(&self) -> Self {
+        let e_tag = self.0.e_tag.as_deref().map(|tag| tag.trim_matches('"').to_owned());
+        Self(UpdateVersion { e_tag, version: self.0.version.clone() })
+    }
+}
+
 /// The condition for writing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteIf<'a> {
@@ -45,7 +52,7 @@ pub enum PutResult {
     Done,
     /// The condition is false, and nothing was written.
     Unmet,
-    /// The store does not support conditions, and wrote nothing.
+    /// The store does not support this condition, and wrote nothing.
     Unconditional,
 }
 
@@ -123,7 +130,22 @@ impl Bucket {
     }
 
     pub async fn put(&self, key: &str, body: &[u8], when: WriteIf<'_>) -> Result<PutResult, StoreError> {
-        self.put_bytes(key, Bytes::copy_from_slice(body), when).await
+        let body = Bytes::copy_from_slice(body);
+        let result = self.put_bytes(key, body.clone(), when).await?;
+        let (WriteIf::Same(version), PutResult::Unmet) = (when, result) else { return Ok(result) };
+        if !self.has_version(key, version).await? {
+            return Ok(PutResult::Unmet);
+        }
+
+        // Ceph compares the tag with its quotes, so it refuses a true condition: tracker.ceph.com/issues/64439.
+        match self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await? {
+            PutResult::Unmet if self.has_version(key, version).await? => Ok(PutResult::Unconditional),
+            result => Ok(result),
+        }
+    }
+
+    async fn has_version(&self, key: &str, version: &Version) -> Result<bool, StoreError> {
+        Ok(self.get_whole(key).await?.is_some_and(|found| found.version == *version))
     }
 
     async fn put_bytes(&self, key: &str, body: Bytes, when: WriteIf<'_>) -> Result<PutResult, StoreError> {

@@ -274,3 +274,18 @@ fn an_empty_host_has_nothing_to_discard() {
     let root = tempfile::tempdir().unwrap();
     assert_eq!(planned(&Paths::under(root.path())), []);
 }
+
+#[test]
+fn a_restore_leaves_a_persons_files_and_deletes_only_its_own_earlier_attempt() {
+    for is_retry in [false, true] {
+        let (root, paths) = laid_out(|root, paths| linked(root, &paths.data_dir.join("server/db"), "disk"));
+        put(&paths.data_dir.join("server/token-webhook.yaml"));
+        let before = files(root.path()).len();
+        clear_for_restore(&paths, is_retry).unwrap();
+
+        let left = files(&paths.data_dir.join("server"));
+        assert_eq!(left, ["audit.yaml", "db", "manifests/mine.yaml", "token-webhook.yaml"]);
+        assert!(fs::known_there(&paths.data_dir.join("server/db/etcd")).is_absent());
+        assert_eq!(before - files(root.path()).len(), if is_retry { 5 } else { 0 });
+    }
+}

@@ -1,0 +1,87 @@
+//! The part of a backup's settings that is in force while k3s restores it: k3s's flags and files.
+//!
+//! Muster's own settings follow once the cluster is chosen. They may name another store or other peers than those
+//! with which this machine restores.
+
+use std::path::Path;
+
+use super::REQUEST;
+use super::check::Checker;
+use super::named_files::{list_missing, list_named};
+use crate::config::revisions::{Revision, Revisions};
+use crate::config::sources::revision::check_key;
+use crate::config::{K3sSettings, Loaded};
+use crate::edge::fs;
+use crate::k3s::config::cluster_files;
+use crate::k3s::config::file_kinds::path_of;
+
+/// Saves the settings of a backup and places its files, instead of those of an earlier attempt.
+pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
+    let state_dir = &checker.paths.state_dir;
+    match revisions {
+        Some(revisions) => REQUEST.replace(state_dir, revisions)?,
+        None => fs::remove(&REQUEST.path(state_dir))?,
+    }
+
+    let loaded = revisions.map(|revisions| load_for_k3s(checker, revisions.in_force())).transpose();
+    let loaded = loaded.unwrap_or_else(|cause| {
+        tracing::warn!("k3s restores the backup with this machine's settings: {cause:#}");
+        None
+    });
+    cluster_files::put(checker.paths, &loaded.map(|loaded| loaded.revision.files).unwrap_or_default())
+}
+
+/// k3s's settings after [`apply`]; `None` if this machine's own ones count.
+pub(crate) fn read_k3s_settings(checker: &Checker<'_>) -> anyhow::Result<Option<K3sSettings>> {
+    let Some(revisions) = REQUEST.read(&checker.paths.state_dir).into_result()? else { return Ok(None) };
+    Ok(load_for_k3s(checker, revisions.in_force()).ok().map(|loaded| loaded.settings.k3s))
+}
+
+fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loaded> {
+    let paths = checker.paths;
+    let mut part = whole.clone();
+    part.values.retain(|name, _| name.starts_with("k3s."));
+    part.files.retain(|name, text| cluster_files::check(paths, name, text).is_ok());
+    let loaded = checker.load_with(&part)?;
+
+    // Such as the key of the store, which may have been replaced since the backup.
+    let mut musters = list_named(paths, &loaded);
+    musters.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
+    let is_musters = |path: &Path| musters.iter().any(|file| file.path == path);
+    part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_musters(&path)));
+
+    // k3s would never start with a flag whose file was lost with the machines.
+    for lost in list_missing(paths, &loaded) {
+        let path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
+        part.values.retain(|_, value| !value.to_string().contains(&*path));
+    }
+    checker.load_with(&part)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::founding::testing::certificate;
+    use crate::revisions::testing::{Server, revision};
+
+    const PROVIDER: &str =
+        "k3s.server-config.kube-apiserver-arg = \"encryption-provider-config=/etc/kubernetes/keys.yaml\"\n";
+
+    fn backed_up(values: &str, files: &[(&str, &str)]) -> Revisions {
+        let proposal = Revisions::propose(None, &certificate(1).ca_hash, "a", revision(values, files), 0);
+        proposal.unwrap().begin(vec![], 0).end(Ok(()))
+    }
+
+    fn list_flags(server: &Server) -> Vec<String> {
+        read_k3s_settings(&server.checker()).unwrap().unwrap().server_config.into_keys().collect()
+    }
+
+    #[test]
+    fn a_flag_whose_file_is_lost_does_not_stop_the_restore() {
+        let server = Server::with_settings("");
+        let values = format!("{PROVIDER}k3s.server-config.debug = true\n");
+
+        apply(&server.checker(), Some(&backed_up(&values, &[]))).unwrap();
+        assert_eq!(list_flags(&server), ["debug"]);
+    }
+}
