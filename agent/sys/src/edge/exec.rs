@@ -1,6 +1,7 @@
 //! Runs commands of the host. Each has a deadline, its standard error is kept, and its arguments never
 //! contain a secret.
 
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -33,11 +34,32 @@ pub struct Output {
     pub stderr: String,
 }
 
+/// Where Linux has its programs.
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
 /// Runs a program to its end and returns its output, whatever its exit code.
-#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
+    output_with_path(program, args, deadline, &[]).await
+}
+
+#[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
+async fn output_with_path(
+    program: &str,
+    args: &[&str],
+    deadline: Duration,
+    directories: &[PathBuf],
+) -> Result<Output, ExecError> {
     let command = || [&[program], args].concat().join(" ");
-    let child = Command::new(program)
+    let mut child = Command::new(program);
+    if !directories.is_empty() {
+        let mut path = std::env::var_os("PATH").unwrap_or_else(|| SYSTEM_PATH.into());
+        for directory in directories {
+            path.push(":");
+            path.push(directory);
+        }
+        child.env("PATH", path);
+    }
+    let child = child
         .args(args)
         // Programs of the host do not need the cluster token.
         .env_remove("MUSTER_TOKEN")
@@ -62,7 +84,17 @@ pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<
 
 /// Runs a program and requires exit code zero.
 pub async fn run(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
-    let out = output(program, args, deadline).await?;
+    run_with_path(program, args, deadline, &[]).await
+}
+
+/// Like [`run`], with these directories at the end of the path, for the program and for those that it starts.
+pub async fn run_with_path(
+    program: &str,
+    args: &[&str],
+    deadline: Duration,
+    directories: &[PathBuf],
+) -> Result<Output, ExecError> {
+    let out = output_with_path(program, args, deadline, directories).await?;
     if out.code == Some(0) {
         return Ok(out);
     }
@@ -129,7 +161,7 @@ pub async fn bounded(
     let mut child = Command::new(program)
         .args(args)
         .env_clear()
-        .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+        .env("PATH", SYSTEM_PATH)
         .envs(environment.iter().map(|(name, value)| (*name, value.as_str())))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -176,8 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_program_that_is_not_there_is_named() {
-        let error = run("muster-no-such-tool", &["--now", "x"], SOON).await.unwrap_err();
-        assert_eq!(error.to_string(), "cannot start `muster-no-such-tool --now x`");
+        let error = run("/muster-no-such-tool", &["--now", "x"], SOON).await.unwrap_err();
+        assert_eq!(error.to_string(), "cannot start `/muster-no-such-tool --now x`");
         let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
         assert!(source.contains("No such file"), "{source}");
     }

@@ -49,16 +49,13 @@ pub fn programs(data_dir: &Path) -> PathBuf {
 
 /// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
 async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Option<String>> {
-    let bundled =
-        ["bin", "bin/aux"].map(|place| programs.join("current").join(place).join(name).display().to_string());
-    for program in std::iter::once(name).chain(bundled.iter().map(String::as_str)) {
-        match exec::run(program, args, COMMAND_TIMEOUT).await {
-            Ok(output) => return Ok(Some(output.stdout)),
-            Err(exec::ExecError::Start { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
+    // k3s's iptables begins as a script, which looks for its neighbours on the path.
+    let bundled = ["bin", "bin/aux"].map(|place| programs.join("current").join(place));
+    match exec::run_with_path(name, args, COMMAND_TIMEOUT, &bundled).await {
+        Ok(output) => Ok(Some(output.stdout)),
+        Err(exec::ExecError::Start { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
     }
-    Ok(None)
 }
 
 /// The rules of all other programs. `None` if there is nothing to remove.
@@ -80,6 +77,23 @@ async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_program_of_k3s_finds_its_neighbours_and_hides_none_of_the_host() {
+        let programs = tempfile::tempdir().unwrap();
+        let directory = programs.path().join("current/bin/aux");
+        fs::create_directory(&directory, 0o755).unwrap();
+        for (name, target) in [("k3s-script", "/bin/sh"), ("k3s-neighbour", "/bin/sh"), ("sh", "/bin/false")]
+        {
+            std::os::unix::fs::symlink(target, directory.join(name)).unwrap();
+        }
+        let arguments = ["-c", "k3s-neighbour -c 'echo found'"];
+
+        for name in ["k3s-script", "sh"] {
+            assert_eq!(run(programs.path(), name, &arguments).await.unwrap().as_deref(), Some("found\n"));
+        }
+        assert_eq!(run(programs.path(), "k3s-lacks-this", &[]).await.unwrap(), None);
+    }
 
     #[test]
     fn the_rules_of_the_host_stay() {
