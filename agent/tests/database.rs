@@ -501,6 +501,7 @@ impl Pooler {
 /// k3s prepares its statements once per connection. A pooler may share the server's processes only if it
 /// keeps the statements on all of them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and PgBouncer"]
 async fn a_pooler_must_keep_prepared_statements() {
     let server = Server::start(DatabaseKind::Postgres);
     server.kine("pooled");
@@ -525,6 +526,7 @@ async fn a_pooler_must_keep_prepared_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL"]
 async fn postgresql() {
     let server = Server::start(DatabaseKind::Postgres);
     assert!(seen(&server.place("postgres")).await.release.starts_with("PostgreSQL "));
@@ -564,6 +566,7 @@ async fn postgresql() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB"]
 async fn mariadb() {
     let server = Server::start(DatabaseKind::Mysql);
     founders(&server).await;

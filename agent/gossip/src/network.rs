@@ -224,8 +224,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6"]
     async fn a_dual_stack_socket_speaks_to_plain_ipv4() {
-        let Ok(dual) = UdpNetwork.bind("[::]:0".parse().unwrap()).await else { return };
+        let dual = UdpNetwork.bind("[::]:0".parse().unwrap()).await.unwrap();
         let four = UdpNetwork.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         dual.send_to(b"hello", four.local_addr().unwrap()).await.unwrap();
         let mut buffer = [0; 32];

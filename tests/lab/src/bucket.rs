@@ -732,7 +732,7 @@ mod tests {
 
     /// The same test against an independent implementation: see `tests/store/run`.
     #[tokio::test]
-    #[ignore = "run by tests/store/run, which starts another server of the protocol"]
+    #[ignore = "needs moto: tests/run --only store"]
     async fn another_server_takes_it() {
         let place = Place::new();
         let wanted = StoreSettings {

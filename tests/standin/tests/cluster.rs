@@ -1,9 +1,8 @@
-//! A cluster of stand-ins over a real etcd, in its own network namespaces. Needs root, `ip` and `etcd`. If
-//! one is missing, the test prints that and passes.
+//! A cluster of stand-ins over a real etcd, in its own network namespaces.
 
 mod common;
 
-use common::{Net, missing, secret};
+use common::{Net, secret};
 use serde_json::Value;
 
 const TOKEN: &str = "a-token-of-some-length";
@@ -35,11 +34,8 @@ fn joining(net: &Net, to: usize, token: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip and etcd: tests/run --only lab"]
 fn a_cluster_forms_loses_a_member_and_takes_it_back() {
-    if let Some(what) = missing() {
-        eprintln!("NOT RUN: {what}");
-        return;
-    }
     let net = Net::new(4);
     let founding = format!("{{\"cluster-init\": true, \"token\": \"{TOKEN}\"}}");
 

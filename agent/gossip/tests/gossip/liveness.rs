@@ -46,6 +46,7 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_quiet_network_kills_nobody() {
     for (count, loss, seconds) in [(5, 0_u64, 300), (3, 10, 300), (5, 10, 300), (40, 10, 30), (5, 30, 300)] {
         let network = MemoryNetwork::default();
@@ -96,6 +97,7 @@ async fn a_partition_heals_by_itself_even_after_chitchat_has_forgotten() {
 /// Checks how soon the others notice a stopped node at 10% loss, and that no other node is considered dead
 /// meanwhile.
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn the_dead_are_noticed_soon_and_only_the_dead() {
     for (count, deaths) in [(3_u8, 1), (5, 2), (10, 4), (40, 4)] {
         let network = MemoryNetwork::default();
@@ -146,6 +148,7 @@ async fn the_dead_are_noticed_soon_and_only_the_dead() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
     const QUESTION: usize = 86;
     let network = MemoryNetwork::default();
@@ -181,6 +184,7 @@ async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
 
 /// This test also prints the figures for the documentation. Run it with `--nocapture`.
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn idle_traffic_is_small() {
     for (count, bound) in [(3, 2_000), (5, 3_000), (10, 5_000), (40, 28_000)] {
         let network = MemoryNetwork::default();

@@ -1,5 +1,5 @@
-//! Tests of whole groups that gossip. They are outside the library, so they run its optimised code in
-//! `tests/run`.
+//! Tests of whole groups that gossip. They are outside the library, so the stage `sim` of `tests/run` can run
+//! the long ones with its optimised code.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod liveness;

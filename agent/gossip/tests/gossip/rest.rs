@@ -39,6 +39,7 @@ fn live(view: &PeerView) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_group_that_rests_says_little_and_misses_nobody() {
     for (count, bound) in [(2, 400), (3, 600), (10, 700), (17, 900)] {
         let network = MemoryNetwork::default();
@@ -60,6 +61,7 @@ async fn a_group_that_rests_says_little_and_misses_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
     for (count, loss) in [(3, 0), (5, 0), (10, 0), (10, 10), (17, 0), (17, 10)] {
         let network = MemoryNetwork::default();
@@ -78,7 +80,11 @@ async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
                 times.push(notice.await.unwrap().duration_since(died));
             }
             for _ in 0..100 {
-                assert!(nodes.iter().all(|node| live(&node.view().borrow()) == nodes.len() - 1));
+                for view in nodes.iter().map(Gossip::view) {
+                    let (view, since) = (view.borrow(), died.elapsed());
+                    assert!(!view.peers[&id].live, "{count} nodes: the dead one is back after {since:?}");
+                    assert_eq!(live(&view), nodes.len() - 1, "{count} nodes: a false death after {since:?}");
+                }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -90,6 +96,7 @@ async fn a_death_is_noticed_as_soon_as_in_a_busy_group() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_death_makes_no_storm_on_a_slow_and_uneven_way() {
     for (delay, within) in [(0, 1), (20, 5), (150, 20)] {
         let network = MemoryNetwork::default();
@@ -136,6 +143,7 @@ async fn a_cut_is_noticed_by_all_on_both_sides_and_heals() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_group_that_rests_takes_in_a_crowd_and_nobody_is_taken_for_dead() {
     let network = MemoryNetwork::default();
     lose(&network, 0);

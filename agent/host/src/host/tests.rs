@@ -491,6 +491,7 @@ fn two_at_once_is_refused() {
 
 /// Makes the real calls on the real kernel, within a separate network namespace. No other row is touched.
 #[test]
+#[ignore = "needs root"]
 fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
     let key = "sysctl.net.ipv4.ip_forward";
     let only = HostWanted {
@@ -499,9 +500,7 @@ fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
     };
     // `/proc/sys/net` shows the namespace of the thread that reads it.
     let outcome = std::thread::spawn(move || {
-        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-            return None;
-        }
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         let state = temporary();
         let mut machine = LocalMachine::live(state.path());
         machine.set_sysctl("net.ipv4.ip_forward", "0").unwrap();
@@ -511,14 +510,11 @@ fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
         let bad = machine.set_sysctl("net.ipv4.ip_forward", "many").unwrap_err();
         let none = machine.set_sysctl("net.ipv4.no_such_key", "1").unwrap_err();
         let reverted = run(revert(&mut machine)).unwrap();
-        Some((prepared, set, chain(&bad), chain(&none), reverted, value()))
+        (prepared, set, chain(&bad), chain(&none), reverted, value())
     })
     .join()
     .unwrap();
-    let Some((prepared, set, bad, none, reverted, after)) = outcome else {
-        println!("NOT RUN: only root can make a network namespace");
-        return;
-    };
+    let (prepared, set, bad, none, reverted, after) = outcome;
     assert_eq!(prepared.plan.steps, vec![]);
     assert_eq!((prepared.reports.len(), set.as_str()), (1, "1\n"));
     assert_eq!(bad, "cannot set net.ipv4.ip_forward to many: Invalid argument (os error 22)");

@@ -159,10 +159,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs MUSTER_RELEASED"]
     fn each_released_program_is_refused_from_the_change_of_the_token_that_it_does_not_know() {
-        let Some(released) = std::env::var_os("MUSTER_RELEASED").map(PathBuf::from) else {
-            return eprintln!("skipped: MUSTER_RELEASED is not set");
-        };
+        let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED").expect("MUSTER_RELEASED is set"));
         let mut settings = crate::config::testing::settings(&[]);
         let first = settings.token.cluster().unwrap().clone();
         let (next, with_passwords) = (

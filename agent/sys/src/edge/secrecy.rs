@@ -12,10 +12,10 @@ pub fn no_dumps() {
 #[cfg(test)]
 mod tests {
     #[test]
+    #[ignore = "needs root"]
     fn a_process_of_root_leaves_no_dump_and_reads_its_own_files() {
         super::no_dumps();
-        let root = nix::unistd::geteuid().is_root();
-        assert_eq!(nix::sys::prctl::get_dumpable().unwrap(), !root);
+        assert!(!nix::sys::prctl::get_dumpable().unwrap());
         // `muster up` copies the program from there, and the lab reads the sockets.
         let own = std::path::Path::new("/proc/self");
         assert!(crate::edge::fs::read(&own.join("exe")).is_ok_and(|bytes| bytes.is_some()));

@@ -11,20 +11,6 @@ use std::time::{Duration, Instant};
 /// Longest wait for anything: etcd's elections alone may take ten seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The missing prerequisite of these tests, if any.
-pub fn missing() -> Option<&'static str> {
-    let runs = |program: &str, argument: &str| {
-        Command::new(program).arg(argument).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
-    };
-    if !runs("etcd", "--version") {
-        return Some("etcd is not installed (Debian: etcd-server)");
-    }
-    if !runs("ip", "-V") {
-        return Some("ip is not installed (Debian: iproute2)");
-    }
-    (!nix::unistd::geteuid().is_root()).then_some("network namespaces need root")
-}
-
 fn ip(arguments: &str) {
     let status = Command::new("ip").args(arguments.split_whitespace()).status().unwrap();
     assert!(status.success(), "ip {arguments}");

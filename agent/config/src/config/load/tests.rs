@@ -683,25 +683,30 @@ fn files_that_others_own_or_can_change_are_refused_with_the_command_that_mends_t
     root.chmod("/etc/muster/conf.d", 0o1777);
     assert!(!before.holds());
     root.loaded();
-    if nix::unistd::geteuid().is_root() {
-        for path in ["/etc/muster/conf.d/1.toml", "/etc/muster/token", "/etc/muster/conf.d"] {
-            std::os::unix::fs::chown(root.path(path), Some(4_000_000), None).unwrap();
-            let output = root.refused();
-            assert!(
-                output.len() == 1
-                    && output[0].contains(&format!("{path} && chmod"))
-                        | output[0].contains("chown root:root"),
-                "{output:?}"
-            );
-            std::os::unix::fs::chown(root.path(path), Some(0), None).unwrap();
-        }
-        root.loaded();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_file_of_another_user_is_refused() {
+    let root = Root::with_token();
+    root.put("/etc/muster/conf.d/1.toml", TOKEN_FILE);
+    root.loaded();
+
+    for path in ["/etc/muster/conf.d/1.toml", "/etc/muster/token", "/etc/muster/conf.d"] {
+        std::os::unix::fs::chown(root.path(path), Some(4_000_000), None).unwrap();
+        let output = root.refused();
+        assert!(
+            output.len() == 1
+                && output[0].contains(&format!("{path} && chmod")) | output[0].contains("chown root:root"),
+            "{output:?}"
+        );
+        std::os::unix::fs::chown(root.path(path), Some(0), None).unwrap();
     }
+    root.loaded();
 }
 
 /// An upgrade from 0.1.0, which accepted all of this.
-#[test]
-fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
+fn machine_that_has_run() -> Root {
     let root = Root::with_token();
     let label = "[k3s.agent-config]\nnode-label = [\"region=eu central\"]\n";
     root.put("/etc/muster/muster.toml", &format!("{TOKEN_FILE}role = \"agent\"\n{label}"));
@@ -712,6 +717,12 @@ fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
     assert_eq!(refused.len(), 3, "{refused:?}");
 
     root.put("/var/lib/muster/ledger.json", "whatever stands there");
+    root
+}
+
+#[test]
+fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
+    let root = machine_that_has_run();
     let loaded = root.loaded();
     let why = loaded.why();
     assert_eq!([&*why[0].rule, &*why[1].rule], ["configuration-unprotected", "configuration-doubtful"]);
@@ -727,19 +738,22 @@ fn a_machine_that_has_run_goes_on_with_what_a_new_one_is_refused_for() {
     // A token that everybody can read is still refused.
     root.chmod("/etc/muster/token", 0o644);
     assert_eq!(root.refused().len(), 1);
-    root.chmod("/etc/muster/token", 0o600);
-    if nix::unistd::geteuid().is_root() {
-        let give = |path: &str, to| std::os::unix::fs::chown(root.path(path), Some(to), None).unwrap();
-        give("/etc/muster/token", 4_000_000);
-        let why = root.loaded().why();
-        assert!(
-            why[0].next.contains("chown root:root /etc/muster/token && chmod 600 /etc/muster/token"),
-            "{why:?}"
-        );
-        // A ledger that another user owns does not prove that the machine has run.
-        give("/var/lib/muster/ledger.json", 4_000_000);
-        assert_eq!(root.refused().len(), 4);
-    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_machine_that_has_run_accepts_the_token_of_another_user_but_not_the_ledger() {
+    let root = machine_that_has_run();
+    let give = |path: &str, to| std::os::unix::fs::chown(root.path(path), Some(to), None).unwrap();
+    give("/etc/muster/token", 4_000_000);
+    let why = root.loaded().why();
+    assert!(
+        why[0].next.contains("chown root:root /etc/muster/token && chmod 600 /etc/muster/token"),
+        "{why:?}"
+    );
+    // A ledger that another user owns does not prove that the machine has run.
+    give("/var/lib/muster/ledger.json", 4_000_000);
+    assert_eq!(root.refused().len(), 4);
 }
 
 #[test]

@@ -435,10 +435,9 @@ fn the_journal_of_the_unit_that_runs_is_read_and_not_of_what_ran_before() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6"]
 async fn etcd_is_heard_where_services_have_ipv6_first() {
-    let Ok(listener) = tokio::net::TcpListener::bind("[::1]:0").await else {
-        return eprintln!("NOT RUN: this machine has no IPv6");
-    };
+    let listener = tokio::net::TcpListener::bind("[::1]:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -192,7 +192,7 @@ mod tests {
     #[tokio::test]
     #[ignore = "run by another test, in an environment of its own"]
     async fn as_its_environment_says() {
-        let Some(urls) = std::env::var_os(TOLD) else { return };
+        let urls = std::env::var_os(TOLD).expect("the other test names the URLs");
         let web = Web::new().unwrap();
         for url in urls.to_str().unwrap().split_whitespace() {
             match web.call(&call(url, &[])).await {

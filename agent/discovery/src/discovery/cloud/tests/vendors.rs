@@ -156,11 +156,8 @@ async fn boot(cloud: &str, program: &str, secret: &str, server: &Server) -> Opti
 }
 
 #[tokio::test]
+#[ignore = "needs curl 7.86 or later"]
 async fn the_first_boot() {
-    if run_shell(r"curl -V | grep -Eq '^curl (7\.8[6-9]|[89]\.)'".to_owned()).await.is_none() {
-        return println!("NOT RUN: it needs curl 7.86 or later");
-    }
-
     for (cloud, recording, program, secret) in [
         ("aws", "aws-first-boot", "s3://bucket/programs/muster+1", "/muster/token"),
         ("gcp", "gcp-first-boot", "gs://bucket/programs/muster", "muster-token"),

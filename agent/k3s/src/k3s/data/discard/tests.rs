@@ -195,16 +195,11 @@ fn a_link_whose_disk_is_missing_stops_everything() {
 /// Needs the right to mount. It uses real bind mounts, across which the kernel refuses every rename although
 /// the disk is the same.
 #[test]
+#[ignore = "needs root"]
 fn nothing_is_renamed_across_a_mount() {
     use nix::mount::{MsFlags, mount};
-    let alone = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
-    let private = alone.and_then(|()| {
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
-    });
-    if let Err(error) = private {
-        eprintln!("NOT RUN: mounts of its own: {error}");
-        return;
-    }
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
     let cases: [&[&str]; 7] = [
         &["var/lib/rancher/k3s"],
         &["var/lib/rancher"],
