@@ -5,6 +5,7 @@ use crate::machine::Crash;
 use crate::recovery::Case;
 use crate::run::{Totals, run_all};
 use crate::scene::Scene;
+use crate::share::Share;
 
 /// The result of the enumeration.
 #[derive(Default)]
@@ -21,8 +22,17 @@ pub struct Points {
     pub scripts: Vec<Script>,
 }
 
+impl Points {
+    /// Plays a share of the points. The two crashes after one effect stay together.
+    pub fn play(self, share: Share, threads: usize) -> Self {
+        let scripts: Vec<Script> = share.select(self.scripts.chunks(2)).flatten().copied().collect();
+        let totals = run_all(scripts.len(), threads, &|place| scripts[place]);
+        Self { points: scripts.len(), totals, scripts, ..self }
+    }
+}
+
 /// Crashes `bases` fault-free histories after each of their effects.
-pub fn enumerate(bases: usize, seed: u64, threads: usize) -> Points {
+pub fn enumerate(bases: usize, seed: u64) -> Points {
     let mut scripts = Vec::new();
     let mut effects = 0;
     for base in 0..bases as u64 {
@@ -35,28 +45,26 @@ pub fn enumerate(bases: usize, seed: u64, threads: usize) -> Points {
             }
         }
     }
-    let totals = run_all(scripts.len(), threads, &|place| scripts[place]);
-    Points { bases, effects, points: scripts.len(), totals, scripts }
+    Points { bases, effects, scripts, ..Points::default() }
 }
 
 /// Crashes the healer, or the machine being healed, at every point of one history per scene, for at most
 /// `most` scenes.
-pub fn enumerate_healing(most: usize, seed: u64, threads: usize) -> Points {
+pub fn enumerate_healing(most: usize, seed: u64) -> Points {
     let scenes = Scene::ENUMERATED.iter().take(most).map(|scene| (Some(*scene), None));
-    of_all(Kind::Healing, scenes, seed, threads)
+    of_all(Kind::Healing, scenes, seed)
 }
 
 /// Crashes at every point of one history per recovery case, for at most `most` cases.
-pub fn enumerate_recovery(most: usize, seed: u64, threads: usize) -> Points {
+pub fn enumerate_recovery(most: usize, seed: u64) -> Points {
     let cases = Case::ENUMERATED[..most.min(Case::ENUMERATED.len())].iter().map(|case| (None, Some(*case)));
-    of_all(Kind::Recovery, cases, seed, threads)
+    of_all(Kind::Recovery, cases, seed)
 }
 
 fn of_all(
     kind: Kind,
     what: impl ExactSizeIterator<Item = (Option<Scene>, Option<Case>)>,
     seed: u64,
-    threads: usize,
 ) -> Points {
     let mut scripts = Vec::new();
     let (bases, mut effects) = (what.len(), 0);
@@ -70,6 +78,5 @@ fn of_all(
             }
         }
     }
-    let totals = run_all(scripts.len(), threads, &|place| scripts[place]);
-    Points { bases, effects, points: scripts.len(), totals, scripts }
+    Points { bases, effects, scripts, ..Points::default() }
 }

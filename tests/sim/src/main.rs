@@ -52,6 +52,7 @@ mod run;
 mod scene;
 mod self_upgrade;
 mod settings;
+mod share;
 mod shutdown;
 mod store;
 mod suite;
@@ -118,6 +119,9 @@ struct Cli {
     /// healing or recovery, or eight foundings.
     #[arg(long, value_name = "BASES")]
     crash_points: Option<usize>,
+    /// Plays only one share of the histories and crash points, such as 3/10. Seeds that once failed are always played.
+    #[arg(long, default_value = "1/1")]
+    share: share::Share,
     /// Runs an agent that is broken on purpose, until it is caught.
     #[arg(long, value_enum, default_value_t = Control::None)]
     control: Control,

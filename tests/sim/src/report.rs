@@ -22,6 +22,7 @@ const SHOWN: usize = 8;
 struct Report<'a> {
     cli: &'a Cli,
     suite: Suite,
+    seeds: Vec<u64>,
     threads: usize,
     seconds: f64,
     totals: Totals,
@@ -29,14 +30,16 @@ struct Report<'a> {
 
 pub fn run(cli: &Cli, threads: usize) -> ExitCode {
     let suite = Suite::of(cli.kind());
-    let count = cli.histories + suite.failed_once.len();
-    let mut report = Report { cli, suite, threads, seconds: 0.0, totals: Totals::default() };
+    let in_share = cli.share.select(cli.seed..cli.seed + cli.histories as u64);
+    let seeds: Vec<u64> = suite.failed_once.iter().copied().chain(in_share).collect();
+    let count = seeds.len();
+    let mut report = Report { cli, suite, seeds, threads, seconds: 0.0, totals: Totals::default() };
     #[expect(clippy::disallowed_methods, reason = "the rate is wall-clock time")]
     let started = std::time::Instant::now();
     report.totals = run_all(count, threads, &|place| report.script(place));
     report.seconds = started.elapsed().as_secs_f64();
     let passed = if cli.control == Control::None {
-        let points = crash_points(cli, threads);
+        let points = crash_points(cli).play(cli.share, threads);
         match cli.output {
             Output::Json => println!("{}", report.json(&points)),
             Output::Table => report.print(&points),
@@ -49,14 +52,14 @@ pub fn run(cli: &Cli, threads: usize) -> ExitCode {
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn crash_points(cli: &Cli, threads: usize) -> Points {
+fn crash_points(cli: &Cli) -> Points {
     let foundings = cli.crash_points.unwrap_or(8);
     let scenes = cli.crash_points.unwrap_or(usize::MAX);
 
     match cli.kind() {
-        Kind::Founding | Kind::Restoring => crash::enumerate(foundings, cli.seed, threads),
-        Kind::Healing if scenes > 0 => crash::enumerate_healing(scenes, cli.seed, threads),
-        Kind::Recovery => crash::enumerate_recovery(scenes, cli.seed, threads),
+        Kind::Founding | Kind::Restoring => crash::enumerate(foundings, cli.seed),
+        Kind::Healing if scenes > 0 => crash::enumerate_healing(scenes, cli.seed),
+        Kind::Recovery => crash::enumerate_recovery(scenes, cli.seed),
         Kind::Healing | Kind::Losses | Kind::Upgrading | Kind::Adopting | Kind::Overlapping => {
             Points::default()
         }
@@ -65,9 +68,7 @@ fn crash_points(cli: &Cli, threads: usize) -> Points {
 
 impl Report<'_> {
     fn script(&self, place: usize) -> Script {
-        let first = self.suite.failed_once;
-        self.cli
-            .script(first.get(place).copied().unwrap_or_else(|| self.cli.seed + (place - first.len()) as u64))
+        self.cli.script(self.seeds[place])
     }
 
     fn never_seen(&self) -> Vec<&'static str> {
