@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::host::{Host, Storage};
 use crate::run::{Done, Run};
 use crate::status::{Certificate, Status};
+use crate::wait::Timeout;
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -49,10 +50,46 @@ impl Host {
     /// # Errors
     /// As [`Host::inside`], and any other exit code.
     pub fn shell(&self, line: &str) -> Result<String> {
+        Ok(self.exits_with(&[0], line)?.stdout)
+    }
+
+    /// Runs a command that Muster must refuse, and returns all that it said. A panic is no refusal.
+    ///
+    /// # Errors
+    /// As [`Host::exits_with`].
+    pub fn refuses(&self, line: &str) -> Result<String> {
+        let done = self.exits_with(&[1], line)?;
+        Ok(done.stdout + &done.stderr)
+    }
+
+    /// Requires that `muster health` with this option reports a problem, and returns the report.
+    ///
+    /// # Errors
+    /// It reports none, Muster does not run, or the command itself fails.
+    pub fn is_unhealthy(&self, option: &str) -> Result<String> {
+        Ok(self.exits_with(&[3, 4], &format!("muster health {option}"))?.stdout)
+    }
+
+    /// Runs a shell line in the host and requires one of these exit codes.
+    ///
+    /// # Errors
+    /// As [`Host::inside`], and any other exit code.
+    pub fn exits_with(&self, codes: &[i32], line: &str) -> Result<Done> {
         // Many lines wait until k3s has stopped and is ready again.
-        let seconds: u64 = if self.real { 300 } else { 60 };
-        let run = self.enter()?.args(["timeout", "-k", "1", &seconds.to_string(), "sh", "-c", line]);
-        run.within(Duration::from_secs(seconds + 5)).ok().with_context(|| format!("in {}", self.name))
+        let limit = Duration::from_secs(if self.real { 300 } else { 60 });
+        let began = Instant::now();
+        let done = self.inside(&["sh", "-c", line], limit)?;
+        if !done.success() && began.elapsed() >= limit {
+            bail!(Timeout { what: format!("`{line}` ends in {}", self.name), waited: limit });
+        }
+        ensure!(
+            done.status.code().is_some_and(|code| codes.contains(&code)),
+            "in {}: `{line}`: {}: {}",
+            self.name,
+            done.status,
+            done.last_words()
+        );
+        Ok(done)
     }
 
     /// Reads a file of the host; `None` if it does not exist.

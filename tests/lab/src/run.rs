@@ -37,6 +37,11 @@ impl Done {
     pub fn success(&self) -> bool {
         self.status.success()
     }
+
+    /// The end of its errors, or else of its output.
+    pub fn last_words(&self) -> String {
+        last_lines(if self.stderr.trim().is_empty() { &self.stdout } else { &self.stderr }, 6)
+    }
 }
 
 impl Run {
@@ -134,8 +139,7 @@ impl Run {
         let text = self.text.clone();
         let done = self.output()?;
         if !done.success() {
-            let said = if done.stderr.trim().is_empty() { &done.stdout } else { &done.stderr };
-            bail!("`{text}`: {}: {}", done.status, last_lines(said, 6));
+            bail!("`{text}`: {}: {}", done.status, done.last_words());
         }
         Ok(done.stdout)
     }

@@ -165,12 +165,14 @@ fn await_repair(ctx: &mut Context, lab: &Lab, round: &str) -> Result<()> {
     ctx.until(&format!("{round}: only pods that run have an address, a namespace or a rule"), 20, || {
         let running = host.shell("k3s crictl pods -q --state ready")?;
         let namespaces = host.shell("ls /run/netns")?;
-        let owners = host.shell(
-            "{ cat /var/lib/cni/networks/cbr0/10.*; /var/lib/rancher/k3s/data/current/bin/aux/iptables-save -t nat; } \
-             | sed 's/eth0/ /' | grep -Eo '[0-9a-f]{64}'",
-        )?;
+        let rules = host.shell("iptables-save -t nat")?;
+        ensure!(rules.contains("CNI-DN-"), "the pod with a host port has no rule: {rules}");
+        let addresses = host.shell("cat /var/lib/cni/networks/cbr0/10.*")?.replace("eth0", " ");
+        let text = format!("{rules} {addresses}");
+        let mut owners = text.split(|c: char| !c.is_ascii_hexdigit()).filter(|word| word.len() == 64);
 
-        let is_clean = owners.lines().all(|id| running.contains(id)) && namespaces.lines().count() == running.lines().count();
+        let is_clean =
+            owners.all(|id| running.contains(id)) && namespaces.lines().count() == running.lines().count();
         Ok(is_clean.then_some(()))
     })?;
     host.shell("muster health --ready --wait 200")?;

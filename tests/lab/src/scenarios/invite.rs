@@ -104,7 +104,7 @@ fn invite(ctx: &mut Context) -> Result<()> {
     );
     let part = run(worker, "cat /var/lib/muster/revisions.json")?;
     ensure!(part.contains("lab/invited") && !part.contains("every-min"), "the worker has {part}");
-    run(worker, "! muster invite | sh")?;
+    worker.refuses("muster invite | sh")?;
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     let token = run(first, "muster token show")?;
     ensure!(

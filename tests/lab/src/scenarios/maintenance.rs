@@ -202,7 +202,7 @@ fn new_muster(ctx: &mut Context) -> Result<()> {
     let shows = |text: &str| server.shell("muster upgrade").unwrap_or_default().matches(text).count();
     let (old, k3s_before) = (sizes()?, k3s()?);
     for wrong in ["/etc/hostname", "/bin/true", "/nowhere"] {
-        ensure!(server.shell(&format!("muster upgrade muster {wrong}")).is_err(), "{wrong} is accepted");
+        server.refuses(&format!("muster upgrade muster {wrong}"))?;
     }
 
     server.write("/root/broken.c", BROKEN)?;

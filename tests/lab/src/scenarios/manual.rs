@@ -126,7 +126,11 @@ pub(super) fn manual(ctx: &mut Context) -> Result<()> {
     )?;
     ensure!(said.contains("Leave the cluster"), "it did not leave: {said}");
     // The last server has the only copy of the cluster.
-    typed(host, "! muster uninstall --yes && muster uninstall --give-up-cluster --yes", &mut said)?;
+    typed(
+        host,
+        "{ muster uninstall --yes; test $? = 1; } && muster uninstall --give-up-cluster --yes",
+        &mut said,
+    )?;
     let left = host.shell("ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster /var/lib/rancher 2>/dev/null; pgrep -l 'k3s|muster'; true")?;
     ensure!(left.trim().is_empty(), "this is left: {left}\n{said}");
     ctx.fact("transcript", said);

@@ -26,8 +26,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .long(),
 ];
 
-const IPTABLES: &str = "/var/lib/rancher/k3s/data/current/bin/aux/iptables";
-
 /// The reports of the pod test on a host, each with its advice.
 fn list_reports(host: &Host) -> Vec<String> {
     let reasons = host.status().unwrap_or_default().why.into_iter();
@@ -43,7 +41,7 @@ fn await_report(ctx: &mut Context, host: &Host, fact: &str, words: &[&str]) -> R
     ctx.fact_seconds(&format!("{fact}_seconds"), began);
     ctx.fact(fact, report);
 
-    ensure!(host.shell("muster health --all").is_err(), "nothing is wrong on {}", host.name);
+    host.is_unhealthy("--all")?;
     Ok(())
 }
 
@@ -59,18 +57,18 @@ fn break_network(ctx: &mut Context) -> Result<()> {
     await_cure(ctx, &hosts)?;
 
     let closed_tunnel = "PREROUTING -t raw -p udp --dport 8472 -j DROP";
-    agent.shell(&format!("{IPTABLES} -I {closed_tunnel}"))?;
+    agent.shell(&format!("iptables -I {closed_tunnel}"))?;
     await_report(ctx, agent, "tunnel", &["the pod coredns", &format!("a pod on {}", server.name), "8472"])?;
-    agent.shell(&format!("{IPTABLES} -D {closed_tunnel}"))?;
+    agent.shell(&format!("iptables -D {closed_tunnel}"))?;
     await_cure(ctx, &hosts)?;
 
     // The machine itself still reaches everything.
     let no_forwarding = "FORWARD -t mangle -j DROP";
-    agent.shell(&format!("{IPTABLES} -I {no_forwarding} && systemctl restart muster"))?;
+    agent.shell(&format!("iptables -I {no_forwarding} && systemctl restart muster"))?;
     await_report(ctx, agent, "forwarding", &["pods-do-not-start", "Service", "forwarding"])?;
-    ensure!(agent.shell("muster health --ready").is_err(), "a machine that is cut off is ready");
+    agent.is_unhealthy("--ready")?;
     ctx.until("the server reports it", 10, || Ok(list_reports(server).pop()))?;
-    agent.shell(&format!("{IPTABLES} -D {no_forwarding}"))?;
+    agent.shell(&format!("iptables -D {no_forwarding}"))?;
     await_cure(ctx, &hosts)?;
 
     let policy = json!({

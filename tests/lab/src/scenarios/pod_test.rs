@@ -60,8 +60,8 @@ const BREAKAGES: [Breakage; 5] = [
     // https://github.com/k3s-io/k3s/issues/10653
     Breakage {
         name: "kubelet_unreachable",
-        cause: "/var/lib/rancher/k3s/data/current/bin/aux/iptables -t raw -I PREROUTING -p tcp --dport 10250 -j DROP",
-        cure: "/var/lib/rancher/k3s/data/current/bin/aux/iptables -t raw -D PREROUTING -p tcp --dport 10250 -j DROP",
+        cause: "iptables -t raw -I PREROUTING -p tcp --dport 10250 -j DROP",
+        cure: "iptables -t raw -D PREROUTING -p tcp --dport 10250 -j DROP",
         quote: "does not reach the kubelet",
     },
     // https://github.com/k3s-io/k3s/issues/10869
@@ -120,9 +120,8 @@ fn await_report(ctx: &mut Context, host: &Host, fact: &str, quote: &str, since: 
     ctx.fact_seconds(&format!("{fact}_seconds"), since);
     ctx.fact(fact, why.detail);
 
-    for command in ["muster health --ready", "muster health --all"] {
-        ensure!(host.shell(command).is_err(), "`{command}` succeeds on {}", host.name);
-    }
+    host.is_unhealthy("--ready")?;
+    host.is_unhealthy("--all")?;
     Ok(())
 }
 

@@ -220,7 +220,7 @@ pub(super) fn split(ctx: &mut Context) -> Result<()> {
     ensure!(servers.len() == 4, "{} servers on both sides", servers.len());
     for host in &servers {
         let why = ctx.says(host, "members-split", 90)?;
-        ensure!(host.shell("muster health --ready").is_err(), "{} calls itself ready", host.name);
+        host.is_unhealthy("--ready")?;
         ctx.fact("line", format!("{}: {}", why.rule, why.detail));
     }
     ctx.fact_seconds("split_said_seconds", began);

@@ -68,7 +68,7 @@ fn move_data(ctx: &mut Context) -> Result<()> {
     one.shell(LATE_DISK)?;
     let why = ctx.says(other, "k3s-stopped", 30)?;
     ensure!(why.detail.contains(&one.name), "{}", why.detail);
-    ensure!(other.shell("muster health --all").is_err(), "the cluster is called well without a server");
+    other.is_unhealthy("--all")?;
     write(other, "while-it-is-stopped")?;
     ctx.until("Muster has had time to start k3s", 30, || {
         Ok((stopped.elapsed().as_secs() >= 8).then_some(()))
@@ -94,7 +94,7 @@ fn data_replaced(ctx: &mut Context) -> Result<()> {
     one.shell("cd /var/lib/rancher/k3s/server && cp -a db /srv/db && rm -r db && ln -s /srv/db db")?;
     write(one, "after-the-move")?;
     ctx.says(one, "data-replaced", 30)?;
-    ensure!(one.shell("muster health --all").is_err(), "the server is called well");
+    one.is_unhealthy("--all")?;
     // The stand-in's older etcd reads a snapshot from the path, where the stale copy now is.
     if !ctx.binaries.real {
         return Ok(());

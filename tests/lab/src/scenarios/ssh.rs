@@ -56,8 +56,8 @@ fn through_ssh(ctx: &mut Context) -> Result<()> {
     server.shell("gzip --test /root/desk/report.tar.gz")?;
 
     // The connection is cut at the command's first words. Programs that the lab starts have SIGTERM blocked.
-    let cut = "until test -s said; do sleep 0.01; done; kill -KILL $(pgrep --parent $!) || true";
-    run(&format!("config put by-ssh.yaml --yes >said 2>&1 & {cut}"))?;
+    let cut = "until test -s said; do sleep 0.01; done; kill -KILL $(pgrep --parent $!) && wait; grep -q 'was lost' said";
+    run(&format!("config put by-ssh.yaml --yes >said 2>&1 & {cut}")).context("no connection was cut")?;
     ctx.until("the cluster has the manifest", 90, || {
         Ok(server.shell("muster config history")?.contains("by-ssh.yaml").then_some(()))
     })?;

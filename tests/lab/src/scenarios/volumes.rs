@@ -68,7 +68,7 @@ fn dead_agent(ctx: &mut Context) -> Result<()> {
     start_pod(ctx, server, "database", agent)?;
     attach_volume(ctx, server, agent)?;
     let say = format!("muster recover --destroyed {} --yes", agent.name);
-    ensure!(server.shell(&say).is_err(), "a machine that lives is called destroyed");
+    server.refuses(&say).context("a machine that lives is called destroyed")?;
 
     agent.power_cut()?;
     ctx.until("the silent agent is named with the command", 60, || {

@@ -81,7 +81,7 @@ fn stop_and_go_back(ctx: &mut Context) -> Result<()> {
 
         let why = refresh.await_reason(&server, words)?;
         refresh.ctx.fact(words, format!("{}: {}; {}", why.rule, why.detail, why.next));
-        server.shell("! muster health --all")?;
+        server.is_unhealthy("--all")?;
         refresh.fleet.destroy(&machine)?;
     }
 
@@ -220,7 +220,7 @@ fn report_ignored(ctx: &mut Context) -> Result<()> {
         let why = refresh.await_reason(&server, &command)?;
         ensure!(why.rule == "change-ignored", "{why:?}");
         refresh.ctx.fact(&command, why.detail);
-        server.shell("! muster health --all")?;
+        server.is_unhealthy("--all")?;
 
         let done = server.inside(&["sh", "-c", &format!("{command} --yes 2>&1")], refresh.ctx.limit(600))?;
         ensure!(done.success(), "{command}: {}", done.stdout);
