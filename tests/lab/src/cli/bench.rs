@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::{Output, Source, prepare};
 use crate::bench::group::{self, GroupBench};
 use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
+use crate::budget::Budget;
 use crate::scenarios::{
     ADDRESS_BENCH, BACKUP_BENCH, Context, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, large_database, runner,
 };
@@ -273,7 +274,7 @@ impl BenchArgs {
                 let (binaries, rootfs) = prepare(source, &tell)?;
                 let mut result = carry::run(&tell)?;
                 let faults: Vec<Scenario> = every().filter(|one| ADDRESS_BENCH.contains(&one.name)).collect();
-                for report in runner::run(&faults, &binaries, &rootfs, 1, 1, |_| {}) {
+                for report in runner::run(&faults, &binaries, &rootfs, 1, &Budget::serial(), |_| {}) {
                     ensure!(report.passed, "{}: {}", report.name, report.why);
                     result[report.name] = Value::Object(report.facts);
                 }
@@ -306,7 +307,7 @@ impl BenchArgs {
 /// The facts that a scenario records, and the same as text.
 fn of_scenario(scenario: Scenario, source: &Source, tell: Tell) -> Result<(Value, String)> {
     let (binaries, rootfs) = prepare(source, tell)?;
-    let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, 1, |_| {});
+    let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, &Budget::serial(), |_| {});
     of_report(reports.pop().context("nothing was measured")?)
 }
 

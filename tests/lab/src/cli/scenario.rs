@@ -7,8 +7,9 @@ use anyhow::Result;
 use clap::Args;
 
 use super::{Output, Source, prepare};
+use crate::budget::{Budget, hosts_of_this_machine};
 use crate::scenarios::share::Share;
-use crate::scenarios::{self, Scenario, runner};
+use crate::scenarios::{self, Scenario, durations, runner};
 use crate::view;
 
 #[derive(Debug, Args)]
@@ -19,7 +20,7 @@ pub(super) struct ScenarioArgs {
     /// List these scenarios instead of running them.
     #[arg(long)]
     list: bool,
-    /// Take only one share of them, such as 3/10. In COMMIT/10, a commit's full hash chooses the share.
+    /// Take only one share of them, such as 3/10.
     #[arg(long, default_value = "1/1")]
     share: Share,
     #[command(flatten)]
@@ -27,9 +28,15 @@ pub(super) struct ScenarioArgs {
     /// Seed of the scenarios' dice; without it one is thrown, and told.
     #[arg(long)]
     seed: Option<u64>,
-    /// How many run at the same time at most. One more begins while the processors are less than 85 % busy.
+    /// How many run at the same time at most.
     #[arg(long, default_value_t = 16)]
     jobs: usize,
+    /// How many hosts they may have together. Without it: what fits this machine's cores and memory.
+    #[arg(long)]
+    hosts: Option<usize>,
+    /// Write the times of those that pass into tests/lab/durations.txt, which decides the order.
+    #[arg(long)]
+    keep_durations: bool,
     #[arg(long, value_enum, default_value = "table")]
     output: Output,
 }
@@ -72,8 +79,9 @@ impl ScenarioArgs {
         eprintln!("==> {} scenarios with {kind} {}, --seed {seed}", chosen.len(), binaries.version);
         let began = Instant::now();
         // With a real k3s, one lab uses the whole machine.
-        let jobs = if binaries.real { 1 } else { self.jobs.min(chosen.len()) };
-        let reports = runner::run(&chosen, &binaries, &rootfs, seed, jobs, |report| {
+        let jobs = if binaries.real { 1 } else { self.jobs };
+        let budget = Budget::new(jobs, self.hosts.unwrap_or_else(hosts_of_this_machine));
+        let reports = runner::run(&chosen, &binaries, &rootfs, seed, &budget, |report| {
             if json {
                 println!("{}", report.to_json());
             } else {
@@ -83,6 +91,10 @@ impl ScenarioArgs {
                 }
             }
         });
+        if self.keep_durations {
+            let passed = reports.iter().filter(|report| report.passed);
+            durations::keep(passed.map(|report| (report.name.as_str(), report.seconds)))?;
+        }
         let failed = chosen.len() - reports.iter().filter(|report| report.passed).count();
         eprintln!(
             "==> {} passed, {failed} failed, {:.0} s, {:.0} processor seconds, --seed {seed}",

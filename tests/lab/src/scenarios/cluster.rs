@@ -111,6 +111,7 @@ impl<'a> Cluster<'a> {
     /// Makes the hosts and leaves them powered off. The invariants are watched from here on.
     pub fn off(&mut self) -> Result<Lab> {
         let Self { enabled, bare_k3s, servers, agents, ref mut ctx, .. } = *self;
+        ctx.set_hosts(usize::from(servers + agents));
         let usual = Spec::new(&ctx.name, servers + agents, servers, &ctx.binaries);
         let usual = if self.add_ons { usual.with_add_ons(&ctx.binaries) } else { usual };
         let shared = if ctx.syncs { Storage::Shared } else { Storage::Volatile };

@@ -8,6 +8,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::{Map, Value, json};
 
+use crate::budget::Allowance;
 use crate::check::Checker;
 use crate::conf::Conf;
 use crate::host::Host;
@@ -45,6 +46,8 @@ pub struct Context {
     pub workloads: Option<Workloads>,
     /// Whether the hosts' syncs reach this machine's disk. Set it before there is a lab, to measure a disk.
     pub syncs: bool,
+    /// Its part of the budget of hosts, if it runs next to other scenarios.
+    pub allowance: Option<Allowance>,
 }
 
 impl Context {
@@ -60,6 +63,14 @@ impl Context {
             checker: None,
             workloads: None,
             syncs: false,
+            allowance: None,
+        }
+    }
+
+    /// Counts the scenario's hosts against the budget. The first call waits until there is room.
+    pub(super) fn set_hosts(&mut self, hosts: usize) {
+        if let Some(allowance) = &mut self.allowance {
+            allowance.set_hosts(hosts);
         }
     }
 
@@ -77,6 +88,7 @@ impl Context {
         if let Some(checker) = &self.checker {
             checker.add(&host);
         }
+        self.set_hosts(lab.hosts.len());
         self.lab = Some(lab.clone());
         Ok(host)
     }
@@ -111,6 +123,7 @@ impl Context {
             checker.remove(host);
         }
         lab.remove_host(host)?;
+        self.set_hosts(lab.hosts.len());
         self.lab = Some(lab.clone());
         Ok(())
     }

@@ -19,6 +19,7 @@ mod death;
 mod discover;
 mod divide;
 mod drill;
+pub mod durations;
 mod encryption;
 mod etcd_space;
 mod expiry;
@@ -122,7 +123,7 @@ const DATA_MOUNT: &str = "with a real k3s, /var/lib/rancher is a mount of the la
 /// When a scenario runs, unless it is selected by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// By `.ci/run`, and also by `tests/run` if it is in `QUICK`.
+    /// By `tests/run` if it is in `QUICK`, and otherwise by `.ci/run` for some commits.
     Always,
     /// At night, and for some commits: it takes minutes, or it is a variant of one that always runs.
     Long,
@@ -131,7 +132,7 @@ pub enum When {
 }
 
 impl Scenario {
-    /// A scenario that `.ci/run` runs.
+    /// A short scenario.
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
         Self {
             name,
@@ -228,7 +229,7 @@ pub(crate) const DAMAGE_BENCH: Scenario = Scenario::new(
 /// The scenarios of `cargo lab bench address`, which also measures the balancer alone.
 pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates"];
 
-/// The files with scenarios, those that take longest first: scenarios are started in this order.
+/// The files with scenarios.
 const FILES: &[&[Scenario]] = &[
     adopt::SCENARIOS,
     surroundings::SCENARIOS,
@@ -305,30 +306,17 @@ const FILES: &[&[Scenario]] = &[
     bad_host::SCENARIOS,
 ];
 
-/// The scenarios of `tests/run`: short ones for the main features, and those that reuse a cluster before others.
+/// The scenarios of `tests/run`: short ones for the main promises.
 const QUICK: &[&str] = &[
     "formation",
-    "manual",
     "partition-before-founding",
     "founder-dies-after-choice",
     "wrong-token",
-    "only-remembered",
-    "heal-leave",
-    "heal-power-off",
-    "heal-notice",
-    "heal-quorum-lost",
-    "heal-data-lost",
+    "heal-with-spare",
     "backup-copies",
     "restore-living",
-    "address-moves",
-    "upgrade",
-    "token-rotate",
-    "database-password",
-    "adopt-looks",
     "mixed-formation",
     "cloud-init-baked",
-    "golden-image",
-    "host-hardened",
     "bad-token",
     "unit-watchdog",
 ];

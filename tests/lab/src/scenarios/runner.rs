@@ -1,18 +1,17 @@
 //! Running scenarios, several at a time, each with its own lab, and reporting them.
 
-use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use muster::types::lock;
 use serde_json::{Map, Value, json};
 
-use super::{Context, Scenario, by_cluster};
+use super::{Context, Scenario, by_cluster, durations};
+use crate::budget::{Allowance, Budget};
 use crate::lab::Lab;
-use crate::load::Room;
 use crate::setup::binaries::{self, Binaries};
 use crate::{sweep, view, wait};
 
@@ -25,7 +24,7 @@ pub struct Report {
     pub timed_out: bool,
     /// The timeout of its first run, if this is the second.
     pub repeated_after: Option<String>,
-    /// The duration, including setup and teardown.
+    /// The duration, including setup and teardown, but not the wait for room.
     pub seconds: f64,
     /// Processor seconds that its hosts used.
     pub processor: f64,
@@ -70,59 +69,59 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Runs scenarios, up to `jobs` at a time while the machine has capacity, and passes on each report as it
+/// Runs scenarios, longest first and as many at a time as the budget allows, and passes on each report as it
 /// arrives. A scenario that times out next to others is repeated alone. Any other failure is final.
 pub fn run(
     scenarios: &[Scenario],
     binaries: &Binaries,
     rootfs: &Path,
     seed: u64,
-    jobs: usize,
+    budget: &Arc<Budget>,
     each: impl Fn(&Report) + Sync,
 ) -> Vec<Report> {
     let (alone, together): (Vec<Scenario>, Vec<Scenario>) = scenarios.iter().partition(|one| one.runs_alone);
-    let queue = Mutex::new(VecDeque::from(by_cluster(&together)));
+    let mut groups = by_cluster(&together);
+    durations::sort_longest_first(&mut groups);
+    let has_company = groups.len() > 1 && !budget.is_serial();
     let alone = Mutex::new(alone.into_iter().map(|one| (one, None)).collect::<Vec<_>>());
     let reports = Mutex::new(Vec::new());
     let fresh = |scenario: Scenario| {
         Context::new(binaries, rootfs, format!("s{}-{}", std::process::id(), scenario.name), seed)
     };
-    let room = Room::default();
-    let work = || {
-        loop {
-            let _place = room.enter(|| lock(&queue).is_empty());
-            // An interrupt also ends the wait for room.
-            if wait::stopping() {
-                break;
+    let play_group = |group: &[Scenario], allowance: Allowance| {
+        let mut allowance = Some(allowance);
+        let mut left: Option<Lab> = None;
+        for (at, &scenario) in group.iter().enumerate() {
+            let mut ctx = fresh(scenario);
+            ctx.allowance = allowance;
+            if let Some(lab) = left.take() {
+                (ctx.name, ctx.lab, ctx.inherited) = (lab.name.clone(), Some(lab), true);
             }
-            let Some(group) = lock(&queue).pop_front() else { break };
-            let mut left: Option<Lab> = None;
-            for (at, &scenario) in group.iter().enumerate() {
-                let mut ctx = fresh(scenario);
-                if let Some(lab) = left.take() {
-                    (ctx.name, ctx.lab, ctx.inherited) = (lab.name.clone(), Some(lab), true);
-                }
-                let report = play(scenario.name, &mut ctx, at + 1 < group.len(), scenario.run);
-                left = ctx.lab;
-                if report.timed_out && jobs > 1 && !wait::stopping() {
-                    eprintln!(
-                        "==> {} timed out next to others, and is repeated alone: {}",
-                        scenario.name, report.why
-                    );
-                    lock(&alone).push((scenario, Some(report.why)));
-                } else {
-                    each(&report);
-                    lock(&reports).push(report);
-                }
-                if wait::stopping() && left.is_none() {
-                    break;
-                }
+            let report = play(scenario.name, &mut ctx, at + 1 < group.len(), scenario.run);
+            left = ctx.lab;
+            allowance = ctx.allowance;
+            if report.timed_out && has_company && !wait::stopping() {
+                eprintln!(
+                    "==> {} timed out next to others, and is repeated alone: {}",
+                    scenario.name, report.why
+                );
+                lock(&alone).push((scenario, Some(report.why)));
+            } else {
+                each(&report);
+                lock(&reports).push(report);
+            }
+            if wait::stopping() && left.is_none() {
+                break;
             }
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(work);
+        for group in &groups {
+            let allowance = budget.enter();
+            if wait::stopping() {
+                break;
+            }
+            scope.spawn(|| play_group(group, allowance));
         }
     });
     let mut reports = std::mem::take(&mut *lock(&reports));
@@ -143,7 +142,8 @@ pub fn play(
     run: impl FnOnce(&mut Context) -> Result<()>,
 ) -> Report {
     let used = |ctx: &Context| ctx.lab.as_ref().map_or(0.0, Lab::processor_seconds);
-    let (began, used_before) = (Instant::now(), used(ctx));
+    let waited = |ctx: &Context| ctx.allowance.as_ref().map_or(Duration::ZERO, Allowance::waited);
+    let (began, used_before, waited_before) = (Instant::now(), used(ctx), waited(ctx));
     let mut result = run(ctx);
     if let Some(checker) = ctx.checker.take() {
         let (looks, violations) = checker.finish();
@@ -171,7 +171,7 @@ pub fn play(
         passed: why.is_empty(),
         timed_out,
         repeated_after: None,
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: (began.elapsed() + waited_before).saturating_sub(waited(ctx)).as_secs_f64(),
         processor,
         why,
         facts: std::mem::take(&mut ctx.facts),
@@ -221,7 +221,6 @@ fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::Duration;
 
     use super::*;
 
@@ -236,7 +235,9 @@ mod tests {
             add_ons: Vec::new(),
         };
 
-        run(&[Scenario::new("flaky", "", play)], &binaries, Path::new(""), 1, 2, |_| {}).remove(0)
+        let scenarios = [Scenario::new("flaky", "", play), Scenario::new("other", "", |_| Ok(()))];
+        let reports = run(&scenarios, &binaries, Path::new(""), 1, &Budget::new(2, 10), |_| {});
+        reports.into_iter().find(|report| report.name == "flaky").unwrap()
     }
 
     #[test]

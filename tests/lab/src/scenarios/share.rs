@@ -4,10 +4,7 @@ use std::str::FromStr;
 
 use super::{Scenario, by_cluster};
 
-/// The number of digits in the full hash of a commit.
-const COMMIT_DIGITS: usize = 40;
-
-/// One of several shares of about equal size, written `3/10`. In `COMMIT/10`, the commit's hash chooses it.
+/// One of several shares of about equal size, written `3/10`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Share {
     index: usize,
@@ -26,17 +23,12 @@ impl FromStr for Share {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const ADVICE: &str = "write a share as 3/10, or as COMMIT/10 with a commit's full hash";
+        const ADVICE: &str = "write a share as 3/10";
         let (which, count) = text.split_once('/').ok_or(ADVICE)?;
         let count: usize = count.parse().ok().filter(|count| *count > 0).ok_or(ADVICE)?;
 
-        let index = if which.len() == COMMIT_DIGITS {
-            let number = which.get(..7).and_then(|digits| usize::from_str_radix(digits, 16).ok());
-            number.map(|number| number % count)
-        } else {
-            which.parse().ok().filter(|number| (1..=count).contains(number)).map(|number: usize| number - 1)
-        };
-        Ok(Self { index: index.ok_or(ADVICE)?, count })
+        let number: usize = which.parse().ok().filter(|number| (1..=count).contains(number)).ok_or(ADVICE)?;
+        Ok(Self { index: number - 1, count })
     }
 }
 
@@ -66,12 +58,12 @@ mod tests {
     }
 
     #[test]
-    fn commits_take_small_shares_that_reach_every_long_scenario() {
+    fn ten_small_shares_reach_every_long_scenario() {
         let long = select("long").unwrap().len();
         let mut reached = BTreeSet::new();
 
-        for commit in 0xe71_c350..0xe71_c35a_u32 {
-            let names = names_in(&format!("{commit:07x}{}/10", "f".repeat(33)), "long");
+        for number in 1..=10 {
+            let names = names_in(&format!("{number}/10"), "long");
             assert!((1..=long / 4).contains(&names.len()), "{names:?}");
             reached.extend(names);
         }
@@ -80,8 +72,7 @@ mod tests {
 
     #[test]
     fn a_share_that_does_not_exist_is_refused() {
-        for text in ["0/3", "4/3", "1/0", "3", "/3", "e71c35e/10", format!("{}/10", "z".repeat(40)).as_str()]
-        {
+        for text in ["0/3", "4/3", "1/0", "3", "/3", "e71c35e/10"] {
             assert!(text.parse::<Share>().is_err(), "{text}");
         }
     }
