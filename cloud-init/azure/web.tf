@@ -19,14 +19,15 @@ resource "azurerm_network_security_rule" "web" {
   destination_port_ranges     = values(local.web_ports)
 }
 
-# Azure sends no new connection anywhere if all probes fail. With Muster's check, the site would depend on Muster.
+# Muster fails this check until the port reaches the ingress, and again before the machine stops.
 resource "azurerm_lb_probe" "web" {
   for_each = local.web_ports
 
   name                = each.key
   loadbalancer_id     = azurerm_lb.api.id
-  protocol            = "Tcp"
-  port                = each.value
+  protocol            = "Http"
+  port                = 7846
+  request_path        = "/ready/${each.value}"
   interval_in_seconds = 5
 }
 

@@ -37,12 +37,16 @@ resource "hcloud_load_balancer_service" "web" {
   listen_port      = each.value
   destination_port = each.value
 
-  # Hetzner forwards nothing if all checks fail. With Muster's check, the site would depend on Muster.
+  # Muster fails this check until the port reaches the ingress, and again before the machine stops.
   health_check {
-    protocol = "tcp"
-    port     = each.value
-    interval = 3
-    timeout  = 2
+    protocol = "http"
+    port     = 7846
+    interval = 5
+    timeout  = 3
     retries  = 1
+    http {
+      path         = "/ready/${each.value}"
+      status_codes = ["200"]
+    }
   }
 }
