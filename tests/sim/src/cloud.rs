@@ -63,12 +63,10 @@ impl World {
         let nodes = &self.etcds[self.api(number)?].kube.nodes;
         let silent: Vec<_> =
             nodes.iter().map(|(name, node)| node.seen(name)).filter(|node| node.is_left_behind()).collect();
-        let without_volumes = silent.iter().filter(|node| !node.held.volumes).map(|node| node.uid.clone());
 
         Some(Census {
             taken: self.clock(number),
             names: nodes.keys().cloned().collect(),
-            without_volumes: without_volumes.collect(),
             silent,
             ..Census::default()
         })

@@ -10,7 +10,7 @@ use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
-use muster_core::types::{Instance, Known, NodeReady};
+use muster_core::types::{Instance, Known, NodeId, NodeReady};
 
 use crate::control::Control;
 use crate::kube::Node;
@@ -105,9 +105,6 @@ impl One<'_> {
             (Control::RebootsTogether, Known::Yes(nodes)) => {
                 nodes.retain(|node| node.server || node.order.is_none());
                 heal.drains.drained.take_if(|name| nodes.iter().all(|node| node.name != *name));
-            }
-            (Control::VolumesOverlooked, Known::Yes(nodes)) => {
-                nodes.iter_mut().for_each(|node| node.held.volumes = false);
             }
             (Control::UnknownIsDead, Known::Yes(nodes)) => {
                 let unheard = Known::Yes(NodeReady::Unheard("not asked".into()));
@@ -231,9 +228,14 @@ impl One<'_> {
         if self.world.delete_node(cluster, name) { Outcome::Done } else { Outcome::AlreadySo }
     }
 
-    /// Deletes the Node of a reimaged machine.
-    pub fn remove_newcomers_node(&mut self, name: &str) -> Outcome {
+    /// Deletes the Node of a reimaged machine. A former server that returns as an agent keeps its own.
+    pub fn remove_newcomers_node(&mut self, name: &str, by: &NodeId, is_agent: bool) -> Outcome {
         match self.node(name) {
+            Ok((cluster, node)) if is_agent && node.identity.as_deref() == Some(by.as_str()) => {
+                self.change(cluster, name, |node| {
+                    (node.member, node.keys, node.password) = (None, None, None)
+                })
+            }
             Ok((cluster, _)) => self.delete(cluster, name, Removal::Newcomer),
             Err(outcome) => outcome,
         }
@@ -331,14 +333,19 @@ impl ClusterOps for InMemory<'_, '_> {
     async fn remove(&mut self, member: &EtcdMember) -> Outcome {
         let (world, number) = (&mut *self.one.world, self.one.number);
         let Some(cluster) = world.api(number) else { return Outcome::Failed("no answer".to_owned()) };
+        if world.control == Control::VolumesOverlooked && self.kind == Removal::Dead {
+            return self.one.delete(cluster, &member.seen.node, self.kind);
+        }
         let members = &world.etcds[cluster].members;
         let Some(found) = members.iter().find(|one| one.id == member.id).cloned() else {
             return Outcome::AlreadySo;
         };
         world.check_member(number, cluster, &found, &member.seen.node, self.kind);
-        world.coverage.remedy(Removal::Nodeless.word());
+        world
+            .coverage
+            .remedy(if self.kind == Removal::Dead { Removal::Dead } else { Removal::Nodeless }.word());
         world.say(number, || format!("tells etcd to remove the member of {}", member.seen.node));
-        world.etcds[cluster].members.retain(|other| other.id != found.id);
+        world.remove_member(cluster, found.id);
         Outcome::Done
     }
 

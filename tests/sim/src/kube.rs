@@ -45,8 +45,10 @@ pub struct Node {
     pub number: u8,
     /// The last part of its address.
     pub at: u8,
-    /// Stands for the hash of its password.
-    pub password: u64,
+    /// Stands for the hash of its password. Without one, the next kubelet sets its own.
+    pub password: Option<u64>,
+    /// The password of the kubelet that runs its pods. A machine that gives up its data loses both.
+    pub kubelet: u64,
     /// The identity that Muster wrote on it.
     pub identity: Option<String>,
     pub instance: Option<Instance>,
@@ -176,7 +178,8 @@ impl World {
     pub fn password_differs(&self, machine: &Machine, cluster: usize) -> bool {
         let registered = machine.k3s.as_ref().is_none_or(|k3s| k3s.registered);
         let node = self.etcds[cluster].kube.nodes.get(&machine.name);
-        !registered && node.is_some_and(|node| Some(node.password) != machine.disk.password)
+        !registered
+            && node.is_some_and(|node| node.password.is_some() && node.password != machine.disk.password)
     }
 
     /// Runs one step: kubelets register and report, and the controllers track silence and delete Nodes.
@@ -234,7 +237,7 @@ impl World {
         let node = kube.nodes.get(name);
         // For a server, a different password causes an event, not a refusal. A Node that is being deleted is
         // taken over as it is (kubelet, tryRegisterWithAPIServer).
-        if node.is_some_and(|node| node.password != password && member.is_none()) {
+        if node.is_some_and(|node| node.password.is_some_and(|known| known != password) && member.is_none()) {
             return;
         }
         kube.version += 1;
@@ -243,7 +246,8 @@ impl World {
             uid,
             number,
             at: machine.at,
-            password,
+            password: None,
+            kubelet: password,
             identity: None,
             instance: None,
             order: None,
@@ -255,6 +259,8 @@ impl World {
             unlabelled,
             freed: false,
         });
+        node.password.get_or_insert(password);
+        node.kubelet = password;
         node.number = number;
         node.at = machine.at;
         node.silent = Duration::ZERO;
@@ -290,16 +296,21 @@ impl World {
                 if !self.etcds[cluster].members.iter().any(other) {
                     continue;
                 }
-                self.etcds[cluster].members.retain(|member| member.id != id);
                 self.say(0, || format!("k3s removes the member of {name}"));
-                if let Some(number) = self.heals.as_mut().and_then(|heals| heals.doomed.take()) {
-                    self.destroy(number);
-                }
+                self.remove_member(cluster, id);
             }
             self.etcds[cluster].kube.nodes.remove(&name);
             self.check_invariants();
         }
         any
+    }
+
+    /// Takes a member out of etcd. A scene may destroy another server at this moment.
+    pub fn remove_member(&mut self, cluster: usize, id: u64) {
+        self.etcds[cluster].members.retain(|member| member.id != id);
+        if let Some(number) = self.heals.as_mut().and_then(|heals| heals.doomed.take()) {
+            self.destroy(number);
+        }
     }
 
     /// Asks the API to delete a Node: its finalizer waits for the member.

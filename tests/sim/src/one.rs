@@ -436,7 +436,9 @@ impl Door for One<'_> {
                 }
             },
             Act::Discard { .. } => self.discard(),
-            Act::RemoveNode { name, .. } if self.world.heals.is_some() => self.remove_newcomers_node(&name),
+            Act::RemoveNode { name, by, is_agent, .. } if self.world.heals.is_some() => {
+                self.remove_newcomers_node(&name, &by, is_agent)
+            }
             Act::RemoveNode { name, seen_dead, .. } => self.remove_node(&name, seen_dead),
             Act::Retire { .. } => {
                 let machine = self.world.machine(number);

@@ -249,6 +249,32 @@ impl World {
         self.start(number);
     }
 
+    /// Follows the advice for a Node with volumes whose name another machine wants, if its own is destroyed.
+    pub fn free_names_as_advised(&mut self) {
+        for cluster in 0..self.etcds.len() {
+            let is_advised = |name: &str| {
+                let advice = format!("is destroyed: kubectl delete node {name}");
+                let servers =
+                    self.machines.iter().filter(|machine| self.api(machine.number) == Some(cluster));
+                let mut said = servers.flat_map(|machine| &machine.why);
+                said.any(|why| why.next.ends_with(&advice) || why.detail.ends_with(&advice))
+            };
+            let held = self.etcds[cluster].kube.nodes.iter().find(|(name, node)| {
+                self.machines[usize::from(node.number) - 1].gone
+                    && node.deleting.is_none()
+                    && is_advised(name)
+            });
+            let Some((name, member)) = held.map(|(name, node)| (name.clone(), node.member)) else { continue };
+
+            let is_member = self.etcds[cluster].members.iter().any(|one| Some(one.id) == member);
+            if let Some(heals) = &mut self.heals {
+                heals.by_hand += usize::from(is_member);
+            }
+            self.say(0, || format!("a person deletes the Node {name}"));
+            self.delete_node(cluster, &name);
+        }
+    }
+
     /// Runs `kubectl delete node` for machines that never return, unless another machine has their name.
     pub fn delete_left_nodes(&mut self) {
         for cluster in 0..self.etcds.len() {

@@ -135,6 +135,13 @@ impl World {
         if kind == Removal::Gone && node.has_volumes() {
             self.broken(|| format!("the Node {name} is deleted before its volumes are free"));
         }
+        let machine = self.machine(node.number);
+        let may_run_pods =
+            !machine.gone && machine.disk.data != Data::Empty && machine.disk.password == Some(node.kubelet);
+        let was_drained = matches!(kind, Removal::Surplus | Removal::Leaves);
+        if node.has_volumes() && may_run_pods && !was_drained {
+            self.broken(|| format!("the Node {name} is deleted with its volumes, and it may still run"));
+        }
         if kind == Removal::Gone && self.cloud.is_some() && !self.machine(node.number).gone {
             self.broken(|| {
                 format!("the Node {name} is deleted, and its cloud knows that the machine exists")
@@ -150,13 +157,6 @@ impl World {
         else {
             return;
         };
-        let machine = &self.machines[usize::from(node.number) - 1];
-        let may_write = !machine.gone
-            && machine.at == node.at
-            && machine.disk.data == Data::Server { cluster, member: member.id };
-        if kind == Removal::Dead && node.has_volumes() && may_write {
-            self.broken(|| format!("the Node {name} is deleted with its volumes, and it may still run"));
-        }
         if node.deleting.is_none() {
             self.check_member(by, cluster, &member, name, kind);
         }

@@ -37,7 +37,7 @@ pub struct Heals {
     pub struck: Duration,
     /// Whether a cloud reports the machines that it has terminated.
     pub cloud: bool,
-    /// The machine that is destroyed when k3s next removes a member.
+    /// The machine that is destroyed when the next member is removed.
     pub doomed: Option<u8>,
 }
 
@@ -474,6 +474,7 @@ impl World {
 
     /// Removes, as an operator would, the members whose Nodes were deleted by force.
     pub fn remove_members_without_node(&mut self) {
+        self.free_names_as_advised();
         for cluster in 0..self.etcds.len() {
             let works = self.etcds[cluster].members.iter().any(|m| self.api(m.number) == Some(cluster));
             let kube = &self.etcds[cluster].kube;

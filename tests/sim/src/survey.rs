@@ -326,12 +326,16 @@ impl World {
 
 fn is_steady(found: &Found, target: usize) -> bool {
     let Known::Yes(nodes) = &found.nodes else { return false };
+    let is_replaced = |node: &NodeSeen| {
+        node.server && node.is_left_behind() && !node.addresses.iter().any(|at| found.reach.contains_key(at))
+    };
+    let nodes = || nodes.iter().filter(|node| !is_replaced(node));
     let well = |node: &NodeSeen| {
         let is_left = !node.server && node.held.freed;
         is_left || node.is_ready() && node.order.is_none() && !node.cordoned && !node.deleting
     };
     found.lease.yes().is_some()
-        && nodes.iter().filter(|node| node.server).count() == target
-        && nodes.iter().all(well)
+        && nodes().filter(|node| node.server).count() == target
+        && nodes().all(well)
         && found.reach.values().all(|reach| *reach == Reach::Answers)
 }

@@ -143,6 +143,15 @@ fn an_upgrade_with_reboots_and_a_new_key_survives_a_crash_at_every_step() {
     assert!(totals.is_clean(), "{:?} {:?}", totals.violations, totals.stuck);
 }
 
+/// The cloud confirms the end of the old machine in the first history, and a person in the others.
+#[test]
+fn a_newcomer_at_another_address_gets_the_name_of_a_destroyed_server_with_volumes() {
+    for seed in [77, 94, 102] {
+        let history = run(Script { kind: Kind::Healing, ..Script::of(seed) });
+        assert!(history.violation.is_none() && !history.stuck, "{seed}: {:?}", history.violation);
+    }
+}
+
 #[test]
 fn a_new_agent_is_not_newer_than_a_silent_server() {
     assert_eq!(run(Script { kind: Kind::Upgrading, ..Script::of(950_406_918_694) }).violation, None);

@@ -27,7 +27,6 @@ use crate::order::leave::LeaveOrder;
 use crate::order::{Receipt, State};
 use crate::report::{Status, StatusPeer, counted};
 use crate::types::Known;
-use crate::types::labels::OUT_OF_SERVICE;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RemoveArgs {
@@ -81,7 +80,8 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         }
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
-    let removal = plan(&status, &record, machine, &node)
+    let has_volumes = |node: &NodeInfo| runtime.block_on(api.may_hold_volumes(node));
+    let removal = plan(&status, &record, machine, &node, has_volumes(&node))
         .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     let at = machine.map(|one| format!(" at {}", one.address)).unwrap_or_default();
     screen::paragraph(&match &removal {
@@ -125,7 +125,8 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     if !now.is_absent() {
         let admitted = if removal == Removal::DeleteSilentNode {
             // The machine may have returned while the question was open.
-            describe_node(&status, &required(now, "the Node is gone")?).admit_deletion(&record)
+            let now = required(now, "the Node is gone")?;
+            describe_node(&status, &now, has_volumes(&now)).admit_deletion(&record)
         } else {
             admit_removal(&record, None)
         };
@@ -192,14 +193,15 @@ fn plan(
     record: &Record,
     machine: Option<&StatusPeer>,
     node: &NodeInfo,
+    has_volumes: bool,
 ) -> anyhow::Result<Removal> {
-    removal::plan(status, machine, describe_node(status, node), &node.addresses, record)
+    removal::plan(status, machine, describe_node(status, node, has_volumes), &node.addresses, record)
         .map_err(anyhow::Error::msg)
 }
 
-fn describe_node<'a>(status: &Status, node: &'a NodeInfo) -> SilentNode<'a> {
+fn describe_node<'a>(status: &Status, node: &'a NodeInfo, has_volumes: bool) -> SilentNode<'a> {
     let name = &node.name;
-    let holds_volumes = node.volumes && !node.taints.iter().any(|taint| taint == OUT_OF_SERVICE);
+    let holds_volumes = has_volumes && !node.is_out_of_service();
     let is_voter = status.k3s.voters.contains_key(name);
     SilentNode { name, ready: &node.ready, is_voter, holds_volumes }
 }
@@ -221,7 +223,13 @@ mod tests {
     }
 
     fn plan(status: &Status, node: &NodeInfo) -> anyhow::Result<Removal> {
-        super::plan(status, &Record::new("lab"), machine(&status.peers, &node.name).unwrap(), node)
+        super::plan(
+            status,
+            &Record::new("lab"),
+            machine(&status.peers, &node.name).unwrap(),
+            node,
+            node.volumes,
+        )
     }
 
     #[test]
@@ -236,7 +244,7 @@ mod tests {
         );
         let by_address = |address| {
             let chosen = machine(&status.peers, address).unwrap();
-            super::plan(&status, &Record::new("lab"), chosen, &node(2, NodeReady::Ready))
+            super::plan(&status, &Record::new("lab"), chosen, &node(2, NodeReady::Ready), false)
         };
         assert_eq!(by_address("10.0.0.2").unwrap(), Removal::Leave("node2".to_owned()));
         assert!(

@@ -19,7 +19,7 @@ pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::AdoptionStep::{Resuming, Reverting, Stopping, Switching, Trying, Watching};
-use crate::types::{Datastore, Known, Switch, Unread};
+use crate::types::{Datastore, Known, NodeId, Switch, Unread};
 
 /// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -265,7 +265,9 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         Act::RaiseDatabase => is_down(facts),
         Act::Discard { .. } => ledger(matches!(data, Data::Discarding { .. })),
-        Act::RemoveNode { name, address, seen_dead, .. } => removes(name, *address, *seen_dead, facts),
+        Act::RemoveNode { name, address, by, seen_dead, .. } => {
+            removes(name, *address, by, *seen_dead, facts)
+        }
     }
 }
 
@@ -327,7 +329,13 @@ fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
 /// The Node must not be this machine's. It must be an agent's, or have the address of the new machine that
 /// asks for its name. Without a Node, its password may have been left behind: k3s stores the password before
 /// it registers the Node, and keeps it for ten minutes if no Node appears.
-fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> Result<(), Refusal> {
+fn removes(
+    name: &str,
+    address: IpAddr,
+    by: &NodeId,
+    seen_dead: bool,
+    facts: &GuardFacts,
+) -> Result<(), Refusal> {
     let datastore = facts.quorum.yes().map(|quorum| Datastore::of(&quorum.members));
     if name == facts.name && datastore == Some(Datastore::Database) {
         return takes(facts);
@@ -355,7 +363,11 @@ fn removes(name: &str, address: IpAddr, seen_dead: bool, facts: &GuardFacts) -> 
     match (same_place, silent) {
         (true, true) => Ok(()),
         (true, false) if seen_dead => Ok(()),
-        (false, true) if !holds_member => Ok(()),
+        (false, true) if !holds_member && (node.is_safe_to_delete() || node.belongs_to(by)) => Ok(()),
+        (false, true) if !holds_member => Err(Refusal::no(format!(
+            "the Node {name} has volumes, and its machine at another address may only be cut off. Only if that \
+             one is destroyed: kubectl delete node {name}"
+        ))),
         (_, false) => Err(Refusal::no(format!("the kubelet of node {name} answers"))),
         (false, true) => Err(Refusal::no(format!("the Node {name} belongs to a server at another address"))),
     }

@@ -143,12 +143,13 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     drain_while_waiting(seen, &mut plan);
     change::in_turn(seen, role, certificate, &mut plan);
     // These come last, because their guards may refuse for a long time and must not hold up other steps.
-    plan.acts.extend(frees_a_name(case));
     if let Some((why, act)) = heal::frees(seen, settings).filter(|_| case.is_server()) {
         plan.why.push(why);
         plan.acts.push(act);
         plan.wake = plan.wake.min(WAITING_TICK);
     }
+    // A name is refused until the volumes of its Node are freed.
+    plan.acts.extend(frees_a_name(case));
     change::fetches_muster(seen, role, &mut plan);
     change::passwords::change(seen, certificate, &mut plan);
     plan.acts.extend(heal::record_instance(seen));

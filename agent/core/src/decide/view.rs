@@ -164,8 +164,10 @@ impl Observed {
 
     /// Whether a live machine has this Node's name or identity.
     pub(super) fn hears_machine_of(&self, node: &super::heal::NodeSeen) -> bool {
-        self.live()
-            .any(|claim| claim.name == node.name || Some(claim.owner.as_str()) == node.identity.as_deref())
+        // A machine that asks for the name does not own that Node.
+        let has_its_name = |claim: &Claim| claim.name == node.name && claim.asks() != Some(Ask::Name);
+
+        self.live().any(|claim| has_its_name(claim) || node.belongs_to(&claim.owner))
     }
 
     /// Since when a peer has been silent.

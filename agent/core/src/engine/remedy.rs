@@ -63,12 +63,12 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
-    if let Remedy::RemoveMember { address, given_up, .. } = remedy {
-        let may_be_new = |node: &NodeSeen| node.is_ready() || !(node.held.volumes || node.is_left_behind());
+    if let Remedy::RemoveMember { address, uid, is_given_up, .. } = remedy {
+        let is_lost = |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*is_given_up || !node.is_ready());
         // A Node that is stuck in deletion no longer represents a machine.
         return match node {
-            Some(node) if !node.deleting && may_be_new(&node) && given_up.as_ref() != Some(&node.uid) => {
-                Outcome::Refused(format!("there is a Node named {name}"))
+            Some(node) if !node.deleting && !is_lost(&node) => {
+                Outcome::Refused(format!("node {name} is Ready, or new"))
             }
             _ => remove_member(ops, name, Some(*address)).await,
         };
@@ -94,8 +94,10 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     match remedy {
         Remedy::Demote { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
         Remedy::Remove { .. } | Remedy::Demote { .. } if node.deleting => Outcome::AlreadySo,
-        Remedy::Remove { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
-        Remedy::Remove { .. } => ops.delete_node(&node).await,
+        Remedy::Remove { .. } | Remedy::Forget { .. } if !node.is_safe_to_delete() => {
+            Outcome::Refused(format!("node {name} has volumes, or its kubelet reports again"))
+        }
+        Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
         Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
         Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
         Remedy::Appoint { .. } => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
@@ -117,19 +119,12 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::MarkSilent { .. } => ops.change_node(&node, NodeChange::Silent).await,
         Remedy::Free { .. } if node.is_ready() => Outcome::Refused(format!("node {name} is Ready")),
         Remedy::Free { .. } => ops.change_node(&node, NodeChange::Gone(true)).await,
-        Remedy::Forget { .. } if !node.is_left_behind() => {
-            Outcome::Refused(format!("the kubelet of node {name} reports again"))
-        }
-        Remedy::Forget { .. } if node.held.volumes && !node.held.freed => {
-            Outcome::Refused(format!("node {name} has volumes"))
-        }
-        Remedy::Forget { .. } => ops.delete_node(&node).await,
         Remedy::Readmit { .. } => ops.change_node(&node, NodeChange::Gone(false)).await,
         Remedy::RemoveMember { .. } => Outcome::Refused(format!("there is a Node named {name}")),
     }
 }
 
-/// Removes a member that has no Node. It is identified by name, and by address if known.
+/// Removes a member directly in etcd. It is identified by name, and by address if known.
 async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
     let members = match ops.members().await {
         Known::Yes(members) => members,
@@ -246,13 +241,14 @@ mod tests {
             address: Some(at(3)),
             evidence: Vec::new(),
         };
-        let removal = |n, given_up| Remedy::RemoveMember {
+        let removal = |n, uid: Option<&str>, is_given_up| Remedy::RemoveMember {
             name: name(),
             address: at(n),
-            given_up,
+            uid: uid.map(str::to_owned),
+            is_given_up,
             evidence: Vec::new(),
         };
-        let member_of = |n| removal(n, None);
+        let member_of = |n| removal(n, None, false);
         let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into(), stuck: false };
         let stuck = || Remedy::Demote { name: name(), uid: String::new(), stuck: true };
         let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
@@ -270,20 +266,30 @@ mod tests {
         };
         let unread = || Known::unknown("the Node", "no answer");
         let with = |ready| node(false, false).map(|node| NodeSeen { ready: Known::Yes(ready), ..node });
+        let silent = || with(NodeReady::Unheard("silent".into()));
+        let with_volume = |freed| {
+            silent().map(|node| NodeSeen { held: Held { volumes: true, destroyed: freed, freed }, ..node })
+        };
         // Columns: remedy, its Node, whether it was drained, expected steps.
         let cases: &[(Remedy, Known<NodeSeen>, bool, &[&str])] = &[
-            (remove("u1"), node(false, false), false, &["delete u1"]),
+            (remove("u1"), silent(), false, &["delete u1"]),
+            (remove("u1"), with_volume(false), false, &[]),
+            (remove("u1"), with_volume(true), false, &["delete u1"]),
+            (remove("u1"), node(false, false), false, &[]),
             (remove("u1"), node(true, false), false, &[]),
-            (remove("u0"), node(false, false), false, &[]),
+            (remove("u0"), silent(), false, &[]),
             (remove("u1"), Known::Absent, false, &[]),
             (remove("u1"), unread(), false, &[]),
             (member_of(3), Known::Absent, false, &["remove 33"]),
             (member_of(3), node(false, true), false, &["remove 33"]),
-            (member_of(3), with(NodeReady::Unheard("silent".into())), false, &["remove 33"]),
+            (removal(3, Some("u1"), false), silent(), false, &["remove 33"]),
+            (removal(3, Some("u1"), false), with(NodeReady::NotReady), false, &["remove 33"]),
+            (removal(3, Some("u1"), false), node(true, false), false, &[]),
+            (removal(3, Some("u0"), false), with(NodeReady::NotReady), false, &[]),
             (member_of(3), with(NodeReady::NotReady), false, &[]),
             (member_of(3), node(true, false), false, &[]),
-            (removal(3, Some("u1".into())), node(true, false), false, &["remove 33"]),
-            (removal(3, Some("u0".into())), node(true, false), false, &[]),
+            (removal(3, Some("u1"), true), node(true, false), false, &["remove 33"]),
+            (removal(3, Some("u0"), true), node(true, false), false, &[]),
             (member_of(4), Known::Absent, false, &[]),
             (member_of(3), unread(), false, &[]),
             (demote("u1"), node(true, false), false, &["drain"]),
@@ -302,8 +308,9 @@ mod tests {
             (free("u1"), node(false, false), false, &["Gone(true)"]),
             (free("u1"), node(true, false), false, &[]),
             (free("u0"), node(false, false), false, &[]),
-            (forget("u1"), with(NodeReady::Unheard("silent".into())), false, &["delete u1"]),
-            (forget("u0"), with(NodeReady::Unheard("silent".into())), false, &[]),
+            (forget("u1"), silent(), false, &["delete u1"]),
+            (forget("u1"), with_volume(false), false, &[]),
+            (forget("u0"), silent(), false, &[]),
             (forget("u1"), with(NodeReady::NotReady), false, &[]),
             (mark("u1"), on("aws i-1"), false, &["Silent"]),
             (mark("u0"), on("aws i-1"), false, &[]),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{KubeApi, KubeError, refused};
+use super::{KubeApi, KubeError, NodeInfo, refused};
 use crate::edge::http::WriteMode;
 use crate::k3s::lease::LeaseSeen;
 use crate::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
@@ -176,8 +176,14 @@ impl KubeApi<'_> {
         self.edit_node(name, uid, |node| told_gone(node, gone)).await
     }
 
-    /// Whether a pod of this Node uses storage that outlives it. Such a volume may need no attachment, as with NFS.
-    pub async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
+    /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
+    pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
+        node.volumes
+            || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
+    }
+
+    /// Storage that outlives a pod may need no attachment, as with NFS.
+    async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
         let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
         let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
         Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))

@@ -109,6 +109,11 @@ impl NodeInfo {
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
     }
+
+    /// Whether Kubernetes was told to free its pods and volumes.
+    pub fn is_out_of_service(&self) -> bool {
+        self.taints.iter().any(|key| key == crate::types::labels::OUT_OF_SERVICE)
+    }
 }
 
 type NodeObject = Object<Spec, NodeStatus>;

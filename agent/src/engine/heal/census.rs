@@ -1,6 +1,6 @@
 //! Summarises a Node, and the list of all Nodes.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
@@ -10,10 +10,12 @@ use crate::edge::clock;
 use crate::k3s::kube::{KubeApi, NodeInfo};
 use crate::k3s::secrets::key_file;
 use crate::types::KeyState;
-use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, OUT_OF_SERVICE};
+use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
 
 /// The time for reading the pods of silent Nodes. The Lease is not renewed meanwhile.
 const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
+/// How often the pods of a silent server are read. A deletion reads them again.
+const POD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn take_census(
     api: &KubeApi<'_>,
@@ -22,33 +24,49 @@ pub(super) async fn take_census(
     pod_networks: &str,
     taken: Duration,
 ) -> Census {
-    let silent: Vec<NodeSeen> =
-        nodes.iter().map(node_seen).filter(|node| node.is_left_behind() && !node.deleting).collect();
-    let without_volumes =
-        if forgets_agents { find_without_volumes(api, &silent).await } else { BTreeSet::new() };
+    let deadline = clock::since_boot() + POD_CHECK_BUDGET;
+    let mut silent = Vec::new();
+    for node in nodes.iter().filter(|node| node_seen(node).is_left_behind() && !node.deleting) {
+        let reads_pods = forgets_agents && clock::since_boot() < deadline;
+        silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
+    }
 
     Census {
         taken,
         names: nodes.iter().map(|node| node.name.clone()).collect(),
         silent,
-        without_volumes,
         pod_ranges: nodes.iter().find_map(|node| count_ranges(pod_networks, &node.pods)),
     }
 }
 
-async fn find_without_volumes(api: &KubeApi<'_>, nodes: &[NodeSeen]) -> BTreeSet<String> {
-    let deadline = clock::since_boot() + POD_CHECK_BUDGET;
-    let mut found = BTreeSet::new();
-
-    for node in nodes.iter().filter(|node| !node.held.volumes) {
-        if clock::since_boot() >= deadline {
-            break;
-        }
-        if api.has_pod_with_volume(&node.name).await.is_ok_and(|has_one| !has_one) {
-            found.insert(node.uid.clone());
-        }
+/// As [`node_seen`], and reads the pods of a silent Node.
+pub(super) async fn inspect_node(api: &KubeApi<'_>, node: &NodeInfo) -> NodeSeen {
+    let mut seen = node_seen(node);
+    if seen.is_left_behind() {
+        seen.held.volumes = api.may_hold_volumes(node).await;
     }
-    found
+    seen
+}
+
+/// When the pods of each silent server were read, and whether they may hold volumes. The key is the Node's uid.
+#[derive(Default)]
+pub(super) struct SilentServers(BTreeMap<String, (Duration, bool)>);
+
+impl SilentServers {
+    pub(super) async fn inspect(&mut self, api: &KubeApi<'_>, node: &NodeInfo) -> NodeSeen {
+        let now = clock::since_boot();
+        self.0.retain(|_, (read, _)| now < *read + POD_CHECK_INTERVAL);
+
+        let mut seen = node_seen(node);
+        if node.is_server() && seen.is_left_behind() && !seen.held.freed {
+            seen.held.volumes = match self.0.get(&node.uid) {
+                Some((_, has_volumes)) => *has_volumes,
+                None => api.may_hold_volumes(node).await,
+            };
+            self.0.entry(node.uid.clone()).or_insert((now, seen.held.volumes));
+        }
+        seen
+    }
 }
 
 /// How many Nodes with ranges of this size fit into the pod networks.
@@ -62,7 +80,7 @@ fn count_ranges(networks: &str, ranges: &[String]) -> Option<u64> {
     ranges.iter().filter_map(count).min()
 }
 
-/// Converts a Node into the facts that healing reads.
+/// Converts a Node into the facts that healing reads. Its pods are unknown here, so they may use volumes.
 pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
     NodeSeen {
         name: node.name.clone(),
@@ -77,9 +95,9 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
         addresses: node.addresses.iter().filter_map(|address| address.parse().ok()).collect(),
         keys: node.annotations.get(key_file::ANNOTATION).cloned().map(KeyState),
         held: Held {
-            volumes: node.volumes,
+            volumes: node.volumes || !node.is_out_of_service(),
             destroyed: node.labels.contains_key(DESTROYED),
-            freed: node.taints.iter().any(|key| key == OUT_OF_SERVICE),
+            freed: node.is_out_of_service(),
         },
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::census::node_seen;
+use super::census::{inspect_node, node_seen};
 use super::survey::Surveyor;
 use crate::decide::Observed;
 use crate::decide::guard::{GuardFacts, Question, Quorum};
@@ -70,10 +70,11 @@ impl Real {
         let surveyor = self.surveyor();
         // Without a certificate no request was sent, so the Node may exist.
         let api = try_yes!(surveyor.kube().or_else(|| Known::unknown("the Node", NO_ADMIN)));
-        api.node(name).await.map(|node| NodeSeen {
+        let node = try_yes!(api.node(name).await);
+        Known::Yes(NodeSeen {
             // Its own etcd member makes it a server, too, where k3s has not labelled it yet.
             server: node.etcd_name.is_some() || node.is_server(),
-            ..node_seen(&node)
+            ..inspect_node(&api, &node).await
         })
     }
 
@@ -186,7 +187,8 @@ impl ClusterOps for Real {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
         let client = self.kube_client();
         let api = try_yes!(client.kube().or_else(|| Known::unknown(format!("node {name}"), UNCERTIFIED)));
-        api.node(name).await.map(|node| node_seen(&node))
+        let node = try_yes!(api.node(name).await);
+        Known::Yes(inspect_node(&api, &node).await)
     }
 
     async fn members(&mut self) -> Known<Vec<EtcdMember>> {

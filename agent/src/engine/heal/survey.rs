@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use super::census::{node_seen, take_census};
+use super::census::{SilentServers, take_census};
 use super::kubelets::KubeletLeases;
 use crate::decide::change::RebootHeld;
 use crate::decide::hand_over::pods;
@@ -118,6 +118,7 @@ impl Survey {
             lease: LeaseTracker::default(),
             turn: LeaseTracker::default(),
             kubelets: KubeletLeases::default(),
+            silent_servers: SilentServers::default(),
         });
     }
 
@@ -235,6 +236,7 @@ struct Round {
     lease: LeaseTracker,
     turn: LeaseTracker,
     kubelets: KubeletLeases,
+    silent_servers: SilentServers,
 }
 
 impl Sensor for Round {
@@ -258,7 +260,7 @@ impl Sensor for Round {
             } else {
                 self.kubelets = KubeletLeases::default();
             }
-            surveyor.nodes(&(&names | &overdue)).await
+            surveyor.nodes(&(&names | &overdue), &mut self.silent_servers).await
         };
         let (lease, nodes, reach) = tokio::join!(
             surveyor.renew_lease(output, &mut self.lease),
@@ -414,7 +416,7 @@ impl Surveyor {
         reach: &BTreeMap<IpAddr, Reach>,
     ) -> bool {
         let Known::Yes(nodes) = nodes else { return false };
-        // A replaced server keeps its Node while it has volumes.
+        // A replaced server keeps its Node.
         let is_replaced = |node: &NodeSeen| {
             node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
         };
@@ -490,15 +492,15 @@ impl Surveyor {
 
     /// Nodes with an etcd member, and Nodes that Muster cordoned or whose machine is gone: every order
     /// follows a cordon. A member's Node that lacks k3s's label is in no list, so it is fetched by name.
-    async fn nodes(&self, names: &BTreeSet<String>) -> Known<Vec<NodeSeen>> {
+    async fn nodes(&self, names: &BTreeSet<String>, silent: &mut SilentServers) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
         let Some(api) = try_known!(self.kube()) else {
             return Known::unknown(what, "there is no admin certificate");
         };
-        let mut found: BTreeMap<String, NodeSeen> = BTreeMap::new();
+        let mut found = BTreeMap::new();
         for selector in ["node-role.kubernetes.io/etcd=true", CORDONED, DESTROYED] {
             match api.nodes(selector).await {
-                Ok(nodes) => found.extend(nodes.iter().map(|node| (node.name.clone(), node_seen(node)))),
+                Ok(nodes) => found.extend(nodes.into_iter().map(|node| (node.name.clone(), node))),
                 Err(error) => return Known::unknown(what, chain(&error)),
             }
         }
@@ -506,10 +508,15 @@ impl Surveyor {
             if !found.contains_key(name)
                 && let Some(node) = try_known!(api.node(name).await)
             {
-                found.insert(name.clone(), node_seen(&node));
+                found.insert(name.clone(), node);
             }
         }
-        Known::Yes(found.into_values().collect())
+
+        let mut nodes = Vec::new();
+        for node in found.values() {
+            nodes.push(silent.inspect(&api, node).await);
+        }
+        Known::Yes(nodes)
     }
 
     /// Takes the census and reads the labels, if that is due. The list is long in a large cluster.

@@ -17,7 +17,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-rolling", "every server is terminated in turn and a fresh machine comes in its place, three full rounds", rolling).long(),
     Scenario::new("heal-healer-killed", "a server dies, and the agents of the others are killed every few seconds until it is replaced", healer_killed).long(),
     Scenario::new("heal-five-lose-two", "five servers lose two with one spare: both are removed, the spare votes, and the fifth place is said to be free", five_lose_two).long(),
-    Scenario::new("heal-odd-nodes", "a dead server's Node has lost k3s's labels, another's deletion never ends: etcd itself removes both members", odd_nodes).long(),
+    Scenario::new("heal-odd-nodes", "a dead server's Node has lost k3s's labels, another's has lost its member's name: etcd itself removes both members", odd_nodes).long(),
     Scenario::new("heal-deletion-hangs", "the deletion of a live server's Node never ends, and another server dies: it is replaced once it is declared destroyed", deletion_hangs).long(),
     Scenario::new("heal-flapping", "the link of a server comes and goes: it is never removed", flapping).long(),
     Scenario::new("heal-asymmetric", "a server hears everybody and nobody hears it: replaced; healed, it joins as an agent", asymmetric).long(),
@@ -205,16 +205,15 @@ const STUCK: u64 = 60;
 pub(super) fn odd_nodes(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(2).up()?;
     let mut rest = lab.hosts.clone();
-    for (what, verb, changes, more) in [
+    for (what, verb, changes) in [
         // k3s does not recognise it as a server, and keeps its member when the Node is deleted.
         (
             "unlabelled",
             "label",
             "node-role.kubernetes.io/etcd- node-role.kubernetes.io/control-plane- node-role.kubernetes.io/master-",
-            0,
         ),
-        // k3s needs this to remove the member, and retries forever: the Node's deletion does not end.
-        ("stuck", "annotate", "etcd.k3s.cattle.io/node-name-", STUCK),
+        // k3s would need this to remove the member.
+        ("nameless", "annotate", "etcd.k3s.cattle.io/node-name-"),
     ] {
         let dead = rest.iter().find(|host| role(host) == "server").context("no server")?.clone();
         rest.retain(|host| host.index != dead.index);
@@ -225,7 +224,7 @@ pub(super) fn odd_nodes(ctx: &mut Context) -> Result<()> {
         ctx.until("its Node is changed", 60, || Ok(kubectl(&rest, &line).is_ok().then_some(())))?;
         let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
         let said = format!("{} ({what}) is removed, and a spare votes in its place", dead.name);
-        voters(ctx, &rest, &full, &said, NOTICED + more + FILLED)?;
+        voters(ctx, &rest, &full, &said, NOTICED + FILLED)?;
         ctx.fact_seconds(&format!("{what}_replaced_seconds"), began);
         ctx.formed(&lab, &rest, 3, 60)?;
         let told = format!("remove-member.*{0}|{0}.*remove-member", dead.name);

@@ -7,11 +7,13 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::Scenario;
-use super::context::Context;
-use super::heal::{FILLED, NOTICED, role};
-use super::workload::{attach_volume, start_pod};
+use super::context::{Context, without};
+use super::heal::{FILLED, NOTICED, role, voters};
+use super::workload::{attach_volume, pods_on, start_pod};
+use crate::faults::{Fault, Kind};
 use crate::host::Host;
 use crate::pods;
+use crate::setup::images::TEST_IMAGE;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -21,7 +23,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "volumes-of-a-silent-server",
-        "a server with a volume is replaced for its silence: its Node keeps the volume, and the machine joins again later",
+        "a server with a pod on shared storage is cut off and replaced: the pod starts nowhere else, and the Node keeps a person's marks",
         silent_server,
     ).after("heal-paused"),
     Scenario::new(
@@ -99,22 +101,85 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).agents(1).up()?;
     let servers: Vec<_> = lab.hosts.iter().filter(|host| role(host) == "server").collect();
     let (server, silent) = (servers[0], servers[2]);
-    attach_volume(ctx, server, silent)?;
-    silent.power_off()?;
-    ctx.until("the agent votes in its place", NOTICED + FILLED, || {
-        let voters = crate::probe::members(server).map(|members| members.voting_nodes()).unwrap_or_default();
-        Ok((voters.len() == 3 && !voters.contains(&silent.name)).then_some(()))
-    })?;
-    let (_, volume, tainted) = holds(server, silent)?;
-    ensure!(volume && !tainted, "its volume was taken for silence alone");
+    let read = |object: &str| -> Result<Value> {
+        Ok(serde_json::from_str(&server.shell(&format!("kubectl get {object} -o json"))?)?)
+    };
+    let node = format!("node {}", silent.name);
+
+    start_writer_on_shared_storage(ctx, server, silent)?;
+    let taint = json!({ "key": "lab.invalid/own", "effect": "NoSchedule" });
+    let marks = json!({
+        "metadata": { "labels": { "lab.invalid/disk": "own" } },
+        "spec": { "unschedulable": true, "taints": [taint] },
+    });
+    patch(server, &format!("nodes/{}", silent.name), &marks)?;
+    let writer = read("pod shared-0")?["metadata"]["uid"].clone();
+
+    let others = lab.hosts.iter().map(|host| host.index).filter(|index| *index != silent.index);
+    let links = others.flat_map(|other| [(silent.index, other), (other, silent.index)]);
+    lab.set_faults(&links.map(|(from, to)| Fault { from, to, kind: Kind::Cut }).collect::<Vec<_>>())?;
+    let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&silent.name);
+    voters(ctx, &without(&lab, silent), &is_replaced, "the agent votes in its place", NOTICED + FILLED)?;
     ctx.until("muster why names the command that frees it", 30, || {
-        Ok(server
-            .shell("muster why")
-            .ok()
-            .filter(|why| why.contains(&format!("recover --destroyed {}", silent.name))))
+        let command = format!("recover --destroyed {}", silent.name);
+        Ok(server.shell("muster why").ok().filter(|why| why.contains("volumes") && why.contains(&command)))
     })?;
-    silent.start()?;
-    ctx.formed(&lab, &lab.hosts, 3, 240).map(drop)
+
+    // Kubernetes deletes the pods of a missing Node within a minute.
+    ctx.throughout(if ctx.binaries.real { 70 } else { 1 }, || {
+        ensure!(read("pod shared-0")?["metadata"]["uid"] == writer, "its pod was started a second time");
+        Ok(())
+    })?;
+
+    lab.heal()?;
+    ctx.formed(&lab, &lab.hosts, 3, 240)?;
+    let back = read(&node)?;
+    let has_taint = back["spec"]["taints"].as_array().is_some_and(|taints| taints.contains(&taint));
+    let labels = &back["metadata"]["labels"];
+    ensure!(
+        has_taint && back["spec"]["unschedulable"] == true && labels["lab.invalid/disk"] == "own",
+        "its Node has lost a person's marks: {back}"
+    );
+    ensure!(labels["node-role.kubernetes.io/etcd"].is_null(), "the agent's Node has a server's labels");
+    Ok(())
+}
+
+/// Starts the pod `shared-0`. Like NFS, its volume needs no attachment, and every machine may mount it.
+fn start_writer_on_shared_storage(ctx: &Context, server: &Host, host: &Host) -> Result<()> {
+    let labels = json!({ "app": "shared" });
+    let mut spec = json!({
+        "containers": [{ "name": "main", "image": TEST_IMAGE, "volumeMounts": [{ "name": "data", "mountPath": "/shared" }] }],
+        "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "shared" } }],
+    });
+    if !ctx.binaries.real {
+        spec["nodeName"] = json!(host.name);
+        let pod =
+            json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "shared-0" }, "spec": spec });
+        return post(server, "namespaces/default/pods", &pod);
+    }
+
+    let (modes, size) = (json!(["ReadWriteMany"]), json!({ "storage": "1Gi" }));
+    let directory = json!({ "path": "/srv/shared", "type": "DirectoryOrCreate" });
+    let volume = json!({
+        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": "shared" },
+        "spec": { "accessModes": modes, "capacity": size, "hostPath": directory },
+    });
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": "shared" },
+        "spec": { "accessModes": modes, "resources": { "requests": size }, "storageClassName": "", "volumeName": "shared" },
+    });
+    spec["nodeSelector"] = labels.clone();
+    let set = json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "shared" },
+        "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } },
+    });
+
+    server.shell(&format!("kubectl label node {} app=shared", host.name))?;
+    pods::apply(server, &[volume, claim, set])?;
+    ctx.until("the pod has its machine", 60, || {
+        Ok(pods_on(server, host)?.iter().any(|pod| pod == "shared-0").then_some(()))
+    })?;
+    server.shell("kubectl label nodes --all --overwrite app=shared").map(drop)
 }
 
 /// A Deployment whose only pod has a local volume on the host, and a budget that protects it.

@@ -53,7 +53,9 @@ impl World {
         let is_held = match act {
             Act::Restart { .. } => self.own_node_ready(number).yes() == Some(&true),
             Act::Reboot { .. } | Act::TryMuster | Act::ChangeKeys { .. } => true,
-            Act::Heal { remedy, .. } => matches!(remedy, Remedy::Remove { .. } | Remedy::Promote { .. }),
+            Act::Heal { remedy, .. } => {
+                matches!(remedy, Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Promote { .. })
+            }
             _ => false,
         };
         if is_held {

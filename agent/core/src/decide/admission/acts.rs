@@ -73,7 +73,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
 }
 
 fn was_its_node(seen: &Observed, name: &str, machine: &NodeId) -> bool {
-    seen.heal.node(name).is_some_and(|node| node.identity.as_deref() == Some(machine.as_str()))
+    seen.heal.node(name).is_some_and(|node| node.belongs_to(machine))
 }
 
 pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {

@@ -235,6 +235,13 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
             held: Held::default(),
         })
     };
+    let with_volume = |owner: Option<u8>| {
+        node(silent(), 3, false, false).map(|node| NodeSeen {
+            identity: owner.map(|owner| id(owner).as_str().to_owned()),
+            held: Held { volumes: true, ..Held::default() },
+            ..node
+        })
+    };
     let three = || quorum(&[1, 2, 3], &[1, 2]);
     let removes = |name: &str, at: u8, seen_dead: bool| Act::RemoveNode {
         name: name.into(),
@@ -262,6 +269,9 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
             true,
         ),
         ("an agent elsewhere", removes("node3", 33, false), three(), node(silent(), 3, false, false), true),
+        ("an agent elsewhere with a volume", removes("node3", 33, false), three(), with_volume(None), false),
+        ("its own Node with a volume", removes("node3", 33, false), three(), with_volume(Some(7)), true),
+        ("a Node with a volume at its address", removes("node3", 3, false), three(), with_volume(None), true),
         (
             "an agent elsewhere that speaks",
             removes("node3", 33, true),

@@ -16,8 +16,6 @@ pub struct Census {
     pub names: BTreeSet<String>,
     /// The Nodes whose kubelet is silent.
     pub silent: Vec<NodeSeen>,
-    /// The uids of the silent Nodes that are known to have no pod with a volume.
-    pub without_volumes: BTreeSet<String>,
     /// How many Nodes the pod network has room for, if Kubernetes divides it among them.
     pub pod_ranges: Option<u64>,
 }

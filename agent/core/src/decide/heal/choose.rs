@@ -17,7 +17,7 @@ use crate::decide::hand_over::is_unattended;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
-use crate::gossip::{Ask, Departure, Role};
+use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
@@ -332,63 +332,81 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
     waiting.map(Advice::wait)
 }
 
-/// The remedy that removes a lost server, or why it stays for now.
+/// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the
+/// pods, and the labels and taints that people have set.
 fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advice, Why> {
-    let (name, evidence) = (&one.name, one.evidence.lines());
-    let member = |address, given_up| Remedy::RemoveMember {
-        name: name.clone(),
+    let node = healer.node(&one.name);
+    let present = node.filter(|node| !node.deleting);
+    if let Some(node) = present.filter(|node| is_node_in_the_way(healer, one, node)) {
+        return removal_with_node(healer, one, node, diagnosis);
+    }
+
+    let Some(address) = one.address else {
+        let next = "etcd has no address for it. Remove it by hand: \
+                    docs/recovery.md#a-dead-member-that-etcd-cannot-name";
+        return Err(Why::new(Rule::MemberWithoutNode, diagnosis, next));
+    };
+    let (rule, next) = match node {
+        None => (Rule::MemberWithoutNode, "it has no Node: etcd is told to remove it"),
+        Some(node) if node.deleting => {
+            (Rule::MemberWithoutNode, "the deletion of its Node is stuck: etcd is told to remove the member")
+        }
+        Some(_) => (Rule::ServerRemoved, "etcd removes its member; its Node stays"),
+    };
+    let has_given_up = |node: &NodeSeen| {
+        healer.live().any(|claim| node.is_kept_for(claim) && node.addresses.contains(&claim.address))
+    };
+    let remedy = Remedy::RemoveMember {
+        name: one.name.clone(),
         address,
-        given_up,
-        evidence: evidence.clone(),
+        uid: present.map(|node| node.uid.clone()),
+        is_given_up: present.is_some_and(has_given_up),
+        evidence: one.evidence.lines(),
     };
-    let node = healer.node(name);
-    let Some(node) = node.filter(|node| !node.deleting) else {
-        let Some(address) = one.address else {
-            let next = "etcd has no address for it. Remove it by hand: \
-                            docs/recovery.md#a-dead-member-that-etcd-cannot-name";
-            return Err(Why::new(Rule::MemberWithoutNode, diagnosis, next));
-        };
-        let next = match node {
-            Some(_) => "the deletion of its Node is stuck: etcd is told to remove the member",
-            None => "it has no Node: etcd is told to remove it",
-        };
-        let why = Why::new(Rule::MemberWithoutNode, diagnosis, next);
-        return Ok(Advice::act(why, member(address, None)));
+    Ok(Advice::act(Why::new(rule, diagnosis, next), remedy))
+}
+
+/// With an external database, the Node is the membership. And another machine that waits for the name would
+/// take over the Node as soon as the member is removed, and start its pods.
+fn is_node_in_the_way(healer: &Healer<'_>, one: &Judged, node: &NodeSeen) -> bool {
+    let wants_its_name = |claim: &Claim| {
+        claim.name == node.name && claim.asks() == Some(Ask::Name) && !node.belongs_to(&claim.owner)
     };
-    if let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd)
-        && healer.live().any(|claim| node.is_kept_for(claim))
-    {
-        let why = Why::new(
-            Rule::ServerRemoved,
-            diagnosis,
-            "etcd removes its member; it joins again and keeps its Node",
-        );
-        return Ok(Advice::act(why, member(address, Some(node.uid.clone()))));
-    }
-    // Kubernetes frees the volumes of a deleted Node, and a server that is only cut off still writes to them.
-    if one.verdict == Verdict::Dead && node.held.volumes {
-        let Some(address) = one.address.filter(|_| Datastore::of(healer.members) == Datastore::Etcd) else {
-            let next = format!(
-                "it has volumes, so it is not replaced. Start it. Only if it is destroyed: muster recover --destroyed {name}"
-            );
-            return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
-        };
-        let why =
-            Why::new(Rule::ServerRemoved, diagnosis, "etcd removes its member; its Node keeps its volumes");
-        return Ok(Advice::act(why, member(address, None)));
-    }
+
+    Datastore::of(healer.members) == Datastore::Database
+        || one.address.is_none()
+        || healer.live().any(wants_its_name)
+}
+
+fn removal_with_node(
+    healer: &Healer<'_>,
+    one: &Judged,
+    node: &NodeSeen,
+    diagnosis: String,
+) -> Result<Advice, Why> {
+    let name = &one.name;
     if volumes::keeps(&healer.seen.heal, node, healer.age(one)) {
         let next = "its volumes are freed first; then it is replaced";
         return Err(Why::new(Rule::VolumesFreed, diagnosis, next));
     }
+    if !node.is_left_behind() {
+        let next = "it is replaced once Kubernetes has noticed that its kubelet is silent";
+        return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
+    }
+    if !node.is_safe_to_delete() {
+        // The command refuses a name under which a machine answers.
+        let command = match healer.live().any(|claim| claim.name == *name) {
+            true => format!("kubectl delete node {name}"),
+            false => format!("muster recover --destroyed {name}"),
+        };
+        let next =
+            format!("it has volumes, so it is not replaced. Start it. Only if it is destroyed: {command}");
+        return Err(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
+    }
+
+    let evidence = one.evidence.lines();
     let remedy = Remedy::Remove { name: name.clone(), uid: node.uid.clone(), address: one.address, evidence };
-    let next = if node.server {
-        "its Node is deleted, and k3s removes its member"
-    } else {
-        "its Node is deleted; it lacks k3s's label for etcd, so etcd may have to be told, too"
-    };
-    let why = Why::new(Rule::ServerRemoved, diagnosis, next);
-    Ok(Advice::act(why, remedy))
+    Ok(Advice::act(Why::new(Rule::ServerRemoved, diagnosis, "its Node is deleted"), remedy))
 }
 
 #[cfg(test)]

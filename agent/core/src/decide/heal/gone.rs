@@ -88,7 +88,10 @@ pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
 pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Option<(Why, Remedy)> {
     let members = seen.k3s.members.yes()?;
     let mut abandoned = seen.heal.listed_nodes().chain(seen.heal.silent_nodes()).filter(|node| {
-        node.is_left_behind() && !node.deleting && !lists(members, &node.name) && !seen.hears_machine_of(node)
+        node.is_safe_to_delete()
+            && !node.deleting
+            && !lists(members, &node.name)
+            && !seen.hears_machine_of(node)
     });
 
     abandoned.find_map(|node| {
@@ -114,7 +117,7 @@ fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
     }
 }
 
-/// A recovery does not ask about volumes, so a Node that has some needs a declaration of its own.
+/// A recovery does not ask about volumes, so it frees none. A Node that has some needs a declaration of its own.
 fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
     let destroyed = &seen.record.last_given_up()?.destroyed;
     let is_named = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
@@ -123,11 +126,10 @@ fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
-/// Kubernetes starts the pods of a deleted Node elsewhere, while a machine that is only cut off keeps writing.
+/// A replaced server counts as an agent, because it would return as one.
 fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
-    let has_volumes = node.held.volumes || !seen.heal.census.as_ref()?.without_volumes.contains(&node.uid);
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
-    if node.server || has_volumes || silence < limit {
+    if node.held.volumes || silence < limit {
         return None;
     }
 
@@ -143,8 +145,8 @@ fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decide::heal::Held;
     use crate::decide::heal::tests::node;
-    use crate::decide::heal::{Census, Held};
     use crate::decide::tests::{certified, etcd_voter, heal_of, settings};
     use crate::types::{Fate, Known, NodeReady};
 
@@ -166,7 +168,6 @@ mod tests {
         heal.instances.fates.insert(instance, fate);
         heal.since.freed.insert(node.uid.clone(), since);
         heal.since.abandoned.insert(node.uid.clone(), since);
-        heal.census = Some(Census { without_volumes: [node.uid.clone()].into(), ..Census::default() }.into());
         heal.nodes = Known::Yes(vec![node]);
         seen
     }
@@ -214,17 +215,14 @@ mod tests {
             heal_of(&mut seen).instances = Default::default();
             seen
         };
-        let mut silent = without_cloud(Held::default(), 60);
+        let silent = without_cloud(Held::default(), 60);
         assert!(delete_node(&silent, MINUTE).is_some());
         assert!(delete_node(&silent, None).is_none());
         assert!(delete_node(&without_cloud(Held::default(), 59), MINUTE).is_none());
         assert!(delete_node(&with_silent_node(Held::default(), Fate::Exists, 60), MINUTE).is_none());
 
-        let attached = Held { volumes: true, ..Held::default() };
-        assert!(delete_node(&without_cloud(attached, 60), MINUTE).is_none());
-
-        heal_of(&mut silent).census = Some(Census::default().into());
-        assert!(delete_node(&silent, MINUTE).is_none(), "its pods may use a volume that needs no attachment");
+        let with_volume = Held { volumes: true, ..Held::default() };
+        assert!(delete_node(&without_cloud(with_volume, 60), MINUTE).is_none());
     }
 
     #[test]

@@ -179,7 +179,8 @@ mod tests {
         let member = Remedy::RemoveMember {
             name: "c".into(),
             address: [10, 0, 0, 3].into(),
-            given_up: None,
+            uid: None,
+            is_given_up: false,
             evidence: Vec::new(),
         };
         let silent = || Known::Yes(Reach::Silent);

@@ -10,7 +10,7 @@ use crate::types::Instance;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
 pub enum Remedy {
-    /// Delete the Node of a server that does not serve; k3s then removes its member and its password.
+    /// Delete the Node of a lost server that cannot be replaced next to it. k3s removes its member and its password.
     Remove {
         name: String,
         /// The UID of the judged Node, so that a later Node of the same name is not affected.
@@ -18,14 +18,15 @@ pub enum Remedy {
         address: Option<IpAddr>,
         evidence: Vec<String>,
     },
-    /// Remove the member of a server whose Node is missing, is stuck in its deletion, or must stay.
+    /// Remove the member of a lost server. Its Node stays.
     RemoveMember {
         name: String,
         /// The address of its peer URL.
         address: IpAddr,
-        /// The UID of its Node, if the machine itself has given up the member. That Node may still be Ready.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        given_up: Option<String>,
+        /// The UID of the judged Node, if it has one.
+        uid: Option<String>,
+        /// Whether the machine itself has given up the member. Its Node may then still be Ready.
+        is_given_up: bool,
         evidence: Vec<String>,
     },
     /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then

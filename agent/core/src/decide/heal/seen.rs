@@ -91,7 +91,7 @@ pub struct NodeSeen {
 /// its volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Held {
-    /// Whether volumes are attached to it.
+    /// Whether a volume is attached to it, or one of its pods may use one. NFS needs no attachment.
     pub volumes: bool,
     /// Whether its Node is marked as destroyed.
     pub destroyed: bool,
@@ -111,13 +111,23 @@ impl NodeSeen {
         matches!(self.ready, Known::Yes(NodeReady::Unheard(_)))
     }
 
-    /// Whether its own machine has given up its data and may become a server again. The Node then stays, with
-    /// its labels, taints and pods, and only its member of etcd is replaced.
+    /// The condition for every deletion that rests on a machine's silence. Kubernetes starts the pods of a
+    /// deleted Node elsewhere, while a machine that is only cut off keeps writing to its volumes.
+    pub fn is_safe_to_delete(&self) -> bool {
+        self.is_left_behind() && (!self.held.volumes || self.held.freed)
+    }
+
+    /// Whether this machine has served under the Node's name.
+    pub fn belongs_to(&self, machine: &NodeId) -> bool {
+        self.identity.as_deref() == Some(machine.as_str())
+    }
+
+    /// Whether its own machine has given up its data, and joins again. The Node then stays, with its labels,
+    /// taints and pods, and only its member of etcd is removed.
     pub fn is_kept_for(&self, claim: &crate::gossip::Claim) -> bool {
-        let is_its_machine = self.identity.as_deref() == Some(claim.owner.as_str())
+        self.belongs_to(&claim.owner)
             && self.name == claim.name
-            && self.addresses.contains(&claim.address);
-        is_its_machine && claim.role == crate::gossip::Role::Undecided && claim.eligible
+            && claim.role == crate::gossip::Role::Undecided
     }
 }
 

@@ -662,7 +662,7 @@ rules! {
             | "nothing; or start it";
         ServerRemoved "server-removed" Muster:
             "a server has not answered for `healing.grace-s`, or its machine is gone for good"
-            | "deletes its Node; k3s removes its etcd member"
+            | "removes its etcd member, and keeps its Node. With an external database, it deletes the Node"
             | "";
         VolumesFreed "volumes-freed" Muster:
             "a machine is gone for good, and Kubernetes keeps its pods and volumes"
@@ -1357,7 +1357,7 @@ rules! {
             | "keeps its Node, and reports this for a day"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its programs start elsewhere](recovery.md#programs-of-a-dead-machine)";
         VolumesHeld "volumes-held" Either:
-            "a silent server was replaced, and volumes are still attached to it"
+            "a silent server was replaced, and its pods still have volumes"
             | "keeps its Node, because the machine may still write to them"
             | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server";
         NodeNotReady "node-not-ready" Either:

@@ -222,10 +222,6 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
     one.dies(3);
     one.seen.terminated.insert(address(3), "aws".into());
     assert_eq!(one.advice_after(8), acts("server-removed", 3));
-    // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
-    one.node(3).held.volumes = true;
-    assert_eq!(one.advice_after(59), waits("volumes-freed"));
-    assert_eq!(one.advice_after(60), acts("server-removed", 3));
     // An operator's report counts the same as a cloud's.
     one.seen.terminated.clear();
     assert_eq!(one.advice_after(60), waits("server-silent"));
@@ -263,15 +259,56 @@ fn a_terminated_or_replaced_machine_needs_no_grace() {
 }
 
 #[test]
-fn a_server_that_rejoins_keeps_its_node_unless_it_can_only_be_an_agent() {
+fn a_server_that_rejoins_keeps_its_node_in_either_role() {
     for eligible in [true, false] {
         let mut world = world(3, 1);
         world.dies(3);
         let (phase, why) = (Phase::Joining, "name-held".into());
         world.hears(Claim { eligible, phase, why, ..claim(3, Role::Undecided) }, true);
-        let (_, remedy) = world.at(8).remedy.unwrap();
-        assert_eq!(remedy.subject(), ("node3", if eligible { "remove-member" } else { "remove-server" }));
-        assert_eq!(matches!(remedy, Remedy::RemoveMember { given_up: Some(_), .. }), eligible);
+
+        assert!(matches!(world.at(8).remedy, Some((_, Remedy::RemoveMember { is_given_up: true, .. }))));
+    }
+}
+
+#[test]
+fn a_lost_server_loses_its_member_and_keeps_its_node() {
+    for (volumes, is_terminated) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut world = world(3, 1);
+        world.dies(3);
+        world.node(3).held.volumes = volumes;
+        world.seen.terminated.extend(is_terminated.then(|| (address(3), "aws".into())));
+
+        let (_, remedy) = world.at(300).remedy.unwrap();
+        assert!(
+            matches!(remedy, Remedy::RemoveMember { uid: Some(_), is_given_up: false, .. }),
+            "{remedy:?}"
+        );
+    }
+}
+
+#[test]
+fn a_node_that_is_in_the_way_is_deleted_only_if_it_has_no_volume_or_its_machine_is_gone() {
+    let on_database = |world: &mut World| {
+        world.members.iter_mut().for_each(|member| member.datastore = Datastore::Database);
+    };
+    let with_namesake = |world: &mut World| {
+        let (phase, why) = (Phase::Joining, "name-held".into());
+        world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
+    };
+
+    for change in [on_database, with_namesake] {
+        let mut world = world(3, 1);
+        world.dies(3);
+        change(&mut world);
+        assert!(matches!(world.at(300).remedy, Some((_, Remedy::Remove { .. }))));
+
+        world.node(3).held.volumes = true;
+        assert_eq!(world.advice_after(10_000), waits("server-silent"));
+
+        // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
+        world.node(3).held = Held { volumes: true, destroyed: true, freed: true };
+        assert_eq!(world.advice_after(59), waits("volumes-freed"));
+        assert!(matches!(world.at(60).remedy, Some((_, Remedy::Remove { .. }))));
     }
 }
 
@@ -409,7 +446,9 @@ fn a_node_without_k3s_label_is_its_members_all_the_same() {
     dead.dies(3);
     dead.node(3).server = false;
     assert_eq!(dead.advice_after(300), acts("server-removed", 3));
-    assert!(matches!(dead.at(300).remedy, Some((_, Remedy::Remove { uid, .. })) if uid == "uid3"));
+    assert!(
+        matches!(dead.at(300).remedy, Some((_, Remedy::RemoveMember { uid: Some(uid), .. })) if uid == "uid3")
+    );
     // A report from its kubelet counts as a sign of life.
     dead.node(3).ready = Known::Yes(NodeReady::Ready);
     assert_eq!(dead.at(10_000).remedy, None);

@@ -770,7 +770,7 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
         decide(seen, &ours)
             .acts
             .iter()
-            .any(|act| matches!(act, Act::Heal { remedy: Remedy::Remove { .. }, .. }))
+            .any(|act| matches!(act, Act::Heal { remedy: Remedy::RemoveMember { .. }, .. }))
     };
     let hold = |seen: &mut Observed, until: Option<u64>| {
         heal_of(seen).lease =
