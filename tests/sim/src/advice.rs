@@ -537,7 +537,7 @@ impl World {
         let name = |voter: &Member| &self.machines[usize::from(voter.number) - 1].name;
         let kept =
             |listed: &String| voters().any(|voter| name(voter) == listed && self.keeps(cluster, voter));
-        let destroyed = machine.record.voters.keys().filter(|listed| !kept(listed)).cloned().collect();
+        let destroyed = machine.healer.voters.keys().filter(|listed| !kept(listed)).cloned().collect();
         let request = RecoverRequest {
             after: muster_core::types::recovery::number(machine.record.recovery.as_ref()),
             survivor: machine.name.clone(),

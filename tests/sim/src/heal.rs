@@ -137,6 +137,9 @@ impl One<'_> {
         let wants = (self.world.releases.is_some() || seen.record.adoption.is_some()) && wants_turn(seen);
         let machine = self.world.machine(self.number);
         machine.healer.wants_turn = wants;
+        if machine.healer.voters != *seen.voters() {
+            machine.healer.voters = seen.voters().into_owned();
+        }
         machine.healer.told_until = seen.heal.lease.yes().and_then(|holder| holder.until);
         if !seen.heal.needs_own_drain() {
             machine.healer.forget_drain(&machine.name);

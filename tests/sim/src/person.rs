@@ -44,7 +44,7 @@ impl World {
             let same = |other: &&Machine| other.name == *name && holds(other);
             self.machines.iter().filter(same).any(|other| self.hears(other.number, number))
         };
-        let silent = machine.record.voters.keys().filter(|name| **name != machine.name && !speaks(name));
+        let silent = machine.healer.voters.keys().filter(|name| **name != machine.name && !speaks(name));
         let destroyed = if may_return { BTreeSet::new() } else { silent.cloned().collect() };
         let request = RecoverRequest {
             after: number_of(machine.record.recovery.as_ref()),

@@ -43,6 +43,8 @@ pub struct Healer {
     /// When its member really served last.
     pub served: Option<Duration>,
     pub floating: Floating,
+    /// The voters that its status shows.
+    pub voters: BTreeMap<String, IpAddr>,
     /// Whether its server asks for the turn to restart.
     pub wants_turn: bool,
     /// The agent's requests to the API, and the Nodes in the answers.
@@ -72,6 +74,7 @@ impl Healer {
     pub fn restart(&mut self) {
         let kept = std::mem::take(self);
         self.leave = kept.leave;
+        self.voters = kept.voters;
         self.has_notice = kept.has_notice;
         self.unfit = kept.unfit;
         self.serves_since = kept.serves_since;

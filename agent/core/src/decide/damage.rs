@@ -297,9 +297,10 @@ fn without_quorum(seen: &Observed) -> String {
             |claim: &Claim| claim.name == **name && claim.role == Role::Server && !claim.could_vote();
         **name != seen.node.name && !seen.live().any(is_damaged)
     };
-    let whole: Vec<&String> = seen.record.voters.keys().filter(is_whole).collect();
+    let voters = seen.voters();
+    let whole: Vec<&String> = voters.keys().filter(is_whole).collect();
     let advice = match whole.first() {
-        Some(_) if whole.len() >= majority(seen.record.voters.len()) => {
+        Some(_) if whole.len() >= majority(voters.len()) => {
             return "waits until the other servers serve. If they are off, start them".to_owned();
         }
         Some(name) => {

@@ -61,6 +61,7 @@ pub(crate) mod tests;
 pub mod token;
 pub mod traffic;
 mod view;
+mod voters;
 pub mod warnings;
 
 use std::collections::BTreeMap;

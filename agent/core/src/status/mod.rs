@@ -402,7 +402,7 @@ pub struct StatusK3s {
     pub ready: Option<bool>,
     /// Whether the API is ready; none when unknown or not a server.
     pub api: Option<bool>,
-    /// The voters in the ledger, names with addresses. A lost quorum is determined by them. Empty on an
+    /// The voters, names with addresses. A lost quorum is determined by them. Empty on an
     /// agent.
     pub voters: BTreeMap<String, IpAddr>,
     /// The servers whose Muster is silent, and whose k3s answers this machine.

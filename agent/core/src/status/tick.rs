@@ -117,7 +117,7 @@ pub fn status(
             api: fact(&seen.k3s.api).filter(|_| server),
             without_muster: without_muster(seen),
             hold_volumes: crate::decide::heal::hold_volumes(seen),
-            voters: if server { record.voters.clone() } else { BTreeMap::new() },
+            voters: if server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
         against: Some(StatusObjections {
             annulment: annul::stands(seen),

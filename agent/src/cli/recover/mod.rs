@@ -104,14 +104,14 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
             number(record.recovery.as_ref())
         );
     }
-    evidence(&record, &status, &ctx.local_k3s().0);
+    evidence(&status, &ctx.local_k3s().0);
     survive(ctx, &args, &record, status)
 }
 
 /// Prints the agent's judgement, and asks it to make this server the survivor.
 fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
     let own = &status.node.name;
-    let voters = &record.voters;
+    let voters = &status.k3s.voters;
     let destroyed: BTreeSet<String> = args.destroyed.iter().cloned().collect();
     if let Some(stranger) = destroyed.iter().find(|name| !voters.contains_key(*name)) {
         bail!("--destroyed {stranger}: the voters are {}", names(voters));
@@ -215,13 +215,13 @@ fn names(voters: &BTreeMap<String, IpAddr>) -> String {
     voters.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
-fn evidence(record: &Record, status: &Status, paths: &Paths) {
+fn evidence(status: &Status, paths: &Paths) {
     paragraph!(
         "Voters last listed here: {}; {} of them are needed for any write.",
-        record.voters.len(),
-        majority(record.voters.len())
+        status.k3s.voters.len(),
+        majority(status.k3s.voters.len())
     );
-    for (name, address) in &record.voters {
+    for (name, address) in &status.k3s.voters {
         let named = status.peers.iter().filter(|peer| peer.name == *name);
         let peer = named.max_by_key(|peer| (peer.live, peer.silent_seconds.is_some()));
         let description = match peer {

@@ -8,18 +8,14 @@ use super::quorum::majority;
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::types::recovery::number;
 use crate::types::{Datastore, Known, Rule, Why};
 
 /// How long a starting agent needs to hear the servers that run.
 const FIRST_CONTACT: Duration = Duration::from_secs(10);
-/// How long a server may be without its vote before an unlisted server is taken for the cause.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
 pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
-    let listed = seen.record.voters.iter().map(|(name, address)| (name, *address));
-    let voters: BTreeMap<&String, IpAddr> = unlisted_voters(seen).chain(listed).collect();
+    let voters = seen.voters();
     if voters.len() < 2 || seen.k3s.api == Known::Yes(true) || seen.k3s.votes() {
         return None;
     }
@@ -50,25 +46,6 @@ pub(in crate::decide) fn quorum_lost(seen: &Observed) -> Option<Why> {
         needed - there
     );
     Some(Why::new(Rule::QuorumLost, detail, next))
-}
-
-/// A server may get its vote and fail before this one has read the new list. That is assumed of those that fell
-/// silent when this server lost its vote.
-fn unlisted_voters(seen: &Observed) -> impl Iterator<Item = (&String, IpAddr)> {
-    let lost_at = seen.watch.stalled_since.filter(|at| {
-        seen.k3s.voter == Known::Yes(false)
-            && seen.datastore() == Datastore::Etcd
-            && seen.now >= *at + ELECTION_TIMEOUT
-    });
-    let is_suspect = move |claim: &&Claim| {
-        let times = seen.silent_since(claim).zip(lost_at);
-        claim.role == Role::Server
-            && number(claim.recovery.as_ref()) == number(seen.record.recovery.as_ref())
-            && times.is_some_and(|(silent, lost)| silent.abs_diff(lost) < ELECTION_TIMEOUT)
-    };
-    let claims = seen.record.certificate.iter().flat_map(|certificate| seen.of_cluster(certificate));
-    let silent = claims.filter_map(|(claim, live)| (!live).then_some(claim));
-    silent.filter(is_suspect).map(|claim| (&claim.name, claim.address))
 }
 
 /// Why the voter of this name and address cannot help to make a quorum; none if it can.

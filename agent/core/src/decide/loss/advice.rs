@@ -64,7 +64,7 @@ fn advise_command(seen: &Observed, why: &Why) -> Option<String> {
         };
     }
 
-    let voters = &seen.record.voters;
+    let voters = seen.voters();
     let is_survivor = seen.record.is_member_server();
     terminated.retain(|name| !silent.contains(name) && !seen.could_vote(name) && *name != seen.node.name);
     terminated.retain(|name| !is_survivor || voters.contains_key(*name));

@@ -28,12 +28,15 @@ pub(super) fn recover_on_proof(
 
     loss::account_for_servers(seen).ok()?;
     let terminated = loss::list_gone_servers(seen);
-    let own = this(seen);
+    let (own, voters) = (this(seen), seen.voters());
     let others = witnesses(seen, certificate);
-    let mut ended = lost(&own, &seen.record.voters, &others, &terminated, false).ok()?.silent;
+    // The roster has accounted for a voter that the ledger lacks: it is terminated, or no server any more.
+    let late = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
+    let accounted = terminated.iter().chain(late).cloned().collect();
+    let mut ended = lost(&own, &voters, &others, &accounted, false).ok()?.silent;
     ended.retain(|name| terminated.contains(name));
 
-    let is_best = newest(&own, &seen.record.voters, &others)?.name == own.name;
+    let is_best = newest(&own, &voters, &others)?.name == own.name;
     if ended.is_empty() || !is_best || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }

@@ -89,7 +89,7 @@ pub fn outlook(seen: &Observed) -> Option<Outlook> {
     if seen.k3s.votes() {
         return Some(Outlook { against: Some(NotLost::OwnVotes), ..Outlook::default() });
     }
-    Some(Outlook::of(&this(seen), &seen.record.voters, &witnesses(seen, certificate)))
+    Some(Outlook::of(&this(seen), &seen.voters(), &witnesses(seen, certificate)))
 }
 
 fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
@@ -178,7 +178,7 @@ pub(super) fn may_be_a_copy(
 /// Handles a new address of a cluster's only voter. Its etcd must be updated, and no other machine's data can
 /// be lost.
 fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
-    let voters = &seen.record.voters;
+    let voters = &*seen.voters();
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();
     let listened = seen.age(seen.watch.started) >= LISTEN_PERIOD;
     if !alone || !listened || !seen.is_out() || is_shared(seen, certificate) {
@@ -219,7 +219,7 @@ fn was_asked_to_recover(seen: &Observed, certificate: &Certificate) -> Option<Ru
     }
     let (own, others) = (this(seen), witnesses(seen, certificate));
     let Lost { silent, living } =
-        match lost(&own, &seen.record.voters, &others, &request.destroyed, request.may_return) {
+        match lost(&own, &seen.voters(), &others, &request.destroyed, request.may_return) {
             Ok(lost) => lost,
             Err(reason) => return refused(reason.to_string()),
         };
@@ -293,7 +293,8 @@ fn witnesses(seen: &Observed, certificate: &Certificate) -> Vec<Witness> {
 
 /// Reports that too many servers changed their address for etcd to find a majority, and what to do.
 pub(super) fn renumbered(seen: &Observed, certificate: &Certificate) -> Option<Why> {
-    let (own, voters) = (this(seen), &seen.record.voters);
+    let own = this(seen);
+    let voters = &*seen.voters();
     let others = witnesses(seen, certificate);
     let moved = moved(&own, voters, &others);
     // A voting server may still reach the others over its outgoing connections.

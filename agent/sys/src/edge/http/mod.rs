@@ -358,7 +358,7 @@ fn authorities(pem: &[u8]) -> anyhow::Result<Vec<Certificate>> {
 fn plain_builder() -> ClientBuilder {
     // An error means that one is installed already, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder().connect_timeout(Duration::from_secs(10))
+    Client::builder().user_agent(USER_AGENT).connect_timeout(Duration::from_secs(10))
 }
 
 fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {

@@ -716,6 +716,30 @@ fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
 }
 
 #[test]
+fn a_recovery_counts_the_same_voters_as_the_report_of_a_lost_quorum() {
+    use crate::decide::recover::{lost::NotLost, outlook};
+    let at = std::time::Duration::from_secs;
+    let ours = settings(&[]);
+    let (mut seen, born) = member(&ours);
+    seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
+    seen.k3s.voter = Known::Yes(false);
+    (seen.watch.stalled_since, seen.now) = (Some(at(1_000)), at(1_060));
+
+    // Server 4 got its vote, and failed together with server 3.
+    hears(&mut seen, Claim { voter: Some(false), api: Some(false), ..server(2, &born, &ours) }, &ours);
+    hears(&mut seen, server(4, &born, &ours), &ours);
+    for n in [3, 4] {
+        view(&mut seen).peers.get_mut(&id(n)).unwrap().live = false;
+        heal_of(&mut seen).since.silent.insert(id(n), at(1_005));
+    }
+
+    assert!(heal::quorum_lost(&seen).unwrap().detail.starts_with("2 of 4 servers alive"));
+    let outlook = outlook(&seen).unwrap();
+    assert_eq!(outlook.against, Some(NotLost::Unconfirmed(vec!["node3".into(), "node4".into()])));
+    assert_eq!(outlook.against(&["node3".into(), "node4".into()].into(), false), None);
+}
+
+#[test]
 fn two_clusters_under_one_certificate_freeze_both_sides() {
     let ours = settings(&[]);
     let (seen, born) = healer(&ours);
