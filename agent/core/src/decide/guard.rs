@@ -219,7 +219,9 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Prune { data: old } => {
             ledger(matches!(data, Data::Member { .. }) && record.lineage().as_ref() == Some(&old.lineage))
         }
-        Act::LocalVolume { step: VolumeStep::Name { .. } } => ledger(record.is_member_server()),
+        Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } } => {
+            ledger(record.is_member_server())
+        }
         // The step reads the claim and the Nodes again itself.
         Act::LocalVolume { .. } if facts.heals => Ok(()),
         Act::LocalVolume { .. } => Err(Refusal::no("another server holds the Lease, or nobody does")),

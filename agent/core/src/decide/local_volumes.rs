@@ -7,6 +7,8 @@
 //! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
 //! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
 //!
+//! Names are used again. So in a cloud, a server writes on each provisioned volume which instance holds it.
+//!
 //! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
 //! a server has written its claims from a recent list, even if there are none.
 
@@ -18,18 +20,19 @@ use serde::Serialize;
 
 use super::admission::{Operation, admit_now};
 use super::hand_over::{is_short_of_time, is_unattended, pods};
+use super::heal::GoneProof;
 use super::observed::Observed;
 use super::plan::{Act, Plan};
 use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::ledger::Record;
-use crate::types::labels::EXPENDABLE;
-use crate::types::{Known, Phase, Rule, Why};
+use crate::types::labels::{EXPENDABLE, INSTANCE};
+use crate::types::{Instance, Known, Phase, Rule, Why, brief};
 
 /// After this time, a machine whose claims no server has written needs a person.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A claim whose volume only one machine can use.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalClaim {
     /// As `namespace/name`.
     pub name: String,
@@ -39,6 +42,22 @@ pub struct LocalClaim {
     /// Whether that Node exists.
     pub has_node: bool,
     pub is_expendable: bool,
+    /// The instance that the volume names as its holder.
+    pub holder: Option<Instance>,
+    /// The instance that has the Node now. None for a volume that a person has created: its disk may move.
+    pub instance_of_node: Option<Instance>,
+}
+
+impl LocalClaim {
+    /// The volume's holder, if another instance has taken the name of its Node.
+    pub fn find_former_instance(&self) -> Option<&Instance> {
+        self.holder.as_ref().filter(|holder| self.instance_of_node.as_ref().is_some_and(|now| now != *holder))
+    }
+
+    /// Whether the machine that holds the volume has a Node.
+    pub fn is_in_cluster(&self) -> bool {
+        self.has_node && self.find_former_instance().is_none()
+    }
 }
 
 /// A server's list of the cluster's local claims.
@@ -67,7 +86,9 @@ pub enum VolumeStep {
     /// Write on a Node which claims would be lost with its machine. `None` removes the list.
     Name { node: String, claims: Option<Vec<String>> },
     /// Replace an expendable claim by an empty one, so that its pod starts on another machine.
-    Free { claim: String, volume: String },
+    Free { claim: String, volume: String, by: GoneProof },
+    /// Write on a volume which instance holds it.
+    Tie { volume: String, instance: Instance },
 }
 
 /// The claims that would be lost with this machine. The disk of a machine in a warm pool stays.
@@ -125,12 +146,33 @@ pub fn is_urgent(seen: &Observed) -> bool {
 pub(super) fn next_step(seen: &Observed, heals: bool) -> Option<Act> {
     let list = seen.heal.volumes.list.as_ref()?;
 
-    let step = name_claims(seen, list).or_else(|| {
-        let claim = list_stranded(seen, list).find(|claim| claim.is_expendable)?;
-        let may_free = heals && seen.heal.is_mine(seen.now) && admit_now(seen, Operation::Heal).is_ok();
-        may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone() })
-    });
+    let step = name_claims(seen, list).or_else(|| free_claim(seen, list, heals)).or_else(|| tie_volume(list));
     step.map(|step| Act::LocalVolume { step })
+}
+
+fn free_claim(seen: &Observed, list: &ClaimList, heals: bool) -> Option<VolumeStep> {
+    let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
+
+    let may_free = heals && seen.heal.is_mine(seen.now) && admit_now(seen, Operation::Heal).is_ok();
+    may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
+}
+
+/// The proof that frees an expendable claim.
+fn prove_loss(seen: &Observed, claim: &LocalClaim) -> Option<GoneProof> {
+    GoneProof::of_claim(&seen.heal.instances, claim).filter(|_| claim.is_expendable)
+}
+
+fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
+    list.claims.iter().filter(|claim| claim.holder.is_none()).find_map(|claim| {
+        Some(VolumeStep::Tie { volume: claim.volume.clone(), instance: claim.instance_of_node.clone()? })
+    })
+}
+
+/// The instances whose end would free a claim.
+pub(super) fn list_former_instances(seen: &Observed) -> impl Iterator<Item = &Instance> {
+    let claims = seen.heal.volumes.list.iter().flat_map(|list| &list.claims);
+
+    claims.filter(|claim| claim.is_expendable).filter_map(LocalClaim::find_former_instance)
 }
 
 fn name_claims(seen: &Observed, list: &ClaimList) -> Option<VolumeStep> {
@@ -144,7 +186,7 @@ fn name_claims(seen: &Observed, list: &ClaimList) -> Option<VolumeStep> {
     let is_asked = |node: &str| {
         seen.heal.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node)
     };
-    let precious = list.claims.iter().filter(|claim| claim.has_node && !claim.is_expendable);
+    let precious = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
     for claim in precious.filter(|claim| is_asked(&claim.node)) {
         wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
     }
@@ -179,7 +221,9 @@ fn list_stranded<'a>(seen: &'a Observed, list: &'a ClaimList) -> impl Iterator<I
             || seen.live().any(|one| one.name == name && (is_member(one.role) || !one.is_departing()))
     };
 
-    list.claims.iter().filter(move |claim| !claim.has_node && !is_here(&claim.node))
+    list.claims
+        .iter()
+        .filter(move |claim| !claim.is_in_cluster() && (claim.has_node || !is_here(&claim.node)))
 }
 
 fn name_first<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
@@ -249,9 +293,13 @@ pub(super) fn list_warnings(seen: &Observed) -> Vec<Why> {
     let Some(list) = &seen.heal.volumes.list else { return Vec::new() };
 
     let is_in_group = seen.discovery.group.has_lifecycle || seen.discovery.group_max.is_some();
-    let at_risk: Vec<&LocalClaim> =
-        list.claims.iter().filter(|claim| is_in_group && claim.has_node && !claim.is_expendable).collect();
-    let lost: Vec<&LocalClaim> = list_stranded(seen, list).filter(|claim| !claim.is_expendable).collect();
+    let at_risk: Vec<&LocalClaim> = list
+        .claims
+        .iter()
+        .filter(|claim| is_in_group && claim.is_in_cluster() && !claim.is_expendable)
+        .collect();
+    let lost: Vec<&LocalClaim> =
+        list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()).collect();
 
     warn_of_risk(&at_risk).into_iter().chain(report_loss(&lost)).collect()
 }
@@ -270,9 +318,20 @@ fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
     let first = claims.first()?;
     let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
 
-    let detail = format!("{subject} is on a machine that is gone ({}), so its pod cannot start", first.node);
+    let (node, mark) = (&first.node, mark_command(&first.name));
+    let Some(former) = first.find_former_instance().map(|instance| brief(instance.id())) else {
+        let detail = format!("{subject} is on a machine that is gone ({node}), so its pod cannot start");
+        let next = format!("bring {node} back. Or start with an empty volume: {mark}");
+        return Some(Why::new(Rule::VolumeStranded, detail, next));
+    };
+
+    let detail = format!("{subject} was on the disk of {former}, and {node} is another instance now");
+    let way_on = match first.is_expendable {
+        true => format!("Muster replaces the claim once the cloud reports {former} as terminated"),
+        false => format!("to start with an empty volume: {mark}"),
+    };
     let next =
-        format!("bring {} back. Or start with an empty volume: {}", first.node, mark_command(&first.name));
+        format!("{way_on}. If {node} still has that disk: kubectl annotate pv {} {INSTANCE}-", first.volume);
     Some(Why::new(Rule::VolumeStranded, detail, next))
 }
 

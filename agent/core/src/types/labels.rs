@@ -8,7 +8,7 @@ use super::zones::LABEL;
 /// Node annotation with the identity of the machine that serves under this name. It distinguishes a replaced
 /// machine from a renamed one.
 pub const IDENTITY: &str = "muster.internal/identity";
-/// Node annotation with the [`super::Instance`] of its machine.
+/// Annotation on a Node or a local volume, with the [`super::Instance`] of its machine.
 pub const INSTANCE: &str = "muster.internal/instance";
 /// Node annotation that keeps the cluster autoscaler from removing a machine.
 pub const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";

@@ -6,8 +6,8 @@ use super::{KubeApi, KubeError, NodeInfo};
 use crate::decide::local_volumes::{ClaimList, LocalClaim};
 use crate::edge::clock;
 use crate::edge::http::WriteMode;
-use crate::types::labels::{EXPENDABLE, LOCAL_CLAIMS};
-use crate::types::{Known, brief};
+use crate::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
+use crate::types::{Instance, Known, brief};
 
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
@@ -15,6 +15,7 @@ const OBJECT_BYTES: usize = 1024 * 1024;
 const DELETION_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
+const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
 /// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
 /// deletion of the old claim and the creation of the new one.
 const REPLACEMENT: &str = "muster.internal/replacement";
@@ -63,6 +64,24 @@ impl KubeApi<'_> {
         }
     }
 
+    pub async fn tie_volume(&self, volume: &str, instance: &Instance) -> Result<(), KubeError> {
+        let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
+
+        self.put(WriteMode::Merge, &format!("{VOLUMES}/{volume}"), &patch, "the change of the volume").await
+    }
+
+    /// A deleted claim stays while a pod on a Node names it. Such a pod waits in vain on the new instance.
+    async fn delete_waiting_pods(&self, namespace: &str, claim: &str) -> Result<(), KubeError> {
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let pods: Value = self.read(&path, LIST_BYTES, "the pods").await?;
+
+        for pod in each(&pods["items"]).filter(|pod| is_replaceable_user(pod, claim)) {
+            let (name, uid) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["uid"]));
+            self.delete(&format!("{path}/{name}"), uid, "the deletion of the pod").await?;
+        }
+        Ok(())
+    }
+
     /// Takes the next step in replacing a volume's claim by an unbound one. Kubernetes cannot unbind a claim.
     pub async fn free_claim(&self, volume_name: &str) -> anyhow::Result<()> {
         let volume_path = format!("{VOLUMES}/{volume_name}");
@@ -82,6 +101,7 @@ impl KubeApi<'_> {
                 });
                 self.put(WriteMode::Merge, &volume_path, &patch, "the change of the volume").await?;
                 self.delete(&claim_path, text(&bound["uid"]), "the deletion of the claim").await?;
+                self.delete_waiting_pods(text(&bound["namespace"]), text(&bound["name"])).await?;
             }
             None => {
                 let claim = serde_json::from_str(text(&volume["metadata"]["annotations"][REPLACEMENT]))?;
@@ -108,6 +128,13 @@ fn each(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Whether a pod on a Node names the claim, and has a controller that starts it again.
+fn is_replaceable_user(pod: &Value, claim: &str) -> bool {
+    pod["spec"]["nodeName"].is_string()
+        && each(&pod["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
+        && each(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim)
 }
 
 /// A label that a Node must have to use a volume.
@@ -164,7 +191,12 @@ fn name_claim(volume: &Value) -> Option<String> {
 fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo]) -> ClaimList {
     let describe = |volume: &Value| {
         let (node, has_node) = find_machine(volume, nodes)?;
+        let annotations = &volume["metadata"]["annotations"];
+        let its_node =
+            nodes.iter().find(|one| one.name == node).filter(|_| annotations[PROVISIONER].is_string());
         Some(LocalClaim {
+            holder: annotations[INSTANCE].as_str().map(Instance::from),
+            instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
             name: name_claim(volume)?,
             volume: text(&volume["metadata"]["name"]).to_owned(),
             node,
@@ -258,6 +290,37 @@ mod tests {
         assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
         assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
         assert_eq!(find_machine(&json!({}), &nodes), None);
+    }
+
+    #[test]
+    fn only_a_provisioned_volume_stays_with_its_first_instance() {
+        let annotations = [(INSTANCE.to_owned(), "gcp 2".to_owned())].into();
+        let nodes = [NodeInfo { name: "node4".into(), annotations, ..NodeInfo::default() }];
+        let is_in_cluster = |annotations: Value| {
+            let mut local = volume(HOSTNAME, &["node4"]);
+            local["metadata"] = json!({ "annotations": annotations });
+            let claims = json!({ "items": [{ "metadata": { "uid": "u1" } }] });
+            summarise(&json!({ "items": [local] }), &claims, &json!({}), &nodes).claims[0].is_in_cluster()
+        };
+
+        assert!(is_in_cluster(json!({ PROVISIONER: "local-path" })));
+        assert!(is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 2" })));
+        assert!(!is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 1" })));
+        assert!(is_in_cluster(json!({ INSTANCE: "gcp 1" })));
+    }
+
+    #[test]
+    fn a_freed_claim_ends_only_its_own_pods_that_a_controller_starts_again() {
+        let is_deleted = |claim: &str, controller: bool| {
+            let spec = json!({ "nodeName": "node4", "volumes": [{ "persistentVolumeClaim": { "claimName": claim } }] });
+            let pod =
+                json!({ "metadata": { "ownerReferences": [{ "controller": controller }] }, "spec": spec });
+            is_replaceable_user(&pod, "data")
+        };
+
+        assert!(is_deleted("data", true));
+        assert!(!is_deleted("data", false));
+        assert!(!is_deleted("other", true));
     }
 
     #[test]

@@ -19,11 +19,12 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) struct LocalVolumes {
     probe: Probe<Lister>,
     is_urgent: watch::Sender<bool>,
+    silent_machines: usize,
 }
 
 impl LocalVolumes {
     pub(crate) fn new(wake: &Arc<Notify>) -> Self {
-        Self { probe: Probe::new(wake), is_urgent: watch::Sender::default() }
+        Self { probe: Probe::new(wake), is_urgent: watch::Sender::default(), silent_machines: 0 }
     }
 
     pub(crate) fn read(&self, now: Duration) -> Option<Arc<ClaimList>> {
@@ -32,7 +33,12 @@ impl LocalVolumes {
 
     pub(crate) fn steer(&mut self, seen: &Observed, surveyor: &Surveyor) {
         let is_urgent = local_volumes::is_urgent(seen);
-        self.is_urgent.send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent);
+        // A new volume must be tied to its instance before another one takes the name.
+        let silent =
+            seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
+        let has_lost_one = std::mem::replace(&mut self.silent_machines, silent) < silent;
+        self.is_urgent
+            .send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent || has_lost_one);
 
         let lister = || Lister { surveyor: surveyor.clone(), is_urgent: self.is_urgent.subscribe() };
         self.probe.run_if(tasks::surveys(seen), lister);
@@ -80,11 +86,13 @@ impl Real {
         let api = surveyor.kube().required("this server has no admin certificate yet")?;
         match step {
             VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
-            VolumeStep::Free { claim, volume } => {
+            VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
+            VolumeStep::Free { claim, volume, .. } => {
                 let claims = api.list_local_claims().await?.claims;
-                if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.has_node) {
+                if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster())
+                {
                     return Ok(Outcome::Refused(format!(
-                        "{claim} is not expendable any more, or its Node is back"
+                        "{claim} is not expendable any more, or its machine is back"
                     )));
                 }
                 api.free_claim(&volume).await?;

@@ -65,7 +65,7 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::Configure { .. }
         | Act::Start { .. }
         | Act::Enable { .. }
-        | Act::LocalVolume { step: VolumeStep::Name { .. } }
+        | Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } }
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::Backup { .. } => Vec::new(),

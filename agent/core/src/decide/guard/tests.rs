@@ -93,7 +93,16 @@ fn the_ledger_says_which_steps_may_be_done() {
         (Act::StopForDrill { costs_quorum: true }, "server"),
         (Act::Mark, "server"),
         (Act::LocalVolume { step: VolumeStep::Name { node: "node2".into(), claims: None } }, "server"),
-        (Act::LocalVolume { step: VolumeStep::Free { claim: "a/b".into(), volume: "c".into() } }, ""),
+        (
+            Act::LocalVolume {
+                step: VolumeStep::Free {
+                    claim: "a/b".into(),
+                    volume: "c".into(),
+                    by: crate::decide::heal::GoneProof::for_test(),
+                },
+            },
+            "",
+        ),
         (Act::PromoteLearner { member: 7 }, "joins-server"),
         (Act::PromoteLearner { member: 8 }, ""),
         (Act::ResetEtcd { number: 2, attempt: 1 }, "resetting"),

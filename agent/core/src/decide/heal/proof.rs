@@ -6,6 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{HealSeen, NodeSeen};
+use crate::decide::local_volumes::LocalClaim;
 use crate::types::{Instance, InstancesSeen, brief};
 
 /// An instance of this age is known to all parts of a cloud's API.
@@ -51,6 +52,15 @@ impl GoneProof {
             return Some(Self("its Node says that it is destroyed".to_owned()));
         }
         Self::from_cloud(seen, node)
+    }
+
+    /// For the machine of a local volume. Silence deletes no Node with a volume in use, so a deletion counts as a
+    /// declaration.
+    pub(in crate::decide) fn of_claim(instances: &InstancesSeen, claim: &LocalClaim) -> Option<Self> {
+        match claim.find_former_instance() {
+            Some(former) => Self::of_instance(instances, former),
+            None => (!claim.has_node).then(|| Self("its Node was deleted".to_owned())),
+        }
     }
 
     #[cfg(test)]

@@ -2,17 +2,24 @@
 
 use super::*;
 use crate::decide::group::may_go;
-use crate::decide::heal::LeaveRequest;
 use crate::decide::heal::tests::healer;
+use crate::decide::heal::{LeaveRequest, instances_to_look_up};
 use crate::decide::plan::discards;
 use crate::decide::tests::{decide, heal_of, hears, pause, record, server, settings, view};
 use crate::ledger::Data;
+use crate::types::Fate;
 
 const CLAIM: &str = "shop/data";
 
 fn with_claim(node: &str, has_node: bool, is_expendable: bool) -> Observed {
-    let claim =
-        LocalClaim { name: CLAIM.into(), volume: "pv".into(), node: node.into(), has_node, is_expendable };
+    let claim = LocalClaim {
+        name: CLAIM.into(),
+        volume: "pv".into(),
+        node: node.into(),
+        has_node,
+        is_expendable,
+        ..LocalClaim::default()
+    };
 
     let (mut seen, _) = healer(&settings(&[]));
     seen.discovery.group.has_lifecycle = true;
@@ -57,7 +64,7 @@ fn a_node_names_a_claim_until_that_is_expendable() {
 #[test]
 fn only_an_expendable_claim_of_a_machine_that_is_gone_is_freed() {
     let mut gone = with_claim("node9", false, true);
-    assert_eq!(plan_step(&gone), Some(VolumeStep::Free { claim: CLAIM.into(), volume: "pv".into() }));
+    assert!(matches!(plan_step(&gone), Some(VolumeStep::Free { claim, .. }) if claim == CLAIM));
 
     heal_of(&mut gone).pause = pause();
     assert_eq!(plan_step(&gone), None);
@@ -67,6 +74,40 @@ fn only_an_expendable_claim_of_a_machine_that_is_gone_is_freed() {
     let precious = with_claim("node9", false, false);
     assert_eq!(plan_step(&precious), None);
     assert_eq!(list_rules(&precious), ["volume-stranded"]);
+}
+
+/// The instance i-2 has the Node of server 2.
+fn with_holder(holder: Option<&str>, is_expendable: bool) -> Observed {
+    let mut seen = with_claim("node2", true, is_expendable);
+    let claim = &mut Arc::make_mut(heal_of(&mut seen).volumes.list.as_mut().unwrap()).claims[0];
+    (claim.holder, claim.instance_of_node) = (holder.map(Instance::from), Some("aws i-2".into()));
+    seen
+}
+
+#[test]
+fn a_volume_is_tied_to_its_instance_once() {
+    let tie = VolumeStep::Tie { volume: "pv".into(), instance: "aws i-2".into() };
+
+    assert_eq!(plan_step(&with_holder(None, true)), Some(tie));
+    assert_eq!(plan_step(&with_holder(Some("aws i-2"), true)), None);
+    assert!(list_rules(&with_holder(Some("aws i-2"), true)).is_empty());
+}
+
+#[test]
+fn a_new_instance_under_an_old_name_has_lost_the_claims() {
+    let mut precious = with_holder(Some("aws i-0"), false);
+    heal_of(&mut precious).instances.fates.insert("aws i-0".into(), Fate::Terminated);
+    assert_eq!(list_rules(&precious), ["volume-stranded"]);
+    assert_eq!(plan_step(&precious), None, "the claim does not hold the new machine");
+
+    let mut expendable = with_holder(Some("aws i-0"), true);
+    assert!(instances_to_look_up(&expendable).contains(&"aws i-0".into()));
+    assert_eq!(plan_step(&expendable), None, "the old instance may still run");
+    assert_eq!(list_rules(&expendable), ["volume-stranded"]);
+
+    heal_of(&mut expendable).instances.fates.insert("aws i-0".into(), Fate::Terminated);
+    assert!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })));
+    assert!(list_rules(&expendable).is_empty());
 }
 
 #[test]

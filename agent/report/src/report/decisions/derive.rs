@@ -386,12 +386,13 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             let paths = Vec::from_iter(data.paths.iter().map(|path| path.display().to_string()));
             step("old data", "prune", &format!("delete what the cluster also holds: {}", paths.join(", ")))
         }
-        Act::LocalVolume { step: VolumeStep::Free { claim, volume } } => step(
+        Act::LocalVolume { step: VolumeStep::Free { claim, volume, by } } => step(
             claim,
             "free-claim",
-            &format!("replace this expendable claim: the machine of {volume} is gone"),
+            &format!("replace this expendable claim: the machine of {volume} is gone ({by})"),
         ),
-        Act::FinalBackup { .. } | Act::LocalVolume { step: VolumeStep::Name { .. } } => None,
+        Act::FinalBackup { .. }
+        | Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } } => None,
         Act::Halt => {
             let detail = "stop k3s: the database does not hold this machine's cluster as it was";
             step("k3s server", "halt-k3s", detail)
