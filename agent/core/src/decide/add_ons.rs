@@ -64,11 +64,15 @@ pub struct ClusterSeen {
     pub add_ons: Vec<AddOnSeen>,
 }
 
-/// The author of an add-on's configuration: a mark on CoreDNS's Deployment, or Traefik's `HelmChartConfig`.
+/// The author of an add-on's configuration: a mark on CoreDNS's Deployment, or Traefik's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
     K3s,
     Muster,
+    /// Muster 0.5.0, whose values take the place that k3s reserves for the user's.
+    OlderMuster,
+    /// A user's values have come on top of Muster's.
+    Both,
     User,
 }
 
@@ -101,6 +105,8 @@ pub struct AddOnPod {
 pub enum Step {
     MarkAsNew,
     Double(AddOn),
+    /// Moves the values for Traefik out of the user's place. Its pods stay.
+    MoveValues,
     /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number since.
     Release {
         add_on: AddOn,
@@ -116,8 +122,12 @@ pub enum Step {
 }
 
 impl AddOnSeen {
+    fn is_configured_by_muster(&self) -> bool {
+        matches!(self.author, Author::Muster | Author::OlderMuster)
+    }
+
     fn is_doubled_by_muster(&self) -> bool {
-        self.author == Author::Muster && self.replicas == REPLICAS && !self.is_autoscaled
+        self.is_configured_by_muster() && self.replicas == REPLICAS && !self.is_autoscaled
     }
 
     fn has_k3s_defaults(&self) -> bool {
@@ -163,13 +173,18 @@ impl Spreader {
         match (is_wanted && seen.needs_budget(), seen.has_budget) {
             (true, false) => return Some(Step::AddBudget(add_on)),
             (false, true) => return Some(Step::RemoveBudget(add_on)),
+            // Also in a pause: a user's values may not work with two pods, as with ACME.
+            _ if seen.author == Author::Both => return Some(Step::Release { add_on, scales_down: false }),
             _ if !mandate.may_change_pods => return None,
             _ => {}
         }
 
         if !is_wanted {
             let scales_down = seen.is_doubled_by_muster();
-            return (seen.author == Author::Muster).then_some(Step::Release { add_on, scales_down });
+            return seen.is_configured_by_muster().then_some(Step::Release { add_on, scales_down });
+        }
+        if seen.author == Author::OlderMuster {
+            return Some(Step::MoveValues);
         }
         if seen.has_k3s_defaults() {
             return seen.has_room_for(2).then_some(Step::Double(add_on));

@@ -1,11 +1,14 @@
 //! Reads k3s's CoreDNS and Traefik, and carries out the steps that give each a second pod.
 //!
 //! k3s applies its manifests again at every start, as a three-way patch. So the fields that its manifest of
-//! CoreDNS leaves out, such as `replicas`, keep their values. Helm resets Traefik's Deployment, so Traefik gets a
-//! `HelmChartConfig`.
+//! CoreDNS leaves out, such as `replicas`, keep their values. Helm resets Traefik's Deployment, so Traefik gets
+//! values for Helm.
+
+mod traefik;
 
 use serde_json::{Value, json};
 
+use self::traefik::TraefikValues;
 use super::{KubeApi, KubeError};
 use crate::decide::add_ons::{
     AddOn, AddOnPod, AddOnSeen, Author, ClusterSeen, NEW_CLUSTER_AGE, REPLICAS, Step,
@@ -22,37 +25,11 @@ const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
 const AUTOSCALERS: &str = "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers";
-const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts";
-const CHART_CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs";
 /// A cluster with more Nodes has room for two pods.
 const FIRST_NODES: &str = "/api/v1/nodes?limit=20";
 const MOST_BYTES: usize = 4 << 20;
 /// CoreDNS stops at once, and every kube-proxy must first learn that it will.
 const COREDNS_STOP_DELAY_SECONDS: u64 = 5;
-
-/// A `HelmChartConfig` is Muster's as long as it has exactly this text.
-const TRAEFIK_VALUES: &str = "\
-# Written by Muster. If you change or replace this, Muster leaves Traefik to you.
-deployment:
-  replicas: 2
-topologySpreadConstraints:
-  - maxSkew: 1
-    topologyKey: kubernetes.io/hostname
-    whenUnsatisfiable: DoNotSchedule
-    matchLabelKeys: [pod-template-hash]
-    labelSelector:
-      matchLabels:
-        app.kubernetes.io/name: traefik
-ports:
-  web:
-    transport:
-      lifeCycle:
-        requestAcceptGraceTimeout: 8s
-  websecure:
-    transport:
-      lifeCycle:
-        requestAcceptGraceTimeout: 8s
-";
 
 pub(super) fn list_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
@@ -86,13 +63,6 @@ fn is_from_k3s(object: &Value, add_on: AddOn) -> bool {
 
 fn name_budget(add_on: AddOn) -> String {
     format!("muster-{}", add_on.name())
-}
-
-fn find_chart_author(config: Option<&Value>) -> Author {
-    let Some(spec) = config.map(|config| &config["spec"]) else { return Author::K3s };
-    let has_more = !spec["values"].is_null() || !spec["valuesSecrets"].is_null();
-
-    if spec["valuesContent"] == TRAEFIK_VALUES && !has_more { Author::Muster } else { Author::User }
 }
 
 fn selects_pods(budget: &Value, template: &Value) -> bool {
@@ -188,7 +158,7 @@ pub struct AddOnObjects {
     pub seen: ClusterSeen,
     coredns: Value,
     traefik: Value,
-    traefik_config: Value,
+    traefik_values: TraefikValues,
     budgets: Value,
 }
 
@@ -208,7 +178,7 @@ impl AddOnObjects {
         match add_on {
             AddOn::CoreDns if self.coredns["metadata"]["annotations"][MARK].is_null() => Author::K3s,
             AddOn::CoreDns => Author::Muster,
-            AddOn::Traefik => find_chart_author(Some(&self.traefik_config).filter(|one| !one.is_null())),
+            AddOn::Traefik => self.traefik_values.find_author(),
         }
     }
 
@@ -262,9 +232,9 @@ impl KubeApi<'_> {
             deployed.push(AddOn::CoreDns);
         }
         if !found.traefik.is_null()
-            && is_from_k3s(&self.find_json(&format!("{CHARTS}/traefik")).await?, AddOn::Traefik)
+            && let Some(values) = self.read_traefik_values().await?
         {
-            found.traefik_config = self.find_json(&format!("{CHART_CONFIGS}/traefik")).await?;
+            found.traefik_values = values;
             deployed.push(AddOn::Traefik);
         }
         if deployed.is_empty() {
@@ -302,12 +272,8 @@ impl KubeApi<'_> {
                 self.put(WriteMode::StrategicMerge, &coredns, &build_coredns_patch(&found.coredns), WHAT)
                     .await
             }
-            Step::Double(AddOn::Traefik) => {
-                let config = json!({
-                    "apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig",
-                    "metadata": { "name": "traefik" }, "spec": { "valuesContent": TRAEFIK_VALUES },
-                });
-                self.put(WriteMode::Create, CHART_CONFIGS, &config, WHAT).await
+            Step::Double(AddOn::Traefik) | Step::MoveValues => {
+                self.add_traefik_values(&found.traefik_values).await
             }
             // The delay stays, because removing it would restart the only pod.
             Step::Release { add_on: AddOn::CoreDns, scales_down } => {
@@ -320,7 +286,7 @@ impl KubeApi<'_> {
                 self.put(WriteMode::Merge, &coredns, &patch, WHAT).await
             }
             Step::Release { add_on: AddOn::Traefik, .. } => {
-                self.delete_unchanged(CHART_CONFIGS, &found.traefik_config).await
+                self.remove_traefik_values(&found.traefik_values).await
             }
             Step::AddBudget(add_on) => {
                 let budget = build_budget(*add_on, found.deployment_of(*add_on));

@@ -46,6 +46,15 @@ fn await_budgets(ctx: &Context, server: &Host, wanted: &[&str]) -> Result<()> {
     })
 }
 
+fn await_traefik_values(ctx: &Context, server: &Host, are_wanted: bool) -> Result<()> {
+    ctx.until(&format!("Traefik has Muster's values: {are_wanted}"), 70, || {
+        let is_named = read(server, "helmcharts traefik")?["spec"]["valuesSecrets"].is_array();
+        let exists =
+            server.shell(&format!("{KUBECTL} get secrets -o name"))?.contains("muster-traefik-values");
+        Ok((is_named == are_wanted && exists == are_wanted).then_some(()))
+    })
+}
+
 fn build_deployment(name: &str, annotations: &Value) -> Value {
     let labels = json!({ "app": name });
     let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": [{ "name": name }] } });
@@ -70,20 +79,17 @@ fn configure(ctx: &mut Context) -> Result<()> {
     }
     await_budgets(ctx, server, &["muster-coredns"])?;
     ensure!(read(server, "deploy coredns")?["spec"]["replicas"] == 2, "CoreDNS was not scaled");
-    let values = read(server, "helmchartconfigs traefik")?["spec"]["valuesContent"].to_string();
-    ensure!(values.contains("replicas: 2"), "{values}");
+    await_traefik_values(ctx, server, true)?;
 
     let unplaced = json!({ "type": "PodScheduled", "status": "False", "reason": "Unschedulable" });
     let metadata = json!({ "name": "coredns-2", "labels": { "app": "coredns" } });
     create(server, &json!({ "kind": "Pod", "metadata": metadata, "status": { "conditions": [unplaced] } }))?;
     await_budgets(ctx, server, &[])?;
 
-    // Muster may write its own again between the two calls.
     let own = json!({ "kind": "HelmChartConfig", "metadata": { "name": "traefik" }, "spec": { "valuesContent": "a: 1" } });
-    ctx.until("the user's configuration replaces Muster's", 20, || {
-        server.shell(&format!("{KUBECTL} delete helmchartconfigs traefik"))?;
-        Ok(create(server, &own).ok())
-    })?;
+    create(server, &own)?;
+    await_traefik_values(ctx, server, false)?;
+
     server.shell("muster config set healing.spread-add-ons off --yes --no-wait")?;
     ctx.until("CoreDNS has one replica again", 90, || {
         Ok((read(server, "deploy coredns")?["spec"]["replicas"] == 1).then_some(()))

@@ -1,4 +1,4 @@
-use super::AddOn::CoreDns;
+use super::AddOn::{CoreDns, Traefik};
 use super::*;
 use crate::decide::heal::tests::healer;
 use crate::decide::tests::{heal_of, settings};
@@ -97,6 +97,17 @@ fn a_users_choice_wins() {
     assert_eq!(steps_for(scaled_back), []);
     let with_two_budgets = AddOnSeen { has_users_budget: true, ..doubled("a b", "a b") };
     assert_eq!(steps_for(with_two_budgets), [Step::RemoveBudget(CoreDns)]);
+}
+
+#[test]
+fn musters_values_make_way_for_a_users() {
+    let traefik =
+        |author, has_budget| AddOnSeen { add_on: Traefik, author, has_budget, ..doubled("a b", "a b") };
+    assert_eq!(steps_for(traefik(Author::OlderMuster, true)), [Step::MoveValues]);
+
+    let paused = Mandate { may_change_pods: false, ..mandate(Spreading::Auto) };
+    let steps = Spreader::default().list_steps(&paused, &new_cluster(traefik(Author::Both, false)));
+    assert_eq!(steps, [Step::Release { add_on: Traefik, scales_down: false }]);
 }
 
 #[test]

@@ -1,19 +1,6 @@
 use super::*;
 
 #[test]
-fn any_change_makes_the_chart_config_the_users() {
-    let author_of = |spec: Value| find_chart_author(Some(&json!({ "spec": spec })));
-
-    assert_eq!(find_chart_author(None), Author::K3s);
-    assert_eq!(
-        author_of(json!({ "valuesContent": TRAEFIK_VALUES, "failurePolicy": "retry" })),
-        Author::Muster
-    );
-    assert_eq!(author_of(json!({ "valuesContent": format!("{TRAEFIK_VALUES}logs: {{}}") })), Author::User);
-    assert_eq!(author_of(json!({ "valuesContent": TRAEFIK_VALUES, "values": { "logs": {} } })), Author::User);
-}
-
-#[test]
 fn only_a_budget_that_selects_the_pods_counts() {
     let template = json!({ "metadata": { "labels": { "k8s-app": "kube-dns" } } });
     let among = |values: Value| json!({ "matchExpressions": [{ "key": "k8s-app", "operator": "In", "values": values }] });
