@@ -141,6 +141,12 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
         "its Node has lost a person's marks: {back}"
     );
     ensure!(labels["node-role.kubernetes.io/etcd"].is_null(), "the agent's Node has a server's labels");
+
+    if ctx.binaries.real {
+        let writers = server
+            .shell("kubectl -n kube-system get lease muster -o jsonpath={..manager} --show-managed-fields")?;
+        ensure!(writers == "muster", "the API knows Muster as {writers}");
+    }
     Ok(())
 }
 

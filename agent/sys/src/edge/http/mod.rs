@@ -28,6 +28,8 @@ use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
 
 /// The most clients that are cached. A node connects to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;
+/// Kubernetes takes the part before the slash as the field manager of a write.
+const USER_AGENT: &str = concat!("muster/", env!("CARGO_PKG_VERSION"));
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trust {

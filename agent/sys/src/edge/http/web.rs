@@ -164,6 +164,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_request_names_muster_as_its_user_agent() {
+        let server = Server::start(None, |_| reply(200, "")).await;
+        let url = format!("http://{}/", server.at);
+
+        Web::build(None, None).unwrap().call(&call(&url, &[])).await.unwrap();
+
+        assert!(server.seen.lock().unwrap()[0].header("user-agent").unwrap().starts_with("muster/"));
+    }
+
+    #[tokio::test]
     async fn a_proxy_is_asked_for_what_is_far_and_never_for_what_is_on_the_link() {
         let proxy = Server::start(None, |_| reply(200, "by proxy")).await;
         let near = Server::start(None, |_| reply(200, "direct")).await;
