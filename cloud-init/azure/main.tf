@@ -75,6 +75,8 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
     type         = "UserAssigned"
     identity_ids = [azurerm_user_assigned_identity.muster[each.key].id]
   }
+  # Azure keeps the console's log only with this. A machine that waits says why there.
+  boot_diagnostics {}
   os_disk {
     caching              = "ReadOnly"
     storage_account_type = "Premium_LRS"

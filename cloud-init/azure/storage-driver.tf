@@ -25,7 +25,7 @@ locals {
           tenantId                    = azurerm_user_assigned_identity.muster["server"].tenant_id
           subscriptionId              = split("/", data.azurerm_resource_group.this.id)[2]
           resourceGroup               = var.resource_group
-          location                    = var.location
+          location                    = local.fixed_inputs.location
           vmType                      = "vmss"
           useManagedIdentityExtension = true
           useInstanceMetadata         = true

@@ -29,7 +29,7 @@ variable "servers" {
 variable "server_type" {
   description = "Machine type of the servers: at least two processors and 4 GB"
   type        = string
-  default     = "Standard_B2s"
+  default     = "Standard_B2ls_v2"
 }
 
 variable "workers" {
@@ -39,7 +39,7 @@ variable "workers" {
 }
 
 variable "worker_type" {
-  description = "Machine type of the workers. The B series has no spot machines"
+  description = "Machine type of the workers. Azure must offer it as a spot machine"
   type        = string
   default     = "Standard_D2s_v5"
 }

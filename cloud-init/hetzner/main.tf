@@ -10,7 +10,7 @@ terraform {
 }
 
 locals {
-  locations = var.location == null ? ["nbg1", "fsn1", "hel1"] : [var.location]
+  locations = var.location == null ? var.locations : [var.location]
 }
 
 resource "hcloud_placement_group" "muster" {

@@ -99,8 +99,18 @@ variable "program_url" {
   default     = ""
 }
 
+variable "locations" {
+  description = "Locations of new machines, used in turn. They must be in the network zone eu-central"
+  type        = list(string)
+  default     = ["nbg1", "fsn1", "hel1"]
+  validation {
+    condition     = length(var.locations) > 0
+    error_message = "Name at least one location, such as nbg1."
+  }
+}
+
 variable "location" {
-  description = "One location for all new machines, in the network zone eu-central. Default: nbg1, fsn1 and hel1 in turn"
+  description = "One location, in place of locations"
   type        = string
   default     = null
 }

@@ -132,7 +132,7 @@ source "azure-arm" "muster" {
   image_publisher                   = "Debian"
   image_offer                       = "debian-12"
   image_sku                         = "12-gen2"
-  vm_size                           = "Standard_B2s"
+  vm_size                           = "Standard_B2ls_v2"
 }
 
 source "qemu" "muster" {

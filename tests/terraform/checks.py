@@ -8,6 +8,7 @@ import hashlib
 import json
 import logging
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -33,13 +34,15 @@ REGION = "eu-central-1"
 CANONICAL = "099720109477"
 OWN_IMAGE = "/subscriptions/1/resourceGroups/shop/providers/Microsoft.Compute/images/muster"
 CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
+# New subscriptions cannot order the first B series, or a D series before v4.
+AZURE_OPEN_SIZES = r"Standard_(B\w+_v[2-9]|D\w+_v[4-9])"
 RELEASE_0_4 = "b2f0af2f"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
 OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
 # What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
 CHANGED_SINCE_0_4 = {
     "google_compute_instance_template": {"metadata"},
-    "azurerm_linux_virtual_machine_scale_set": {"custom_data", "zones"},
+    "azurerm_linux_virtual_machine_scale_set": {"custom_data", "zones", "sku", "boot_diagnostics"},
     "azurerm_lb": {"frontend_ip_configuration"},
     "azurerm_role_definition": {"name"},
     "hcloud_server": {"user_data", "location"},
@@ -260,9 +263,13 @@ def google_takes_every_input():
 
 
 def azure_takes_every_input():
-    state = apply_every_input("azure", public=True)
+    state = apply_every_input("azure", public=True, location="West Europe")
 
+    (secret,) = [one for one in state.machine("server").list_manifests() if one["kind"] == "Secret"]
+    assert json.loads(secret["stringData"]["cloud-config"])["location"] == "westeurope"
     for scale_set in state.list("azurerm_linux_virtual_machine_scale_set"):
+        assert re.fullmatch(AZURE_OPEN_SIZES, scale_set["sku"]), scale_set["sku"]
+        assert len(scale_set["boot_diagnostics"]) == 1
         assert scale_set["zones"] == ["1", "2", "3"]
         assert SSH_KEY in [key["public_key"] for key in scale_set["admin_ssh_key"]]
     assert [one["destination_port_ranges"] for one in state.list("azurerm_network_security_rule")] == [["443", "80"]]
@@ -288,6 +295,9 @@ def hetzner_takes_every_input():
     check_settings(state.machine("server"))
 
     first = {"program": args.muster}
+    (state,) = Applies(load("hetzner"), "hetzner", first | {"locations": ["hel1", "nbg1"]}).succeeded()
+    assert [one["location"] for one in state.list("hcloud_server.muster")] == ["hel1", "nbg1", "hel1"]
+
     changes = {"server_type": "cx33", "location": "fsn1", "settings": "servers = 3", "protect_servers": False}
     before, after = [one.list("hcloud_server") for one in Applies(load("hetzner"), "hetzner", first, first | changes).succeeded()]
     assert after == [one | {"delete_protection": False, "rebuild_protection": False} for one in before]

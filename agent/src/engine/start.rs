@@ -317,8 +317,7 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
             .to_string_lossy()
             .into_owned(),
     };
-    let name = name.to_ascii_lowercase();
-    crate::config::node_name(&name)
+    crate::config::node_name_of_host(&name)
         .map_err(|reason| Standstill::HostNameUnfit.why(unfit_name(&name, &reason.to_string())))
 }
 

@@ -54,7 +54,7 @@ pub use check::k3s_keys::{
 };
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use check::names::is_flag;
-pub use check::names::{k3s_version, node_name};
+pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::{is_variable, nearest_row};
 pub use discovery::*;
 pub use explicit::{ExplicitSetting, explicit_settings_with};

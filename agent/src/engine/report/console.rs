@@ -1,4 +1,4 @@
-//! Writes a machine's lasting reasons to its console, which a person can read without a login.
+//! Writes a machine's lasting reasons to its consoles, which a person can read without a login.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -43,45 +43,29 @@ fn has_variable(name: &str, value: &str) -> bool {
     std::env::var(name).is_ok_and(|found| found == value)
 }
 
-pub(crate) struct Console {
-    device: PathBuf,
-    /// Keeps the history across restarts of the service.
-    history_path: PathBuf,
-    history: ConsoleHistory,
-    saved_history: Vec<u8>,
+/// The consoles of the kernel's command line. `/dev/console` is only the last one, and a cloud may show another.
+fn list_devices(active: &str) -> Vec<PathBuf> {
+    let others = active.split_whitespace().rev().skip(1);
+    std::iter::once("console").chain(others).map(|name| Path::new("/dev").join(name)).collect()
+}
+
+struct Device {
+    path: PathBuf,
     unwritten: Vec<u8>,
 }
 
-impl Console {
-    /// `None` unless this process is the service: `muster run` in a terminal or a test must not write there.
-    pub(crate) fn of_service(run_dir: &Path) -> Option<Self> {
-        let is_service = is_systemd_service() || has_variable("RC_SVCNAME", "muster");
-        is_service.then(|| Self::open(Path::new("/dev/console"), run_dir))
-    }
-
-    fn open(device: &Path, run_dir: &Path) -> Self {
-        let history_path = run_dir.join("console.json");
-        let saved_history =
-            fs::known_bytes(&history_path).assume_absent("a line is repeated").unwrap_or_default();
-        let history = serde_json::from_slice(&saved_history).unwrap_or_default();
-        Self { device: device.to_owned(), history_path, history, saved_history, unwritten: Vec::new() }
-    }
-
-    pub(crate) fn show(&mut self, now: Duration, status: &Status) {
-        for line in self.history.update(now, status) {
-            // A login prompt may have switched off the translation of line ends.
-            self.unwritten.extend(format!("muster: {line}\r\n").bytes());
-        }
+impl Device {
+    fn show(&mut self, text: &str) {
+        self.unwritten.extend(text.bytes());
         self.unwritten.truncate(MAX_UNWRITTEN_BYTES);
 
         match self.write_some() {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
-                tracing::debug!(%error, "the console cannot be written");
+                tracing::debug!(%error, "{} cannot be written", self.path.display());
                 self.unwritten.clear();
             }
             _ => {}
         }
-        self.save_history();
     }
 
     /// Never waits: a serial console may be slow, or stopped.
@@ -92,9 +76,46 @@ impl Console {
 
         let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
         let written =
-            OpenOptions::new().append(true).custom_flags(flags).open(&self.device)?.write(&self.unwritten)?;
+            OpenOptions::new().append(true).custom_flags(flags).open(&self.path)?.write(&self.unwritten)?;
         self.unwritten.drain(..written);
         Ok(())
+    }
+}
+
+pub(crate) struct Console {
+    devices: Vec<Device>,
+    /// Keeps the history across restarts of the service.
+    history_path: PathBuf,
+    history: ConsoleHistory,
+    saved_history: Vec<u8>,
+}
+
+impl Console {
+    /// `None` unless this process is the service: `muster run` in a terminal or a test must not write there.
+    pub(crate) fn of_service(run_dir: &Path) -> Option<Self> {
+        let is_service = is_systemd_service() || has_variable("RC_SVCNAME", "muster");
+        is_service.then(|| {
+            let active = fs::known_text(Path::new("/sys/class/tty/console/active"));
+            let active = active.assume_absent("only /dev/console is written").unwrap_or_default();
+            Self::open(list_devices(&active), run_dir)
+        })
+    }
+
+    fn open(devices: Vec<PathBuf>, run_dir: &Path) -> Self {
+        let devices = devices.into_iter().map(|path| Device { path, unwritten: Vec::new() }).collect();
+        let history_path = run_dir.join("console.json");
+        let saved_history =
+            fs::known_bytes(&history_path).assume_absent("a line is repeated").unwrap_or_default();
+        let history = serde_json::from_slice(&saved_history).unwrap_or_default();
+        Self { devices, history_path, history, saved_history }
+    }
+
+    pub(crate) fn show(&mut self, now: Duration, status: &Status) {
+        // A login prompt may have switched off the translation of line ends.
+        let text: String =
+            self.history.update(now, status).iter().flat_map(|line| ["muster: ", line, "\r\n"]).collect();
+        self.devices.iter_mut().for_each(|device| device.show(&text));
+        self.save_history();
     }
 
     fn save_history(&mut self) {
@@ -119,9 +140,18 @@ mod tests {
         std::fs::write(&device, "").unwrap();
 
         for second in [1, 60] {
-            Console::open(&device, run_dir.path()).show(Duration::from_secs(second), &cluster());
+            let devices = vec![run_dir.path().join("missing"), device.clone()];
+            Console::open(devices, run_dir.path()).show(Duration::from_secs(second), &cluster());
         }
         let shown = std::fs::read_to_string(&device).unwrap();
         assert_eq!(shown, "muster: node1 at 10.0.0.1 serves as server of cluster muster\r\n");
+    }
+
+    #[test]
+    fn every_console_of_the_kernel_is_written_once() {
+        assert_eq!(list_devices("tty1 ttyS0\n"), [Path::new("/dev/console"), Path::new("/dev/tty1")]);
+        for active in ["ttyS0\n", ""] {
+            assert_eq!(list_devices(active), [Path::new("/dev/console")]);
+        }
     }
 }

@@ -141,6 +141,12 @@ pub fn node_name(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
+/// The node's name on a host of this name. Google's images take the full domain name, which may be too long.
+pub fn node_name_of_host(host: &str) -> anyhow::Result<String> {
+    let name = host.split_once('.').filter(|_| host.len() > LONGEST_LABEL).map_or(host, |(first, _)| first);
+    node_name(&name.to_ascii_lowercase())
+}
+
 /// Parses a cluster's name. It is part of every key derivation, so only one spelling is allowed.
 pub fn cluster(text: &str) -> anyhow::Result<String> {
     let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';

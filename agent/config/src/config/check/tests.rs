@@ -496,3 +496,14 @@ fn values_that_nobody_set_have_the_default_as_origin() {
     assert_eq!(merged("").origin(Key::Servers), SetBy::Default);
     assert_eq!(merged("").origin(Key::Founders), SetBy::Default);
 }
+
+#[test]
+fn a_host_name_loses_its_domain_only_if_it_is_too_long() {
+    let name = |project: &str| {
+        crate::config::node_name_of_host(&format!("Muster-worker-x7k2.europe-west1-b.c.{project}.internal"))
+            .unwrap()
+    };
+
+    assert_eq!(name(&"p".repeat(18)).len(), 63);
+    assert_eq!(name(&"p".repeat(19)), "muster-worker-x7k2");
+}

@@ -81,8 +81,10 @@ impl Azure {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
         let field = |place: &str| text(&json, place).filter(|text| !text.is_empty()).map(str::to_owned);
         let needed = |place: &str| field(place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
+        // Some regions answer with capitals. The disk driver reports the zone without, and the kubelet compares.
+        let location = field("/compute/location").map(|location| location.to_ascii_lowercase());
         // A zone is a number within its location.
-        let zone = match (field("/compute/location"), field("/compute/zone")) {
+        let zone = match (location, field("/compute/zone")) {
             (Some(location), Some(zone)) => Some(format!("{location}-{zone}")),
             (location, _) => location,
         };

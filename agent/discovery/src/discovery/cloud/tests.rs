@@ -469,7 +469,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
         match seen.path.as_str() {
             path if path.starts_with("/metadata/instance?") => reply(
                 200,
-                r#"{"compute":{"subscriptionId":"s","resourceGroupName":"g","vmScaleSetName":"web","name":"web_1","location":"westeurope","zone":"2"}}"#,
+                r#"{"compute":{"subscriptionId":"s","resourceGroupName":"g","vmScaleSetName":"web","name":"web_1","location":"WestEurope","zone":"2"}}"#,
             ),
             path if path.starts_with("/metadata/scheduledevents?") => reply(
                 200,

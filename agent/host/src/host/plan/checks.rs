@@ -182,7 +182,7 @@ fn host_name(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     }
     match &live.host_name {
         Known::Yes(name) if !matches!(name.as_str(), "" | "(none)") => {
-            match crate::config::node_name(&name.to_ascii_lowercase()) {
+            match crate::config::node_name_of_host(name) {
                 Ok(_) => RowResult::ok(name.clone()),
                 Err(reason) => RowResult::missing(unfit_name(name, &reason.to_string()), NAME_THE_NODE),
             }
