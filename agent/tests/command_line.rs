@@ -158,3 +158,14 @@ fn a_token_from_a_pipe_is_used_and_an_empty_pipe_makes_none() {
     }
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn a_token_that_is_printed_into_a_file_is_hidden_from_other_users() {
+    use std::os::unix::fs::PermissionsExt;
+    let directory = tempfile::tempdir().unwrap();
+    let file = File::create(directory.path().join("token")).unwrap();
+    file.set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+
+    assert_eq!(run(muster(directory.path(), "token new").stdout(file.try_clone().unwrap())).0, Some(0));
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}

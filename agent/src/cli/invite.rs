@@ -79,6 +79,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         files,
         adopts,
     });
+    super::output::hide_from_other_users();
     print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
     if let Some(cause) = output::lost() {
         eprintln!("muster: cannot write the invitation: {cause}");

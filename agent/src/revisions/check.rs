@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
 
-use super::named_files::{NamedFile, list_missing};
+use super::named_files::list_missing;
 use crate::config::revisions::Revision;
 use crate::config::{Env, Flags, Loaded, Settings, explicit_settings, load, texts};
 use crate::decide::K3sFileFault;
 use crate::k3s::config::config_file::musters_keys;
-use crate::k3s::config::file_kinds::path_of;
+use crate::k3s::config::file_kinds::{FileKind, path_of};
 use crate::k3s::config::permanent::Permanent;
 use crate::k3s::config::{cluster_files, held, own};
 use crate::k3s::{K3sRole, Paths};
@@ -74,12 +74,17 @@ impl Checker<'_> {
         let missing_before = list_missing(self.paths, &before);
         let missing =
             list_missing(self.paths, &after).into_iter().find(|file| !missing_before.contains(file));
-        if let Some(NamedFile { setting, path, .. }) = missing {
-            bail!(
-                "{setting} names {}, which this machine would not have. Copy it to each machine first, or see \
-                 docs/configuration.md#files",
-                path.display()
-            );
+        if let Some(file) = missing {
+            let path = file.path.display();
+            let advice = match file.name_in_revision(self.paths).as_deref().and_then(FileKind::of) {
+                Some(FileKind::AuditPolicy) => {
+                    "First run: muster config put FILE --as audit-policy".to_owned()
+                }
+                Some(FileKind::File) => format!("First run: muster config put FILE --as file --name {path}"),
+                Some(_) => format!("First run: muster config put FILE --as server-file --name {path}"),
+                None => "Copy it to each machine first, or see docs/configuration.md#files".to_owned(),
+            };
+            bail!("{} names {path}, which this machine would not have. {advice}", file.setting);
         }
         Ok(after)
     }
@@ -178,7 +183,11 @@ mod tests {
         let store = "backup = { bucket = 'backups', credentials-file = '/etc/muster/store-key' }";
         let registries = ("registries.yaml", "configs: {a: {tls: {ca_file: /etc/ssl/a.pem}}}");
 
-        assert!(server.propose(&revision(store, &[])).unwrap_err().to_string().contains("store-key"));
+        let refusal = server.propose(&revision(store, &[])).unwrap_err().to_string();
+        assert!(
+            refusal.contains("muster config put FILE --as server-file --name")
+                && refusal.contains("store-key")
+        );
         assert!(server.propose(&revision(store, &[("server-files/etc/muster/store-key", "")])).is_ok());
 
         assert!(server.propose(&revision("", &[registries])).unwrap_err().to_string().contains("a.pem"));

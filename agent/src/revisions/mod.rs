@@ -2,7 +2,6 @@
 //! machines. `engine/k3s/revisions.rs` keeps them up to date.
 
 pub(crate) mod check;
-pub(crate) mod content;
 pub(crate) mod exchange;
 pub(crate) mod local_files;
 pub(crate) mod named_files;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Value, json};
 
-use super::content::list_objects;
 use super::named_files::{read_drop_ins, read_registries};
+use crate::config::files::content::list_objects;
 use crate::config::revisions::Revision;
 use crate::config::{DatastoreSettings, Loaded};
 use crate::k3s::config::config_file::items;

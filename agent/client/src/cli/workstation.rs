@@ -133,6 +133,7 @@ fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
 }
 
 pub fn print_token(ctx: &Invocation, token: &str) -> anyhow::Result<u8> {
+    super::output::hide_from_other_users();
     ctx.print(&serde_json::json!({ "token": token }), || format!("{token}\n"))?;
     Ok(DONE)
 }

@@ -25,6 +25,7 @@ mod changes;
 mod check;
 pub mod compare;
 mod explicit;
+pub mod files;
 pub mod flag_files;
 pub mod for_older;
 #[cfg(any(test, feature = "testing", fuzzing))]

@@ -104,6 +104,16 @@ impl kube::DataDirectory for Paths {
     }
 }
 
+impl config::file_kinds::Directories for Paths {
+    fn root(&self) -> &Path {
+        &self.root
+    }
+
+    fn k3s_data(&self) -> &Path {
+        &self.data_dir
+    }
+}
+
 impl Paths {
     /// The usual places, with this data directory and this state directory.
     pub fn new(data_dir: &Path, state_dir: &Path) -> Self {

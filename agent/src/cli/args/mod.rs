@@ -86,7 +86,7 @@ pub(super) enum Command {
     /// token: treat it as a secret.
     #[command(
         after_help = "Examples:\n  muster invite | ssh root@10.0.0.12 sh\n  muster invite --worker | ssh admin@10.0.0.14 sudo sh\n  \
-                            (umask 077; muster invite --cloud-init > user-data)"
+                            muster invite --cloud-init > user-data"
     )]
     Invite(invite::InviteArgs),
     /// Check a k3s cluster that another tool has installed, and let Muster look after it. Run it on a server, as root.
@@ -306,7 +306,7 @@ pub(super) enum Command {
     Token(TokenCommand),
     /// Print a kubeconfig that expires. Run this on a server as root, or anywhere with --server and --token-file.
     #[command(
-        after_help = "Examples:\n  muster kubeconfig --server https://10.0.0.100:6443 --token-file token > admin.yaml\n  (umask 077; muster kubeconfig > admin.yaml)\n  (umask 077; muster kubeconfig --user ci --group deployers --days 7 > ci.yaml)\n\n\
+        after_help = "Examples:\n  muster kubeconfig --server https://10.0.0.100:6443 --token-file token > admin.yaml\n  muster kubeconfig > admin.yaml\n  muster kubeconfig --user ci --group deployers --days 7 > ci.yaml\n\n\
                       Exit codes: 0 done, 1 failed or refused, 3 no server has answered in time."
     )]
     Kubeconfig(kubeconfig::KubeconfigArgs),
@@ -463,10 +463,8 @@ pub(super) enum TokenCommand {
     /// Print a new random cluster token. Give the same one to every machine.
     ///
     /// It can create a cluster only in its first days. Machines can join with it at any time.
-    #[command(
-        after_help = "Examples:\n  mkdir -p /etc/muster && (umask 077; muster token new > /etc/muster/token)\n  \
-                      muster token new --founds-for 90d     for images that are switched on later"
-    )]
+    #[command(after_help = "Examples:\n  mkdir -p /etc/muster && muster token new > /etc/muster/token\n  \
+                      muster token new --founds-for 90d     for images that are switched on later")]
     New {
         /// For how many days after today it can create a cluster, such as 90d.
         #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = crate::identity::birth::parse_days)]
@@ -476,16 +474,16 @@ pub(super) enum TokenCommand {
     ///
     /// Every machine gets the new token by itself, and k3s is not restarted. New machines need the new one. Machines that are off get it when
     /// they are back, for 30 days. k3s's own passwords and the worker token change only with --passwords or --leaked.
-    #[command(after_help = "Example:\n  (umask 077; muster token rotate > new-token)\n\n\
+    #[command(after_help = "Example:\n  muster token rotate > new-token\n\n\
                             Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
     Rotate(super::token::RotateArgs),
     /// Print this machine's cluster token, to copy it to a new machine.
-    #[command(after_help = "Example:\n  (umask 077; muster token show > token)")]
+    #[command(after_help = "Example:\n  muster token show > token")]
     Show,
     /// Print the worker token, for machines that you trust less.
     ///
     /// A machine with this token can become an agent or a balancer, never a server. It cannot read the cluster's keys or backups.
-    #[command(after_help = "Examples:\n  (umask 077; muster token worker > worker-token)\n  \
+    #[command(after_help = "Examples:\n  muster token worker > worker-token\n  \
                       muster token worker --cluster lab --token-file ./token > worker-token")]
     Worker,
 }

@@ -6,6 +6,7 @@ use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
 use crate::config::compare::find_value;
+use crate::config::files::content::{Flaw, check_content, check_shared_flag, detect_kind, list_objects};
 use crate::config::revisions::Revision;
 use crate::config::sources::revision::{check_key, typed, values_of};
 use crate::config::{Loaded, argument_name, explicit_settings, plain_key};
@@ -14,7 +15,6 @@ use crate::k3s::config::cluster_files::MAX_BYTES;
 use crate::k3s::config::config_file::items;
 use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
 use crate::revisions::check::Checker;
-use crate::revisions::content::{check_content, check_shared_flag, detect_kind, list_objects};
 use crate::revisions::named_files::{is_carried, list_named};
 use crate::revisions::preview::read_placed;
 
@@ -124,7 +124,10 @@ impl Draft<'_> {
         let paths = self.checker.paths;
         let name = self.choose_name(put, &text)?;
         let path = path_of(paths, &name)?;
-        check_content(&name, &text, &self.revision)?;
+        match check_content(&name, &text, self.revision.files.keys()) {
+            Err(Flaw::Ignored(part)) => paragraph!("Warning: {part}."),
+            checked => checked?,
+        }
 
         if put.name.is_none()
             && let Some(warning) = self.doubt_replacement(&name, &text)
@@ -213,7 +216,13 @@ impl Draft<'_> {
                 && !file.is_personal()
                 && let Some(name) = file.name_in_revision(paths)
             {
-                self.revision.files.insert(name, read_file(&file.path)?);
+                let text = read_file(&file.path)?;
+                match check_content(&name, &text, self.revision.files.keys()) {
+                    Err(Flaw::Unusable(cause)) => bail!("{}: {cause}", file.path.display()),
+                    Err(flaw) => paragraph!("Warning: {}: {flaw}.", file.path.display()),
+                    Ok(()) => {}
+                }
+                self.revision.files.insert(name, text);
             }
         }
         Ok(())
@@ -325,5 +334,18 @@ mod tests {
             Vec::from_iter(revision.files.keys()),
             ["files/etc/rancher/k3s/resolv.conf", "server-files/etc/muster/store-key"]
         );
+    }
+
+    #[test]
+    fn a_file_that_a_setting_brings_is_checked_like_one_that_is_put() {
+        let server = Server::with_settings("");
+        server.write("var/lib/rancher/k3s/server/audit.yaml", "kind: Policy\n rules: []\n");
+
+        edit(&server, |draft| {
+            let argument = "audit-policy-file=/var/lib/rancher/k3s/server/audit.yaml";
+            draft.set_key("k3s.server-config.kube-apiserver-arg", argument, &[]).unwrap();
+            let refusal = draft.attach_named_files().unwrap_err().to_string();
+            assert!(refusal.contains("audit.yaml: line 2"), "{refusal}");
+        });
     }
 }

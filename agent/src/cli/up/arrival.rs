@@ -124,7 +124,7 @@ fn next_steps(status: &Status) -> String {
     };
     if status.node.role == Role::Server {
         rows.push(row("Use the cluster here", "k3s kubectl get nodes"));
-        rows.push(row("Use it from elsewhere", "(umask 077; muster kubeconfig > admin.yaml)"));
+        rows.push(row("Use it from elsewhere", "muster kubeconfig > admin.yaml"));
         if status.wanted.servers == 1 {
             rows.push(row("Allow three servers", "muster up --servers 3"));
         }

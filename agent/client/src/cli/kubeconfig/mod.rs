@@ -114,7 +114,6 @@ fn sign_by_token(
             authority.cluster
         );
     }
-    output::hide_from_other_users();
     print_kubeconfig(args, &server, &authority)
 }
 
@@ -168,6 +167,7 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
         None => ("muster-admin", Some(MASTERS)),
     };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
+    output::hide_from_other_users();
     print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
     if args.user.is_some() && group.is_none() {
         eprintln!(
@@ -313,9 +313,12 @@ fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &UserCertif
         "apiVersion: v1\nkind: Config\ncurrent-context: {cluster}\n\
          clusters:\n- name: {cluster}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n\
          contexts:\n- name: {cluster}\n  context:\n    cluster: {cluster}\n    user: {user}\n\
-         users:\n- name: {user}\n  user:\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n",
+         users:\n- name: {user}\n  user: &login\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n\
+         - name: {plain_user}\n  user: *login\n",
         cluster = text(cluster),
         user = text(&format!("{user}@{cluster}")),
+        // Scripts for 0.4.0 use this name. No context does, so that merged files keep their users apart.
+        plain_user = text(user),
         server = text(server),
         ca = data(ca),
         certificate = data(&client.certificate),
@@ -403,6 +406,9 @@ mod tests {
         assert_eq!(read["contexts"][0]["context"]["user"], "a: b #\"c@no");
         assert_eq!(read["clusters"][0]["cluster"]["server"], "https://[fd00::1]:6443");
         assert_eq!(read["users"][0]["user"]["client-key-data"], STANDARD.encode("k"));
+        assert_eq!(read["users"][1]["name"], "a: b #\"c");
+        assert_eq!(read["users"][1]["user"], read["users"][0]["user"]);
+        assert_eq!(text.matches("client-key-data").count(), 1, "scripts take the key with grep");
     }
 
     #[test]

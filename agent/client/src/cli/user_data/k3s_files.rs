@@ -1,75 +1,90 @@
-//! The files that k3s's flags name, and those of `--file`.
+//! The files that k3s's flags name, and those of `--file`: where they go, and whether k3s can use them there.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
 use super::UserDataArgs;
 use super::first_boot::MachineFile;
 use super::settings::read_users_file;
-use crate::config::K3sSettings;
+use crate::config::files::content::{Flaw, check_content, check_flags, detect_kind};
+use crate::config::files::file_kinds::{Directories, FileKind, path_of};
+use crate::config::files::yaml;
 use crate::config::flag_files::{named_by_flags, named_by_registries};
+use crate::config::{K3sSettings, is_for_agents, plain_key};
 use crate::edge::fs;
 
 const K3S_DIRECTORY: &str = "/etc/rancher/k3s";
+const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
+const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d/";
 const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
-/// A plain image has nothing there.
-const EMPTY_DIRECTORIES: [&str; 4] =
-    ["/etc/rancher/", "/etc/muster/", "/etc/kubernetes/", "/var/lib/rancher/"];
 
 /// The files by their paths on the machines, which have slashes on every workstation.
 struct Collector<'a> {
     args: &'a UserDataArgs,
     k3s: &'a K3sSettings,
     files: BTreeMap<String, MachineFile>,
+    /// Where each of the files is on the workstation.
+    sources: BTreeMap<String, PathBuf>,
     /// Files of `--file` without a path, by name. A setting may still give them one.
     unplaced: BTreeMap<String, PathBuf>,
+    /// The path at which k3s reads its registries.
+    registries: String,
     warnings: Vec<String>,
 }
 
-/// Returns the files, and a warning for each one that the machines must get in another way.
+impl Directories for Collector<'_> {
+    fn root(&self) -> &Path {
+        Path::new("/")
+    }
+
+    fn k3s_data(&self) -> &Path {
+        &self.k3s.data_dir
+    }
+}
+
+/// Returns the files, and warnings about those that are missing or will probably not work.
 pub(super) fn collect(
     args: &UserDataArgs,
     k3s: &K3sSettings,
 ) -> anyhow::Result<(Vec<MachineFile>, Vec<String>)> {
-    let mut collector =
-        Collector { args, k3s, files: BTreeMap::new(), unplaced: BTreeMap::new(), warnings: Vec::new() };
+    let mut collector = Collector {
+        args,
+        k3s,
+        files: BTreeMap::new(),
+        sources: BTreeMap::new(),
+        unplaced: BTreeMap::new(),
+        registries: REGISTRIES.to_owned(),
+        warnings: Vec::new(),
+    };
     for option in &args.file {
         collector.add_option(option)?;
     }
 
-    let of_servers = if args.worker { Vec::new() } else { named_by_flags(&k3s.server_config) };
-    let named: Vec<_> = of_servers.into_iter().chain(named_by_flags(&k3s.agent_config)).collect();
-    for file in &named {
-        collector.add_named(&file.setting, file.path)?;
-    }
-
-    let registries =
-        named.iter().find(|file| file.setting == "private-registry").map_or(REGISTRIES, |file| file.path);
-    collector.add_files_of_registries(registries)?;
-
+    collector.add_files_of_settings()?;
+    collector.add_files_of_config()?;
+    collector.add_files_of_registries()?;
     for (name, source) in std::mem::take(&mut collector.unplaced) {
-        let directory = if is_manifest(&read_users_file(&source)?) {
-            format!("{}/server/manifests", k3s.data_dir.display())
-        } else {
-            K3S_DIRECTORY.to_owned()
-        };
-        collector.add(&format!("{directory}/{name}"), &source)?;
+        collector.add_by_content(&name, &source)?;
     }
+
+    let flaws = collector.check_files()?;
+    collector.warnings.extend(flaws);
     Ok((collector.files.into_values().collect(), collector.warnings))
 }
 
-/// Whether a text has objects for the API. The configuration of a component looks like one, but has no `metadata`.
-fn is_manifest(text: &str) -> bool {
-    let json = serde_json::Deserializer::from_str(text).into_iter::<Value>().next().and_then(Result::ok);
-    let has = |key: &str| match &json {
-        Some(Value::Object(object)) => object.contains_key(key),
-        _ => text.lines().any(|line| line.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'))),
+/// Whether a text that does not parse was meant to have objects for the API.
+fn resembles_manifest(text: &str) -> bool {
+    let has = |key: &str| {
+        text.contains(&format!("\"{key}\":")) || text.lines().any(|line| line.starts_with(&format!("{key}:")))
     };
-
     has("apiVersion") && has("kind") && (has("metadata") || has("items"))
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
 }
 
 impl Collector<'_> {
@@ -88,8 +103,66 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// The workstation's own file at that path, such as its resolv.conf, is never taken.
-    fn add_named(&mut self, setting: &str, path: &str) -> anyhow::Result<()> {
+    fn add_files_of_settings(&mut self) -> anyhow::Result<()> {
+        let k3s = self.k3s;
+        let of_servers = if self.args.worker { Vec::new() } else { named_by_flags(&k3s.server_config) };
+
+        for file in of_servers.into_iter().chain(named_by_flags(&k3s.agent_config)) {
+            self.add_named(&file.setting, file.path, self.find_nearby(file.path))?;
+        }
+        Ok(())
+    }
+
+    /// These flags bring only files of `--file`: a `token-file` must not bring the cluster token.
+    fn add_files_of_config(&mut self) -> anyhow::Result<()> {
+        if let Some(source) = self.unplaced.remove(file_name(CONFIG)) {
+            self.add(CONFIG, &source)?;
+        }
+
+        let configs = self.files.iter().filter(|(path, _)| *path == CONFIG || path.starts_with(DROP_INS));
+        // A fault of the syntax is reported with the other checks.
+        let configs: Vec<_> = configs.filter_map(|(_, file)| yaml::entries(&file.content).ok()).collect();
+
+        for mut flags in configs.into_iter().map(BTreeMap::from_iter) {
+            flags.retain(|flag, _| !self.args.worker || is_for_agents(plain_key(flag)));
+            for file in named_by_flags(&flags) {
+                self.add_named(&file.setting, file.path, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_files_of_registries(&mut self) -> anyhow::Result<()> {
+        let path = self.registries.clone();
+        if !self.files.contains_key(&path) {
+            let names = ["registries.yaml", "registries.yml"];
+            let Some(source) = names.iter().find_map(|name| self.unplaced.remove(*name)) else {
+                return Ok(());
+            };
+            self.add(&path, &source)?;
+        }
+
+        let documents = yaml::read_documents(&self.files[&path].content).unwrap_or_default();
+        let configs = documents.first().map_or(&Value::Null, |document| &document["configs"]);
+        for (key, path) in named_by_registries(configs) {
+            self.add_named(&format!("{key} in registries.yaml"), path, self.find_nearby(path))?;
+        }
+        Ok(())
+    }
+
+    /// The file of this name next to the settings. The workstation's own file at that path, such as its
+    /// resolv.conf, is never taken.
+    fn find_nearby(&self, path: &str) -> Option<PathBuf> {
+        let nearby =
+            self.args.settings.as_deref().map_or(Path::new("."), fs::directory_of).join(file_name(path));
+        (!fs::known_file(&nearby).is_absent()).then_some(nearby)
+    }
+
+    fn add_named(&mut self, setting: &str, path: &str, nearby: Option<PathBuf>) -> anyhow::Result<()> {
+        if setting == "private-registry" {
+            path.clone_into(&mut self.registries);
+        }
+
         let data = &self.k3s.data_dir;
         let is_made_by_k3s = Path::new(path).starts_with(data)
             && Path::new(path).parent() != Some(&data.join("server"))
@@ -97,45 +170,38 @@ impl Collector<'_> {
         if !path.starts_with('/') || is_made_by_k3s || self.files.contains_key(path) {
             return Ok(());
         }
-
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let nearby = self.args.settings.as_deref().map_or(Path::new("."), fs::directory_of).join(name);
-        if let Some(source) = self.unplaced.remove(name) {
+        if let Some(source) = self.unplaced.remove(file_name(path)).or(nearby) {
             return self.add(path, &source);
         }
-        if !fs::known_file(&nearby).is_absent() {
-            return self.add(path, &nearby);
-        }
 
-        let cannot_be_there =
-            self.args.from.is_some() && EMPTY_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
-        ensure!(
-            !cannot_be_there || path == REGISTRIES,
-            "{setting} names {path}, and k3s needs that file. Put it at {}, or add --file {path}=FILE",
-            nearby.display()
-        );
+        // The image may have it, or the user may append it to the user-data.
         self.warnings.push(format!(
             "Warning: {setting} names {path}, which the image must have. To include it: --file {path}=FILE"
         ));
         Ok(())
     }
 
-    fn add_files_of_registries(&mut self, path: &str) -> anyhow::Result<()> {
-        if !self.files.contains_key(path)
-            && let Some(source) = self.unplaced.remove("registries.yaml")
+    /// Places a file that no setting names.
+    fn add_by_content(&mut self, name: &str, source: &Path) -> anyhow::Result<()> {
+        let text = read_users_file(source)?;
+        let kind = detect_kind(name, &text);
+        if kind.as_ref().map_or_else(|_| resembles_manifest(&text), |kind| *kind == Some(FileKind::Manifest))
         {
-            self.add(path, &source)?;
+            return self.add(&format!("{}/{name}", self.place_of(FileKind::Manifest)), source);
         }
-        let Some(file) = self.files.get(path) else { return Ok(()) };
 
-        // The parser's error could quote a password.
-        let registries: Value = serde_saphyr::from_str(&file.content)
-            .ok()
-            .with_context(|| format!("the file for {path} is not valid YAML"))?;
-        for (key, path) in named_by_registries(&registries["configs"]) {
-            self.add_named(&format!("{key} in registries.yaml"), path)?;
-        }
-        Ok(())
+        let path = format!("{K3S_DIRECTORY}/{name}");
+        let given = source.display();
+        let advice = match kind {
+            Err(cause) => format!("It is no manifest either: {cause}"),
+            Ok(Some(FileKind::Registries)) => format!("To use it: --file {}={given}", self.registries),
+            Ok(Some(kind @ (FileKind::DropIn | FileKind::Containerd))) => {
+                format!("To use it: --file {}/{name}={given}", self.place_of(kind))
+            }
+            Ok(_) => format!("Name it in a flag of k3s, or give its place: --file PATH={given}"),
+        };
+        self.warnings.push(format!("Warning: {given} goes to {path}, which no flag of k3s names. {advice}"));
+        self.add(&path, source)
     }
 
     fn add(&mut self, path: &str, source: &Path) -> anyhow::Result<()> {
@@ -146,6 +212,51 @@ impl Collector<'_> {
 
         let file = MachineFile { path: path.into(), is_secret: true, content: read_users_file(source)? };
         ensure!(self.files.insert(path.to_owned(), file).is_none(), "two files are for {path}");
+        self.sources.insert(path.to_owned(), source.to_owned());
         Ok(())
+    }
+
+    fn place_of(&self, kind: FileKind) -> String {
+        kind.place(self).display().to_string().replace('\\', "/").trim_end_matches('/').to_owned()
+    }
+
+    /// The name that `muster config put` gives a file at this path, if k3s reads it there.
+    fn name_in_revision(&self, path: &str) -> Option<String> {
+        use FileKind::{AuditPolicy, Containerd, DropIn, Kubelet, Manifest, Registries, StaticPod};
+        if path == self.registries {
+            return Some(Registries.prefix().to_owned());
+        }
+
+        [AuditPolicy, DropIn, Manifest, StaticPod, Containerd, Kubelet].into_iter().find_map(|kind| {
+            let rest = path.strip_prefix(&self.place_of(kind))?;
+            let rest = if rest.is_empty() { rest } else { rest.strip_prefix('/')? };
+            // k3s reads manifests in folders, too, where their names follow other rules.
+            (kind != Manifest || !rest.contains('/')).then(|| format!("{}{rest}", kind.prefix()))
+        })
+    }
+
+    /// Refuses a file that k3s could never use, and returns warnings about the others.
+    fn check_files(&self) -> anyhow::Result<Vec<String>> {
+        let names: BTreeMap<&String, String> =
+            self.files.keys().filter_map(|path| Some((path, self.name_in_revision(path)?))).collect();
+        let mut warnings = Vec::new();
+
+        for (path, file) in &self.files {
+            let checked = match names.get(path) {
+                Some(name) => path_of(self, name)
+                    .map_err(|cause| Flaw::Ignored(cause.to_string()))
+                    .and_then(|_| check_content(name, &file.content, names.values())),
+                None if path == CONFIG => check_flags(&file.content),
+                None => Ok(()),
+            };
+
+            let source = self.sources[path].display();
+            match checked {
+                Err(Flaw::Unusable(cause)) => bail!("{source}: {cause}"),
+                Err(flaw) => warnings.push(format!("Warning: {source}: {flaw}.")),
+                Ok(()) => {}
+            }
+        }
+        Ok(warnings)
     }
 }

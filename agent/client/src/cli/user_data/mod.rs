@@ -160,7 +160,7 @@ fn make_user_data(
         arm64_program,
     };
     let mut text = first_boot.render();
-    cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key)?);
+    cloud_config::append_ssh_keys(&mut text, &ssh_keys::read_keys(&args.ssh_key, &mut notes)?);
     check_size(text.len(), args.cloud)?;
 
     if let (None, Some(new)) = (saved_token, token.cluster()) {

@@ -11,28 +11,61 @@ use super::settings::read_users_file;
 pub(super) const NONE_GIVEN: &str = "These machines get no SSH key from this file. Upgrades, settings and restores need one: --ssh-key ~/.ssh/id_ed25519.pub";
 
 /// Reads files in the form of `authorized_keys`. An error quotes nothing, because the file may be a private key.
-pub(super) fn read_keys(files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
+pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
+    let mut cut_off = Vec::new();
 
     for file in files {
         let text = read_users_file(file)?;
+        let shown = file.display();
+        ensure!(
+            !text.contains("BEGIN SSH2 PUBLIC KEY"),
+            "{shown} is in PuTTY's format. To convert it: ssh-keygen -i -f {shown} > openssh.pub"
+        );
+
         let lines: Vec<&str> =
             text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
         ensure!(
-            !lines.is_empty() && lines.iter().all(|line| is_public_key(line)),
-            "{} is not a public key of OpenSSH. Name the file that ends in .pub",
-            file.display()
+            !lines.is_empty() && lines.iter().all(|line| find_key(line).is_some()),
+            "{shown} is not a public key of OpenSSH. Name the file that ends in .pub"
         );
-        keys.extend(lines.into_iter().map(str::to_owned));
+
+        for line in lines {
+            if !find_key(line).is_some_and(|(kind, key)| is_whole(kind, key)) {
+                cut_off.push(format!("a key in {shown} is cut off or damaged, so nobody can log in with it"));
+            }
+            keys.push(line.to_owned());
+        }
     }
+
+    if let Some(first) = cut_off.first() {
+        ensure!(cut_off.len() < keys.len(), "{first}. Copy the whole line again");
+    }
+    notes.extend(cut_off.iter().map(|fault| format!("Warning: {fault}.")));
     Ok(keys)
 }
 
-/// A key follows its type, and begins with the length and the name of that type.
-fn is_public_key(line: &str) -> bool {
+/// The type and the key of a line, which may begin with options. A key begins with the zeros of a length.
+fn find_key(line: &str) -> Option<(&str, &str)> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    words.windows(2).any(|pair| {
-        let key = STANDARD.decode(pair[1]).unwrap_or_default();
-        key.get(4..).is_some_and(|rest| rest.starts_with(pair[0].as_bytes()))
-    })
+    words.windows(2).map(|pair| (pair[0], pair[1])).find(|(_, key)| key.starts_with("AAAA"))
+}
+
+/// A key consists of fields, each after its length. The first one is the type (RFC 4253, section 6.6).
+fn is_whole(kind: &str, key: &str) -> bool {
+    let bytes = STANDARD.decode(key).unwrap_or_default();
+    let mut rest = &bytes[..];
+    let mut fields = Vec::new();
+    while let Some((length, after)) = rest.split_first_chunk::<4>()
+        && let Some((field, after)) = after.split_at_checked(u32::from_be_bytes(*length) as usize)
+    {
+        fields.push(field);
+        rest = after;
+    }
+
+    let fewest_fields = if kind == "ssh-ed25519" { 2 } else { 3 };
+    // A certificate also has numbers without a length.
+    let is_certificate = kind.ends_with("-cert-v01@openssh.com");
+    fields.first() == Some(&kind.as_bytes())
+        && (is_certificate || rest.is_empty() && fields.len() >= fewest_fields)
 }

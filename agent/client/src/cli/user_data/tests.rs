@@ -217,7 +217,7 @@ fn an_invitation_is_kept_on_disk_for_the_script_that_runs_it() {
 }
 
 #[test]
-fn the_files_that_k3s_needs_are_included_or_refused() {
+fn the_files_that_k3s_needs_are_included_or_named() {
     let workstation = Workstation::new();
     let home = workstation.0.path().display();
     workstation.write(
@@ -226,8 +226,12 @@ fn the_files_that_k3s_needs_are_included_or_refused() {
     );
 
     let download = format!("--cloud aws --from s3://bucket/muster --sha256 {}", "0".repeat(64));
-    assert!(workstation.refusal(&download).contains("audit-policy-file names /etc/rancher/k3s/audit.yaml"));
-    assert!(workstation.run("").unwrap().notes.concat().contains("which the image must have"));
+    for options in [&*download, ""] {
+        let notes = workstation.run(options).unwrap().notes.concat();
+        assert!(
+            notes.contains("audit-policy-file names /etc/rancher/k3s/audit.yaml, which the image must have")
+        );
+    }
 
     workstation.write("audit.yaml", "kind: Policy\n");
     workstation.write("registries.yaml", "configs: {hub: {tls: {ca_file: /etc/ssl/hub.pem}}}\n");
@@ -410,4 +414,108 @@ fn a_new_file_is_compared_with_the_running_cluster() {
     std::fs::remove_file(workstation.0.path().join("token")).unwrap();
     assert!(answer("").contains("does not have the cluster's token"));
     assert_eq!(workstation.token(), None);
+}
+
+const OBJECT: &str = "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: shop\n";
+
+/// Runs the command with a `--file` for each of these names or paths.
+fn run_with_files(files: &[(&str, &str)]) -> anyhow::Result<UserData> {
+    let workstation = Workstation::new();
+    let mut options = String::new();
+    for (given, text) in files {
+        let name = given.rsplit('/').next().unwrap();
+        let place = if name == *given { String::new() } else { format!("{given}=") };
+        workstation.write(name, text);
+        options += &format!(" --file {place}{}/{name}", workstation.0.path().display());
+    }
+    workstation.run(&options)
+}
+
+#[test]
+fn a_file_that_k3s_could_never_use_is_refused() {
+    for (name, text, cause) in [
+        ("app.yaml", &*format!("{OBJECT} labels: {{}}\n"), "app.yaml: line 5"),
+        ("traefik.yaml", OBJECT, "such as traefik-config.yaml"),
+        ("My_App.yaml", OBJECT, "a-z"),
+        ("registries.yaml", "mirrors:\n  a:\n b:\n", "registries.yaml: line 3"),
+        ("config.yaml", "debug: true\n  v: 2\n", "config.yaml: line 2"),
+        ("/etc/rancher/k3s/config.yaml.d/a.yaml", "node-label:\n\t- a=b\n", "a.yaml: line 2"),
+        ("/var/lib/rancher/k3s/server/manifests/coredns.yaml", OBJECT, "its own add-on"),
+        ("/var/lib/rancher/k3s/server/audit.yaml", OBJECT, "kind: Policy"),
+    ] {
+        let refusal = format!("{:#}", run_with_files(&[(name, text)]).err().expect(name));
+        assert!(refusal.contains(cause), "{name}: {refusal}");
+    }
+}
+
+#[test]
+fn a_file_that_may_work_gets_a_warning() {
+    let cases: [(&[(&str, &str)], &str); 8] = [
+        (&[("registries.yaml", "mirror: {docker.io: {}}")], "does not know the key \"mirror\""),
+        (&[("registries.yaml", "mirrors: {docker.io: {endpoints: [a]}}")], "endpoint and rewrite"),
+        (&[("coredns.custom.yaml", OBJECT)], "own add-on"),
+        (&[("shop.yaml", OBJECT), ("shop.v2.yaml", OBJECT)], "would delete the objects"),
+        (&[("app.txt", OBJECT)], "end with .yaml"),
+        (&[("config.yml", "debug: true")], "--file /etc/rancher/k3s/config.yaml.d/config.yml="),
+        (&[("values.yaml", "a: [")], "It is no manifest either: line"),
+        (&[("config.yaml", "node-external-ip: 192.0.2.1")], "belongs to one machine"),
+    ];
+    for (files, warning) in cases {
+        let notes = run_with_files(files).unwrap().notes.concat();
+        assert!(notes.contains(warning), "{files:?}: {notes}");
+    }
+}
+
+#[test]
+fn each_file_goes_where_k3s_reads_it() {
+    let user_data = run_with_files(&[
+        ("config.yaml", "kube-apiserver-arg: [audit-policy-file=/var/lib/rancher/k3s/server/audit.yaml]"),
+        ("audit.yaml", "apiVersion: audit.k8s.io/v1\nkind: Policy\n"),
+        ("registries.yml", "mirrors: {docker.io: {endpoint: [a]}}"),
+        ("traefik.yaml.skip", ""),
+        ("/var/lib/rancher/k3s/server/manifests/own/traefik.yaml", OBJECT),
+    ])
+    .unwrap();
+
+    let files = written_files(&user_data.text);
+    for path in [
+        "/etc/rancher/k3s/config.yaml",
+        "/etc/rancher/k3s/registries.yaml",
+        "/var/lib/rancher/k3s/server/audit.yaml",
+        "/var/lib/rancher/k3s/server/manifests/traefik.yaml.skip",
+    ] {
+        assert!(files.contains_key(path), "{path}");
+    }
+    assert!(!user_data.notes.concat().contains("Warning"), "{:?}", user_data.notes);
+}
+
+#[test]
+fn a_config_of_k3s_does_not_bring_the_cluster_token_to_workers() {
+    let workstation = Workstation::new();
+    workstation.run("").unwrap();
+    workstation.write("config.yaml", "token-file: /etc/rancher/k3s/token\n");
+
+    let worker = workstation.run(&format!("--worker --file {}/config.yaml", workstation.0.path().display()));
+    assert!(!worker.unwrap().text.contains(&workstation.token().unwrap()));
+}
+
+#[test]
+fn a_key_that_is_cut_off_is_refused_unless_another_one_is_whole() {
+    let workstation = Workstation::new();
+    let option = format!("--ssh-key {}/key", workstation.0.path().display());
+    let rsa = STANDARD.encode([&b"\0\0\0\x07ssh-rsa\0\0\0\x03\x01\0\x01\0\0\0\x1e"[..], &[7; 30]].concat());
+    let ed25519 = STANDARD.encode([&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[7; 32]].concat());
+
+    for (kind, key) in [("ssh-rsa", rsa), ("ssh-ed25519", ed25519)] {
+        for length in [20, 24, 47, 48, key.len() - 4] {
+            workstation.write("key", &format!("{kind} {}", &key[..length]));
+            assert!(workstation.refusal(&option).contains("cut off"), "{kind} {length}");
+        }
+
+        workstation.write("key", &format!("no-pty {kind} {key}\n{kind} {}", &key[..48]));
+        assert_eq!(workstation.run(&option).unwrap().notes.concat().matches("cut off").count(), 1);
+    }
+
+    workstation.write("key", "---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n---- END SSH2 PUBLIC KEY ----\n");
+    assert!(workstation.refusal(&option).contains("ssh-keygen -i"));
 }

@@ -67,7 +67,7 @@ fn credentials(text: &str) -> Option<AccessKey> {
         }
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once(['=', ':']) else { continue };
-        let value = value.trim().trim_matches(['"', '\'']).to_owned();
+        let value = without_comment(value.trim()).to_owned();
         let name = name.trim().trim_matches(['"', '\'']).to_ascii_lowercase().replace('-', "_");
         match name.as_str() {
             "aws_access_key_id" | "access_key_id" | "access_key" => id = Some(value),
@@ -86,6 +86,15 @@ fn credentials(text: &str) -> Option<AccessKey> {
     })
 }
 
+/// The value without its quotes, and without a comment after it.
+fn without_comment(value: &str) -> &str {
+    if let Some(quoted) = value.strip_prefix(['"', '\'']) {
+        return quoted.split(&value[..1]).next().unwrap_or_default();
+    }
+    let comment = [" #", "\t#", " ;", "\t;"].iter().filter_map(|mark| value.find(mark)).min();
+    value[..comment.unwrap_or(value.len())].trim_end()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,6 +106,7 @@ mod tests {
             "AWS_ACCESS_KEY_ID=AKID\r\nAWS_SECRET_ACCESS_KEY=s/e+c\r\n",
             "export AWS_ACCESS_KEY_ID='AKID'\nexport AWS_SECRET_ACCESS_KEY=\"s/e+c\"\n",
             "access-key: AKID\nsecret-key: s/e+c",
+            "aws_access_key_id = AKID  # backups\naws_secret_access_key = 's/e+c' ; until May\n",
         ] {
             let keys = credentials(text).unwrap();
             assert_eq!((keys.id.as_str(), keys.secret.expose()), ("AKID", "s/e+c"), "{text}");

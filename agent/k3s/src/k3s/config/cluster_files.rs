@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 
 use super::config_file::{digest_of, read_mapping};
-use super::file_kinds::{DROP_INS, FileKind, path_of};
+use super::file_kinds::{DROP_INS, FileKind, PACKAGED, path_of};
 use super::place;
 use super::render::WantedFile;
 use crate::config::{is_for_agents, refused_k3s_keys};
@@ -16,8 +16,6 @@ use crate::k3s::Paths;
 use crate::types::{Secret, brief};
 
 pub const MAX_BYTES: usize = 1 << 20;
-/// k3s writes these manifests at every start.
-pub const PACKAGED: [&str; 6] = ["ccm", "coredns", "local-storage", "rolebindings", "runtimes", "traefik"];
 
 /// The files that Muster has placed, each with the content that it replaced.
 pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
@@ -108,8 +106,9 @@ pub fn put(paths: &Paths, files: &BTreeMap<String, String>) -> anyhow::Result<()
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
-    use super::super::file_kinds::REGISTRIES;
+    use super::super::file_kinds::{AUDIT, REGISTRIES};
     use super::*;
+    use crate::k3s::K3sRole;
 
     #[test]
     fn a_file_that_goes_back_leaves_what_was_there_before() {
@@ -171,5 +170,34 @@ mod tests {
         assert_eq!(place("two"), "two");
         fs::remove(&key).unwrap();
         assert_eq!(place("two"), "two");
+    }
+
+    #[test]
+    fn no_name_reaches_a_file_of_the_system_of_k3s_or_of_muster() {
+        let paths = Paths::under(std::path::Path::new("/"));
+        for name in [
+            "files/etc/shadow",
+            "files/etc/muster/../shadow",
+            "files//etc/muster/key",
+            "files/etc/muster/token",
+            "files/etc/muster/conf.d/a.toml",
+            "files/etc/rancher/k3s/config.yaml.d/a.yaml",
+            "server-files/var/lib/rancher/k3s/server/token",
+            "containerd/config.toml",
+            "kubelet.conf.d/05-muster.conf",
+            "registries.yaml/a",
+        ] {
+            assert!(path_of(&paths, name).is_err(), "{name}");
+        }
+        for token in
+            [paths.token_file(K3sRole::Server), paths.token_file(K3sRole::Agent), paths.agent_password_file()]
+        {
+            assert_eq!(FileKind::File.name_of(&paths, &token), None);
+        }
+
+        for name in ["server-files/etc/muster/store-key", "containerd/certs.d/a:5000/hosts.toml", AUDIT] {
+            let path = path_of(&paths, name).unwrap();
+            assert_eq!(FileKind::of(name).unwrap().name_of(&paths, &path).unwrap(), name);
+        }
     }
 }

@@ -4,7 +4,6 @@ pub mod cluster_files;
 pub mod config_file;
 pub mod containerd;
 pub mod extra_files;
-pub mod file_kinds;
 pub mod held;
 pub mod last_good;
 pub mod own;
@@ -15,4 +14,5 @@ pub mod spec;
 pub mod started;
 pub mod unreadable;
 pub mod unsettled;
-pub mod yaml;
+
+pub use muster_config::config::files::{file_kinds, yaml};

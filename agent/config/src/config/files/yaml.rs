@@ -26,7 +26,7 @@ fn error(line: usize, cause: impl Into<String>) -> YamlError {
 pub const TOO_LARGE: &str = "the file is larger than 1 MiB";
 
 /// The entries of the top-level mapping, in their order. An empty document has none.
-pub(super) fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
+pub fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
     read_entries(text, Dialect::Flags)
 }
 
@@ -78,7 +78,7 @@ fn odd_space(text: &str) -> Option<YamlError> {
 }
 
 /// k3s refuses a whole file for one control character or invalid byte, even in a comment.
-pub(super) fn check_characters(text: &str) -> Result<(), YamlError> {
+pub fn check_characters(text: &str) -> Result<(), YamlError> {
     let is_refused = |c: char| {
         c.is_control() && !matches!(c, '\t' | '\r' | '\u{85}') || matches!(c, '\u{fffe}' | '\u{ffff}')
     };
@@ -89,7 +89,7 @@ pub(super) fn check_characters(text: &str) -> Result<(), YamlError> {
 }
 
 /// k3s refuses a tab in the indentation of a key or a list item, unless it is within brackets.
-pub(super) fn check_tabs(text: &str) -> Result<(), YamlError> {
+pub fn check_tabs(text: &str) -> Result<(), YamlError> {
     let (lines, mut styles): (Vec<&str>, _) = (text.lines().collect(), Vec::new());
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
         match event {

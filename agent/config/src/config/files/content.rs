@@ -1,15 +1,13 @@
-//! Reads a file for `muster config put`: its kind, whether k3s can use it, and the objects of a manifest.
+//! Reads a file for k3s: its kind, whether k3s can use it, and the objects of a manifest.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::config::revisions::Revision;
+use super::file_kinds::{FileKind, PACKAGED, REGISTRIES};
+use super::yaml::{self, read_documents};
 use crate::config::{describes_one_machine, is_for_agents, plain_key, texts};
-use crate::k3s::config::cluster_files::PACKAGED;
-use crate::k3s::config::file_kinds::{FileKind, REGISTRIES};
-use crate::k3s::config::yaml::read_documents;
 use crate::types::brief;
 
 /// The add-ons in k3s's folder `metrics-server`.
@@ -23,6 +21,28 @@ const METRICS_SERVER: [&str; 7] = [
     "resource-reader",
 ];
 
+/// What is wrong with a file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Flaw {
+    /// k3s could never use it.
+    #[error("{0}")]
+    Unusable(String),
+    /// It could harm a running cluster, or work only in part.
+    #[error("{0}")]
+    Harmful(String),
+    /// k3s ignores it, or a part of it.
+    #[error("{0}")]
+    Ignored(String),
+}
+
+fn unusable(cause: impl std::fmt::Display) -> Flaw {
+    Flaw::Unusable(cause.to_string())
+}
+
+fn harmful(cause: impl std::fmt::Display) -> Flaw {
+    Flaw::Harmful(cause.to_string())
+}
+
 fn text_at<'a>(document: &'a Value, pointer: &str) -> &'a str {
     document.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
@@ -31,17 +51,26 @@ fn list_keys(document: &Value) -> impl Iterator<Item = &str> {
     document.as_object().into_iter().flatten().map(|(key, _)| key.as_str())
 }
 
-fn is_registries(document: &Value) -> bool {
-    let has_only = |section: &str, allowed: &[&str]| match &document[section] {
-        Value::Object(hosts) => hosts.values().all(|host| {
-            (host.is_object() || host.is_null()) && list_keys(host).all(|key| allowed.contains(&key))
-        }),
-        other => other.is_null(),
-    };
+/// The first part of a `registries.yaml` that k3s does not read, and what belongs there.
+fn find_unknown_in_registries(document: &Value) -> Option<String> {
+    const SECTIONS: [&str; 3] = ["mirrors", "configs", "auths"];
+    if let Some(key) = list_keys(document).find(|key| !SECTIONS.contains(key)) {
+        return Some(format!("the key {:?}. It reads mirrors and configs", brief(key)));
+    }
 
-    list_keys(document).all(|key| ["mirrors", "configs", "auths"].contains(&key))
-        && has_only("mirrors", &["endpoint", "rewrite"])
-        && has_only("configs", &["auth", "tls"])
+    [("mirrors", ["endpoint", "rewrite"]), ("configs", ["auth", "tls"])].into_iter().find_map(
+        |(section, known)| {
+            let is_right = |host: &Value| {
+                host.is_null() || host.is_object() && list_keys(host).all(|key| known.contains(&key))
+            };
+            let is_known = match &document[section] {
+                Value::Object(hosts) => hosts.values().all(is_right),
+                other => other.is_null(),
+            };
+            (!is_known)
+                .then(|| format!("a part of {section}. Below each registry it reads {}", known.join(" and ")))
+        },
+    )
 }
 
 /// Whether a document configures a program. It looks like an object, but no API server takes it.
@@ -53,9 +82,9 @@ fn is_configuration(document: &Value) -> bool {
 }
 
 /// The kind that a file's name and content show. `None` if that is unclear.
-pub(crate) fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKind>> {
+pub fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<FileKind>> {
     match file_name.rsplit('.').next() {
-        _ if file_name == REGISTRIES => return Ok(Some(FileKind::Registries)),
+        _ if [REGISTRIES, "registries.yml"].contains(&file_name) => return Ok(Some(FileKind::Registries)),
         Some("skip") => return Ok(Some(FileKind::Manifest)),
         Some("tmpl") => return Ok(Some(FileKind::Containerd)),
         Some("yaml" | "yml" | "json") => {}
@@ -75,7 +104,7 @@ pub(crate) fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<
         None
     } else if !version.is_empty() {
         Some(FileKind::Manifest)
-    } else if is_registries(first) {
+    } else if find_unknown_in_registries(first).is_none() {
         Some(FileKind::Registries)
     } else {
         list_keys(first).any(|key| is_for_agents(plain_key(key))).then_some(FileKind::DropIn)
@@ -83,7 +112,7 @@ pub(crate) fn detect_kind(file_name: &str, text: &str) -> anyhow::Result<Option<
 }
 
 /// The objects of a manifest, such as `Deployment shop/web`.
-pub(crate) fn list_objects(text: &str) -> anyhow::Result<BTreeSet<String>> {
+pub fn list_objects(text: &str) -> anyhow::Result<BTreeSet<String>> {
     let mut objects = BTreeSet::new();
 
     for (number, document) in (1..).zip(read_documents(text)?) {
@@ -109,7 +138,7 @@ pub(crate) fn list_objects(text: &str) -> anyhow::Result<BTreeSet<String>> {
 }
 
 /// Refuses a flag of k3s that cannot be the same on two machines.
-pub(crate) fn check_shared_flag(flag: &str, value: &Value) -> anyhow::Result<()> {
+pub fn check_shared_flag(flag: &str, value: &Value) -> anyhow::Result<()> {
     ensure!(!describes_one_machine(flag), "{} belongs to one machine. Set it there", plain_key(flag));
 
     for argument in ["provider-id", "node-ip", "hostname-override"] {
@@ -119,39 +148,56 @@ pub(crate) fn check_shared_flag(flag: &str, value: &Value) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Checks a file that is about to be added to a revision.
-pub(crate) fn check_content(name: &str, text: &str, revision: &Revision) -> anyhow::Result<()> {
+/// Checks a file by its name in a revision. `others` has the names of the files that come with it.
+pub fn check_content<'a>(
+    name: &str,
+    text: &str,
+    others: impl Iterator<Item = &'a String>,
+) -> Result<(), Flaw> {
+    let documents = || read_documents(text).map_err(unusable);
+
     match FileKind::of(name) {
         Some(FileKind::Manifest) if name.ends_with(".skip") => {}
         Some(FileKind::Manifest) => {
-            list_objects(text)?;
-            check_add_on_name(name, revision)?;
+            documents()?;
+            check_add_on_name(name, others)?;
+            list_objects(text).map_err(harmful)?;
         }
         Some(FileKind::ServerPod | FileKind::StaticPod) => {
-            list_objects(text)?;
-            read_one_of_kind(text, "Pod")?;
+            require_kind(&documents()?, "Pod")?;
+            list_objects(text).map_err(harmful)?;
         }
-        Some(FileKind::AuditPolicy) => read_one_of_kind(text, "Policy")?,
-        Some(FileKind::Kubelet) => read_one_of_kind(text, "KubeletConfiguration")?,
-        Some(FileKind::Registries) => drop(read_documents(text)?),
-        Some(FileKind::DropIn) => {
-            let documents = read_documents(text)?;
-            let flags = documents.iter().filter_map(Value::as_object).flatten();
-            flags.into_iter().try_for_each(|(flag, value)| check_shared_flag(flag, value))?;
+        Some(FileKind::AuditPolicy) => require_kind(&documents()?, "Policy")?,
+        Some(FileKind::Kubelet) => require_kind(&documents()?, "KubeletConfiguration")?,
+        Some(FileKind::Registries) => {
+            if let Some(unknown) = documents()?.first().and_then(find_unknown_in_registries) {
+                return Err(Flaw::Ignored(format!("k3s does not know {unknown}")));
+            }
         }
+        Some(FileKind::DropIn) => check_flags(text)?,
         // The parser's message could quote a secret.
-        Some(FileKind::Containerd) if name.ends_with(".toml") => {
-            ensure!(text.parse::<toml_edit::DocumentMut>().is_ok(), "it is not valid TOML");
+        Some(FileKind::Containerd) if name.ends_with(".toml") && text.parse::<toml::Table>().is_err() => {
+            return Err(unusable("it is not valid TOML"));
         }
         Some(FileKind::Containerd | FileKind::ServerFile | FileKind::File) | None => {}
     }
     Ok(())
 }
 
-fn read_one_of_kind(text: &str, kind: &str) -> anyhow::Result<()> {
-    let is_right = matches!(&read_documents(text)?[..], [document] if document["kind"] == kind);
-    ensure!(is_right, "it must have exactly one document, with kind: {kind}");
-    Ok(())
+/// Checks a `config.yaml`, or one of its drop-ins, that several machines get.
+pub fn check_flags(text: &str) -> Result<(), Flaw> {
+    yaml::check_characters(text).and_then(|()| yaml::check_tabs(text)).map_err(unusable)?;
+    let flags = yaml::entries(text).map_err(unusable)?;
+    flags.iter().try_for_each(|(flag, value)| check_shared_flag(flag, value)).map_err(harmful)
+}
+
+fn require_kind(documents: &[Value], kind: &str) -> Result<(), Flaw> {
+    let advice = format!("it must have exactly one document, with kind: {kind}");
+    match documents {
+        [document] if document["kind"] == kind => Ok(()),
+        [first, ..] if first["kind"] == kind => Err(Flaw::Harmful(advice)),
+        _ => Err(Flaw::Unusable(advice)),
+    }
 }
 
 /// k3s names an add-on by its file up to the first dot. Two files of one add-on delete each other's objects.
@@ -160,27 +206,32 @@ fn add_on_of(name: &str) -> Option<&str> {
     file.split('.').next()
 }
 
-fn check_add_on_name(name: &str, revision: &Revision) -> anyhow::Result<()> {
+fn check_add_on_name<'a>(name: &str, mut others: impl Iterator<Item = &'a String>) -> Result<(), Flaw> {
     let add_on = add_on_of(name).unwrap_or_default();
-    let rival = revision.files.keys().find(|other| *other != name && add_on_of(other) == Some(add_on));
+    let advise =
+        |fault: &str| format!("k3s names a manifest up to the first dot, so {fault}. Choose another name");
 
-    let fault = if PACKAGED.contains(&add_on) || METRICS_SERVER.contains(&add_on) {
-        format!("it would replace k3s's own add-on {add_on}")
-    } else if let Some(rival) = rival {
-        format!("it would delete the objects of {rival}")
-    } else if add_on.ends_with('-')
+    if PACKAGED.contains(&add_on) && name.ends_with(&format!("/{add_on}.yaml")) {
+        return Err(Flaw::Unusable(format!(
+            "k3s overwrites or deletes {add_on}.yaml, which is its own add-on. Choose another name, such as {add_on}-config.yaml"
+        )));
+    }
+    if add_on.ends_with('-')
         || !add_on.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
     {
-        "that part may have only a-z, 0-9 and -".to_owned()
-    } else {
-        return Ok(());
-    };
-    bail!("k3s names a manifest up to the first dot, so {fault}. Choose another name with --name")
+        return Err(Flaw::Unusable(advise("that part may have only a-z, 0-9 and -")));
+    }
+    if PACKAGED.contains(&add_on) || METRICS_SERVER.contains(&add_on) {
+        return Err(Flaw::Harmful(advise(&format!("it would replace k3s's own add-on {add_on}"))));
+    }
+    match others.find(|other| *other != name && add_on_of(other) == Some(add_on)) {
+        Some(rival) => Err(Flaw::Harmful(advise(&format!("it would delete the objects of {rival}")))),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::revision;
     use super::*;
 
     const MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: shop\n";
@@ -205,7 +256,7 @@ mod tests {
 
     #[test]
     fn files_that_k3s_would_misread_are_refused_with_the_cause() {
-        let known = revision("", &[("manifests/shop.yaml", MAP)]);
+        let known = ["manifests/shop.yaml".to_owned()];
         for (name, text, cause) in [
             ("manifests/a.yaml", format!("{MAP}---\n{}", MAP.replace("  ", "\t")), "line 9"),
             ("manifests/a.yaml", format!("```yaml\n{MAP}```\n"), "line 1"),
@@ -218,8 +269,9 @@ mod tests {
             ("server-pods/a.yaml", MAP.into(), "kind: Pod"),
             ("config.yaml.d/a.yaml", "node-external-ip: 192.0.2.1".into(), "one machine"),
         ] {
-            let refusal = check_content(name, &text, &known).unwrap_err().to_string();
-            assert!(refusal.contains(cause), "{name}: {refusal}");
+            let refusal = check_content(name, &text, known.iter()).unwrap_err();
+            assert!(refusal.to_string().contains(cause), "{name}: {refusal}");
+            assert!(!matches!(refusal, Flaw::Ignored(_)), "{name}");
         }
     }
 

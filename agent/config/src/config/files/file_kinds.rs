@@ -5,15 +5,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::k3s::{K3sRole, Paths};
 use crate::types::brief;
 
 pub const REGISTRIES: &str = "registries.yaml";
 pub const AUDIT: &str = "audit.yaml";
 pub const DROP_INS: &str = "config.yaml.d/";
 pub const CREDENTIAL_PROVIDERS: &str = "var/lib/rancher/credentialprovider/config.yaml";
+/// k3s writes these manifests at every start.
+pub const PACKAGED: [&str; 6] = ["ccm", "coredns", "local-storage", "rolebindings", "runtimes", "traefik"];
 /// Where a file that a setting names may lie. Other programs own the rest of the machine.
 const NAMED_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
+/// The files with k3s's tokens, which Muster writes.
+const TOKENS: [&str; 2] = ["muster-server-token", "muster-agent-token"];
+
+/// The directories of a machine that decide where its files are.
+pub trait Directories {
+    fn root(&self) -> &Path;
+    fn k3s_data(&self) -> &Path;
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum FileKind {
@@ -55,13 +64,13 @@ impl FileKind {
     }
 
     /// The file or directory that the prefix stands for.
-    pub fn place(self, paths: &Paths) -> PathBuf {
+    pub fn place(self, paths: &impl Directories) -> PathBuf {
         match self {
-            Self::Registries | Self::DropIn => paths.config_dir().join(self.prefix()),
-            Self::AuditPolicy | Self::Manifest => paths.data_dir.join("server").join(self.prefix()),
-            Self::ServerPod | Self::StaticPod => paths.data_dir.join("agent/pod-manifests"),
-            Self::Containerd | Self::Kubelet => paths.data_dir.join("agent/etc").join(self.prefix()),
-            Self::ServerFile | Self::File => paths.root.clone(),
+            Self::Registries | Self::DropIn => paths.root().join("etc/rancher/k3s").join(self.prefix()),
+            Self::AuditPolicy | Self::Manifest => paths.k3s_data().join("server").join(self.prefix()),
+            Self::ServerPod | Self::StaticPod => paths.k3s_data().join("agent/pod-manifests"),
+            Self::Containerd | Self::Kubelet => paths.k3s_data().join("agent/etc").join(self.prefix()),
+            Self::ServerFile | Self::File => paths.root().to_owned(),
         }
     }
 
@@ -85,13 +94,13 @@ impl FileKind {
     }
 
     /// The name in a revision of a file that lies where this kind belongs.
-    pub fn name_of(self, paths: &Paths, file: &Path) -> Option<String> {
+    pub fn name_of(self, paths: &impl Directories, file: &Path) -> Option<String> {
         let rest = file.strip_prefix(self.place(paths)).ok()?.to_str()?;
         self.accepts(paths, rest).then(|| format!("{}{rest}", self.prefix()))
     }
 
     /// Whether this may follow the prefix. Files that k3s or Muster writes are left out.
-    fn accepts(self, paths: &Paths, rest: &str) -> bool {
+    fn accepts(self, paths: &impl Directories, rest: &str) -> bool {
         let parts: Vec<&str> = rest.split('/').collect();
         let is_file =
             |endings: &[&str]| parts.len() == 1 && endings.iter().any(|ending| rest.ends_with(ending));
@@ -140,29 +149,27 @@ fn is_plain(part: &str) -> bool {
 }
 
 /// Whether a revision may write a file that a setting names. `rest` is its path without the first slash.
-fn may_carry(paths: &Paths, rest: &str) -> bool {
-    let path = paths.root.join(rest);
-    if path.parent() == Some(&paths.data_dir.join("server")) {
+fn may_carry(paths: &impl Directories, rest: &str) -> bool {
+    let path = paths.root().join(rest);
+    if path.parent() == Some(&paths.k3s_data().join("server")) {
         // k3s's hardening guide puts policies there.
         return [".yaml", ".yml", ".json"].iter().any(|ending| rest.ends_with(ending))
             && !path.ends_with(AUDIT);
     }
 
-    let tokens =
-        [paths.token_file(K3sRole::Server), paths.token_file(K3sRole::Agent), paths.agent_password_file()];
-    let is_of_k3s = rest
-        .strip_prefix("etc/rancher/k3s/")
-        .is_some_and(|name| name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name));
+    let is_of_k3s = rest.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
+        name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name) || TOKENS.contains(&name)
+    });
     let is_of_muster = rest.strip_prefix("etc/muster/").is_some_and(|name| {
         name.ends_with(".toml") || ["conf.d", "token", "k3s-token", "k3s-agent-token"].contains(&name)
     });
     let is_inside = NAMED_DIRECTORIES.iter().any(|directory| rest.starts_with(&format!("{directory}/")));
 
-    (is_inside || rest == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster && !tokens.contains(&path)
+    (is_inside || rest == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
 }
 
 /// The place of a file of a revision.
-pub fn path_of(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
+pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> {
     let kind =
         FileKind::of(name).with_context(|| format!("this Muster knows no file like {:?}", brief(name)))?;
     let rest = &name[kind.prefix().len()..];
@@ -185,33 +192,4 @@ pub fn is_known_to_0_3(name: &str) -> bool {
 
 pub fn agents_need(name: &str) -> bool {
     FileKind::of(name).is_some_and(FileKind::is_for_agents)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_name_reaches_a_file_of_the_system_of_k3s_or_of_muster() {
-        let paths = Paths::under(Path::new("/"));
-        for name in [
-            "files/etc/shadow",
-            "files/etc/muster/../shadow",
-            "files//etc/muster/key",
-            "files/etc/muster/token",
-            "files/etc/muster/conf.d/a.toml",
-            "files/etc/rancher/k3s/config.yaml.d/a.yaml",
-            "server-files/var/lib/rancher/k3s/server/token",
-            "containerd/config.toml",
-            "kubelet.conf.d/05-muster.conf",
-            "registries.yaml/a",
-        ] {
-            assert!(path_of(&paths, name).is_err(), "{name}");
-        }
-
-        for name in ["server-files/etc/muster/store-key", "containerd/certs.d/a:5000/hosts.toml", AUDIT] {
-            let path = path_of(&paths, name).unwrap();
-            assert_eq!(FileKind::of(name).unwrap().name_of(&paths, &path).unwrap(), name);
-        }
-    }
 }

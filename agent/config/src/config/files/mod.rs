@@ -1,0 +1,6 @@
+//! The files that people give to k3s: their kinds, places and content. `muster user-data` and `muster config`
+//! check them here.
+
+pub mod content;
+pub mod file_kinds;
+pub mod yaml;
