@@ -243,6 +243,6 @@ impl World for Real {
         self.self_upgrade.begins_trial
             || self.rotation.is_over()
             || self.reporter.is_outdated(&record)
-            || self.has_listed_address(&record)
+            || self.has_better_address(&record)
     }
 }

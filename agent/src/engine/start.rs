@@ -67,9 +67,9 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
     let copy = settings.clone();
-    let chosen =
-        tokio::task::spawn_blocking(move || address_at(&copy, clock::since_boot() < INTERFACE_TIMEOUT)).await;
-    let chosen = chosen.unwrap_or_else(|error| Err(AddressError::Unreadable(error.to_string())));
+    let peers = tokio::task::spawn_blocking(move || peers_at(&copy)).await;
+    let peers = peers.map_err(|error| no_address(&AddressError::Unreadable(error.to_string())))?;
+    let chosen = choose_address(settings, &peers, clock::since_boot() < INTERFACE_TIMEOUT);
     let chosen = chosen.map_err(|error| no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
     let address = chosen.ip;
@@ -112,7 +112,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     Ok(Real {
         settings: settings.clone(),
         shared: Arc::new(settings.parameters().into()),
-        node: Node { id, name, address, second: chosen.second },
+        node: Node { id, name, address, second: chosen.second, peers },
         duplicates: Duplicates::new(settings, &chosen.interface),
         ledger,
         gossip,
@@ -178,10 +178,14 @@ pub fn with_origins(error: &str, shown: &[ShownSetting]) -> String {
 /// The node's address under these settings, as `muster run` and `muster doctor` choose it. Waits some seconds
 /// at most for names to resolve.
 pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> {
-    address_at(settings, false)
+    choose_address(settings, &peers_at(settings), false)
 }
 
-fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, AddressError> {
+pub(super) fn choose_address(
+    settings: &Settings,
+    peers: &netif::PeerHints,
+    booting: bool,
+) -> Result<netif::Choice, AddressError> {
     let kept = kept_address(settings);
     let for_k3s = for_k3s(settings).map(|file| addresses(&file)).unwrap_or_default();
     let founders: Vec<IpAddr> = settings.listed_founders.iter().copied().collect();
@@ -197,7 +201,7 @@ fn address_at(settings: &Settings, booting: bool) -> Result<netif::Choice, Addre
         both: settings.k3s.cluster_cidr.contains(','),
         floating: settings.floating_address,
     };
-    netif::node_address(wish, &peers_at(settings), booting)
+    netif::node_address(wish, peers, booting)
 }
 
 /// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member

@@ -12,6 +12,7 @@
 //! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
+//! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
 //! | redundant data | `prune.rs` | on a Ready member | 1 h | |

@@ -348,7 +348,7 @@ impl Check {
             Check::Vxlan => "`vxlan` loaded, built in, or in `modules.dep`".into(),
             Check::ServerFiles => "the files that the control plane's arguments name are there".into(),
             Check::FlannelInterface => "the interface that `flannel-iface` names has an address".into(),
-            Check::Iptables => "`nft_compat` or `ip_tables`, `xt_comment`, `xt_conntrack` and `br_netfilter` loaded, built in, or in \
+            Check::Iptables => "`nft_compat` or `ip_tables`, whichever the host's iptables uses, `xt_comment`, `xt_conntrack` and `br_netfilter` loaded, built in, or in \
                 `modules.dep`; blocks only with flannel, outside a container, and where the kernel lists its modules"
                 .into(),
             Check::Port(Protocol::Tcp, port) => format!("TCP {port} free while k3s does not run"),

@@ -35,7 +35,7 @@ pub enum Missing {
     Unknown(#[from] Unread),
 }
 
-/// Sanitises external text for one line: no line breaks or other control characters, and cut after 400
+/// Sanitises external text for one line: no line breaks or other control characters, and at most 400
 /// characters.
 pub fn brief(text: &str) -> String {
     const MAX_CHARS: usize = 400;
@@ -44,12 +44,17 @@ pub fn brief(text: &str) -> String {
     if text.len() <= MAX_CHARS && !text.chars().any(char::is_control) {
         return text.to_owned();
     }
-    let mut out: String =
-        text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect();
-    if text.chars().nth(MAX_CHARS).is_some() {
-        out.push('…');
+    shorten(text, MAX_CHARS).replace(char::is_control, " ")
+}
+
+/// Shortens a text to `most` characters. It leaves out the middle, because an error of Go ends with its cause.
+pub fn shorten(text: &str, most: usize) -> String {
+    let length = text.chars().count();
+    if length <= most {
+        return text.to_owned();
     }
-    out
+    let (head, tail) = (text.chars().take(most.saturating_sub(1) / 2), text.chars().skip(length - most / 2));
+    head.chain(['…']).chain(tail).collect()
 }
 
 /// Like `?`, in a function that returns [`Known`]: gives an `Option`, and returns early if the fact is unknown.

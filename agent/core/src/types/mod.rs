@@ -40,7 +40,7 @@ pub use hazard::Hazard;
 pub(crate) use hazard::described;
 pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
 pub use instance::{Fate, Instance, InstancesSeen};
-pub use known::{Known, Missing, Unread, brief};
+pub use known::{Known, Missing, Unread, brief, shorten};
 pub(crate) use lenient::or_default;
 pub use lock::lock;
 pub use member::{MemberSeen, NodeReady};

@@ -119,6 +119,8 @@ pub struct FileFacts {
     pub nftables_drops: Known<BTreeSet<String>>,
     /// The files of iptables rules that are loaded at boot.
     pub iptables: Known<Vec<SavedRules>>,
+    /// The program that the host's `iptables` links to, such as `xtables-nft-multi`.
+    pub iptables_program: Known<String>,
     /// Whether multipathd's configuration excludes some disks; absent if it has none.
     pub multipath_spares_disks: Known<bool>,
     pub manager: Known<Manager>,

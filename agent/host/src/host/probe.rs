@@ -72,6 +72,15 @@ const UNIT_DIRECTORIES: [&str; 8] = [
 const SWAP_SERVICES: [&str; 4] =
     ["dphys-swapfile.service", "swapspace.service", "zram-config.service", "zramswap.service"];
 
+/// k3s takes the first `iptables` on the path of its service.
+fn iptables_program(tree: &Tree) -> Known<String> {
+    let places = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin"];
+    let found =
+        places.iter().map(|place| format!("{place}/iptables")).find(|path| !tree.there(path).is_absent());
+    let real = found.map_or(Known::Absent, |path| tree.real(std::path::Path::new(&path)));
+    real.map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
+}
+
 fn files(tree: &Tree, scope: Scope) -> FileFacts {
     let os = tree.text("/etc/os-release").or_else(|| tree.text("/usr/lib/os-release"));
     let enabled = enabled(tree);
@@ -82,6 +91,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
         units: units(tree, scope, &enabled),
         iptables: saved_iptables(tree, &enabled),
+        iptables_program: iptables_program(tree),
         enabled,
         zram: zram(tree, scope),
         builtin,

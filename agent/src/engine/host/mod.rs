@@ -21,7 +21,7 @@ use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
 use crate::profile::{Blocks, row};
 use crate::types::{Known, Rule, Why, chain};
 use path_mtu::PathSensor;
-use probes::{ClockSensor, DiskSensor, PortSensor, Repairs};
+use probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor, Repairs};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
 const HOST_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,6 +35,7 @@ pub(super) struct Host {
     limits: Limits,
     ports: Probe<PortSensor>,
     repairs: Probe<Repairs>,
+    hazards: Probe<HazardSensor>,
     clock: Probe<ClockSensor>,
     disk: Probe<DiskSensor>,
     paths: Probe<PathSensor>,
@@ -72,6 +73,7 @@ impl Host {
             limits: Limits::default(),
             ports: Probe::new(wake),
             repairs: Probe::new(wake),
+            hazards: Probe::new(wake),
             clock: Probe::new(wake),
             disk: Probe::new(wake),
             paths: Probe::new(wake),
@@ -107,6 +109,7 @@ impl Host {
         let (prepared, wanted) = (self.last.seen.prepared, &self.last.wanted);
         self.ports.run_if(prepared, || PortSensor::new(settings, wanted, self.view.clone()));
         self.repairs.run_if(prepared, || Repairs::new(settings, wanted));
+        self.hazards.run_if(prepared, || HazardSensor::new(settings, wanted));
         let Some(examined) = &self.examined else { return };
         self.clock.run_if(true, || ClockSensor::new(settings.host.limits));
         self.disk.run_if(true, || DiskSensor::new(settings, examined));
@@ -148,6 +151,11 @@ impl Host {
             Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
         self.repairs.output.peek(|repairs| warnings.extend(repairs.iter().map(Fault::why)));
+        for hazard in self.hazards.output.peek(|hazards| Vec::from_iter(hazards.iter().map(Obstacle::why))) {
+            if warnings.iter().all(|known| known.rule != hazard.rule) {
+                warnings.push(hazard);
+            }
+        }
         warnings
     }
 
@@ -202,14 +210,14 @@ fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
 }
 
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
-/// a new machine out; a firewall that the settings ask to open and that Muster cannot open; and files without
-/// which an agent is no spare.
+/// a new machine out; a firewall that the settings ask to open and that Muster cannot open; files without
+/// which an agent is no spare; and a missing policy for SELinux.
 fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
             || wanted.open_firewall && finding.row == "firewall"
-            || finding.row == "server-files";
+            || ["server-files", "selinux"].contains(&&*finding.row);
         shown && finding.verdict == host::HostVerdict::Missing
     };
     plan.findings.iter().filter(is_reported).map(obstacle).collect()
@@ -342,5 +350,26 @@ mod tests {
             let shown = tolerated(&host::plan(&facts, &wanted), &wanted);
             assert_eq!(shown.iter().any(|one| one.why().rule == "host.firewall"), open_firewall);
         }
+    }
+
+    #[test]
+    fn a_hazard_that_comes_after_the_last_pass_is_reported_once_and_for_as_long_as_it_is_there() {
+        let tree = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        let wanted = HostWanted { k3s_runs: true, ..HostWanted::default() };
+        let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
+        let count = |host: &Host, controllers: &str| {
+            crate::host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", controllers);
+            host.hazards.output.publish(probes::list_hazards(&host::Tree::new(tree.path()), &wanted));
+            host.warnings().iter().filter(|why| why.rule == "host.cgroup.controllers").count()
+        };
+
+        let (whole, lacking) = ("cpuset cpu io memory pids\n", "cpu pids\n");
+        assert_eq!(
+            [whole, lacking, whole, lacking].map(|controllers| count(&host, controllers)),
+            [0, 1, 0, 1]
+        );
+
+        host.last.tolerated = host.hazards.output.peek(Clone::clone);
+        assert_eq!(count(&host, lacking), 1);
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
-use super::{HOST_SLOW_INTERVAL, warn};
+use super::{HOST_SLOW_INTERVAL, tolerated, warn};
 use crate::config::{Limits, Settings};
 use crate::decide::shortcoming::{latency, offset};
-use crate::decide::{ClosedPort, Fault};
+use crate::decide::{ClosedPort, Fault, Obstacle};
 use crate::edge::clock::{self, Discipline};
 use crate::engine::tasks::{Output, Sensor};
 use crate::gossip::{PeerView, Role};
@@ -19,6 +19,7 @@ use crate::k3s::upgrade::unpacked;
 use crate::ledger::{self, Data, Record};
 use crate::types::{Known, chain};
 
+const HAZARD_INTERVAL: Duration = Duration::from_secs(600);
 const DISK_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the free space alone is read while it is short, so that its warning ends with its cause.
 const SPACE_INTERVAL: Duration = Duration::from_secs(20);
@@ -60,6 +61,46 @@ impl Sensor for Repairs {
             }
         }
         host::UPKEEP_INTERVAL
+    }
+}
+
+/// Finds the faults that a member's host has got since its last pass. It changes nothing, so that it undoes no
+/// person's work.
+pub(super) struct HazardSensor {
+    state_dir: PathBuf,
+    wanted: HostWanted,
+}
+
+impl HazardSensor {
+    pub(super) fn new(settings: &Settings, wanted: &HostWanted) -> Self {
+        Self {
+            state_dir: settings.state_dir.clone(),
+            wanted: HostWanted { k3s_runs: true, ..wanted.clone() },
+        }
+    }
+}
+
+pub(super) fn list_hazards(tree: &host::Tree, wanted: &HostWanted) -> Vec<Obstacle> {
+    tolerated(&host::plan(&host::probe_as(tree, host::Scope::Live), wanted), wanted)
+}
+
+impl Sensor for HazardSensor {
+    type Reading = Vec<Obstacle>;
+    const DELAY: Duration = HAZARD_INTERVAL;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let record = ledger::known(&self.state_dir).assume_absent("the agent parks for an unreadable ledger");
+        if !record.is_some_and(|record| record.is_member()) {
+            output.publish(Vec::new());
+            return HAZARD_INTERVAL;
+        }
+
+        let wanted = self.wanted.clone();
+        let look = move || list_hazards(&host::Tree::new(Path::new("/")), &wanted);
+        if let Ok(hazards) = tokio::task::spawn_blocking(look).await {
+            output.publish(hazards);
+        }
+        if output.peek(Vec::is_empty) { HAZARD_INTERVAL } else { HOST_SLOW_INTERVAL }
     }
 }
 

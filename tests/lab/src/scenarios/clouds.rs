@@ -92,7 +92,9 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
         ensure!(is(host, conf::TOKEN_FILE, &token), "{cloud}'s token is not that of the user-data");
         let rules = host.shell("nft list table inet muster_metadata")?;
         ensure!(
-            rules.contains("hook forward") && rules.contains("169.254.169.254 } tcp dport != 53 drop"),
+            ["hook forward", "169.254.42.42, 169.254.169.254 } tcp dport != 53 drop", "fd00:42::42"]
+                .iter()
+                .all(|part| rules.contains(part)),
             "{cloud}: pods reach the metadata service: {rules}"
         );
         let answered =

@@ -31,6 +31,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "two tokens on one segment, both swept: each group finds itself and nobody else",
         two_sweeps,
     ),
+    Scenario::new(
+        "late-card",
+        "a host with only a public address gets its private one later, and finds the others",
+        late_card,
+    ),
     Scenario::new("only-mdns", "five hosts find each other by multicast DNS", mdns),
     Scenario::new(
         "only-dns",
@@ -113,6 +118,33 @@ pub(super) fn sweep(ctx: &mut Context) -> Result<()> {
         }
     });
     named.context(missing)
+}
+
+/// As at Scaleway, where the private network is attached to a running machine.
+fn late_card(ctx: &mut Context) -> Result<()> {
+    let lab = lab(ctx, 3, "")?;
+    let late = &lab.hosts[0];
+    late.write(
+        "/etc/systemd/system/muster.service.d/50-scenario.conf",
+        "[Service]\nExecStartPre=+/bin/sh -c 'test -e /run/public || sh -e /root/public && touch /run/public'\n",
+    )?;
+    late.write(
+        "/root/public",
+        "ip address flush dev host0; ip link add ens2 type veth peer name veth-end\n\
+         ip link set veth-end up; ip link set ens2 up; ip address add 203.0.113.1/32 dev ens2\n\
+         ip route replace default via 203.0.113.254 dev ens2 onlink\n",
+    )?;
+    lab.start(&lab.hosts)?;
+    let takes = |address: &str| {
+        ctx.until(&format!("the host takes {address}"), 60, || {
+            Ok(late.status().and_then(|status| status.node.address).filter(|own| own == address))
+        })
+    };
+    takes("203.0.113.1")?;
+
+    late.shell(&format!("ip address add {}/24 dev host0", late.address()))?;
+    takes(&late.address())?;
+    meet(ctx, &lab.hosts, 60)
 }
 
 /// Two groups with different tokens sweep one segment. Each finds only its own members.

@@ -1311,6 +1311,9 @@ rules! {
         K3sKmsg "k3s-kmsg" Person:
             "this container has no `/dev/kmsg`, and the kubelet exits without it"
             | "give it to the container, and start the container again. For LXC, as in Proxmox, in the container's configuration on its host: `lxc.mount.entry: /dev/kmsg dev/kmsg none bind,create=file`";
+        K3sIptables "k3s-iptables" Person:
+            "k3s ended because iptables does not work with this kernel"
+            | "install the kernel's extra modules. If the error names `nf_tables`, you can instead switch to `iptables-legacy`. On Debian and Ubuntu: `update-alternatives --set iptables /usr/sbin/iptables-legacy`, and the same for `ip6tables`";
         K3sProxy "k3s-proxy" Person:
             "k3s reaches the etcd of the other servers by a proxy, which refuses that"
             | "on every machine, add the network of the nodes, such as `10.0.0.0/24`, to `NO_PROXY` where `HTTPS_PROXY` is set: in `/etc/default/k3s`, or in the environment of all services. Then run `systemctl restart k3s` there";

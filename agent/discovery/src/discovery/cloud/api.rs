@@ -134,7 +134,7 @@ pub(super) fn error_text(body: &[u8]) -> Option<String> {
         // OpenStack names its errors: `{"forbidden": {"message": ...}}`.
         let named = || json.as_object()?.values().find_map(|error| error.get("message")?.as_str());
         let found = places.iter().find_map(|place| json.pointer(place)?.as_str()).or_else(named);
-        return found.map(|text| brief(text).chars().take(200).collect());
+        return found.map(|text| brief(&crate::types::shorten(text, 200)));
     }
     let text = std::str::from_utf8(body).ok()?;
     let document = roxmltree::Document::parse(text).ok()?;

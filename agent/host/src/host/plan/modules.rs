@@ -11,6 +11,9 @@ use crate::types::Known;
 const IPTABLES_MODULES: [&[&str]; 4] =
     [&["nft_compat", "ip_tables"], &["xt_comment"], &["xt_conntrack"], &["br_netfilter"]];
 
+/// The two variants of iptables, each with its module.
+const IPTABLES_VARIANTS: [(&str, &str); 2] = [("nft", "nft_compat"), ("legacy", "ip_tables")];
+
 /// With flannel's default backend, k3s exits on a kernel without VXLAN.
 pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
@@ -37,11 +40,18 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
     };
     let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_met));
     let lacking: Vec<String> = unmet.map(|group| group.join(" or ")).collect();
-    if lacking.is_empty() {
+    let judged = if !lacking.is_empty() {
+        judge_unlisted(&lacking.join(", no "), files, live, advise_extra_modules(files))
+    } else if let Some((module, other)) = find_unfit_variant(files, wanted, is_met) {
+        let next = format!(
+            "switch to iptables-{other}. On Debian and Ubuntu: update-alternatives --set iptables /usr/sbin/iptables-{other}, \
+             and the same for ip6tables"
+        );
+        judge_unlisted(&format!("{module}, which this host's iptables needs"), files, live, &next)
+    } else {
         return RowResult::ok("this kernel has the modules");
-    }
+    };
 
-    let judged = judge_unlisted(&lacking.join(", no "), files, live, advise_extra_modules(files));
     // A container's module files may be those of another kernel, and another network plugin may need no iptables.
     let is_certain = judged.verdict == HostVerdict::Missing
         && files.builtin.yes().is_some()
@@ -49,6 +59,19 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
         && wanted.flannel_backend != "none"
         && !wanted.options.is_set("flannel-backend");
     if is_certain { judged } else { judged.harmless() }
+}
+
+/// The module that the host's iptables lacks, and the other variant. k3s's own iptables chooses by itself.
+fn find_unfit_variant(
+    files: &FileFacts,
+    wanted: &HostWanted,
+    is_met: impl Fn(&&str) -> bool,
+) -> Option<(&'static str, &'static str)> {
+    let program = files.iptables_program.yes().filter(|_| !wanted.options.is_set("prefer-bundled-bin"))?;
+    let (_, module) =
+        IPTABLES_VARIANTS.into_iter().find(|(variant, _)| *program == format!("xtables-{variant}-multi"))?;
+    let (other, _) = IPTABLES_VARIANTS.into_iter().find(|(_, other)| *other != module)?;
+    (!is_met(&module)).then_some((module, other))
 }
 
 pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
@@ -174,6 +197,35 @@ mod tests {
         for (backend, blocks) in [("vxlan", Blocks::Everything), ("host-gw", Blocks::Nothing)] {
             let wanted = HostWanted { flannel_backend: backend.into(), ..HostWanted::default() };
             assert_eq!(plan(&facts, &wanted).blocks(), blocks, "{backend}");
+        }
+    }
+
+    #[test]
+    fn the_kernel_needs_the_module_of_the_iptables_that_the_host_has() {
+        for (variant, module, advice) in [
+            ("nft", "ip_tables", Some("iptables-legacy")),
+            ("legacy", "nft_compat", Some("iptables-nft")),
+            ("nft", "nft_compat", None),
+            ("legacy", "ip_tables", None),
+        ] {
+            let tree = copy_of("debian-12.cloud-vm.by-hand");
+            let program = format!("xtables-{variant}-multi");
+            crate::host::testing::put(tree.path(), &format!("/usr/local/sbin/{program}"), "");
+            std::os::unix::fs::symlink(program, tree.path().join("usr/local/sbin/iptables")).unwrap();
+
+            let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
+            let modules =
+                [module, "xt_comment", "xt_conntrack", "br_netfilter", "vxlan", "overlay", "nf_conntrack"];
+            facts.files.loadable = Known::Yes(modules.map(String::from).into());
+            facts.live.as_mut().unwrap().loaded = Known::Yes(BTreeSet::new());
+
+            let judged = plan(&facts, &HostWanted::default());
+            let finding = judged
+                .findings
+                .iter()
+                .find(|one| one.row == "module.iptables" && one.blocks == Blocks::Everything);
+            assert_eq!(finding.is_some(), advice.is_some(), "{variant} with {module}");
+            assert!(finding.zip(advice).is_none_or(|(finding, advice)| finding.why.next.contains(advice)));
         }
     }
 }

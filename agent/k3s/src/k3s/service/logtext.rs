@@ -8,7 +8,7 @@
 use super::proxy::PROXIED;
 pub use crate::k3s::kube::quotes::unquote;
 use crate::k3s::trouble::logged;
-use crate::types::{Rule, Why};
+use crate::types::{Rule, Why, shorten};
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
@@ -106,6 +106,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
     65 K3sContainerdTemplate ["template: compiled_template"];
     62 K3sKmsg ["open /dev/kmsg"];
+    66 K3sIptables ["panic: " & "tables v1."];
     // Any other exit of k3s must not look like a slow start. Since October 2025 most exits are errors with
     // exit code 0.
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
@@ -191,7 +192,7 @@ pub fn classify(line: &str) -> Option<&'static Hazard> {
     row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
 }
 
-/// The line for display: truncated, without tokens and without the logger's prefix.
+/// The line for display: shortened, without tokens and without the logger's prefix.
 pub fn clean(line: &str) -> String {
     const MAX_CHARS: usize = 300;
     let message = line.split_once(" msg=").map_or(line, |(_, message)| message);
@@ -208,7 +209,7 @@ pub fn clean(line: &str) -> String {
     }
     out.push_str(rest);
     // A journal may hold whatever a program wrote, colours and cursor movements too.
-    out.chars().take(MAX_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    shorten(&out, MAX_CHARS).replace(char::is_control, " ")
 }
 
 #[cfg(test)]
@@ -368,5 +369,20 @@ mod tests {
         let line = r#"level=error msg="Shutdown request received: \"invalid argument \\\"1,b\\\": parsing \\\\\\\"1\\\\\\\"\"\n""#;
         assert_eq!(clean(line), r#"Shutdown request received: "invalid argument "1,b": parsing "1"""#);
         assert_eq!(clean(r#"level=error msg="failed" error="no""#), r#""failed" error="no""#);
+    }
+
+    #[test]
+    fn a_long_error_keeps_its_beginning_and_its_cause() {
+        let cause =
+            "exit status 4: iptables v1.8.7 (nf_tables): RULE_INSERT failed (No such file or directory)";
+        let why = read(&format!("panic: Failed to run iptables [{}]: {cause}", "-m ä ".repeat(200)))[0].why();
+
+        // The console shortens it again.
+        for text in [why.detail.to_string(), crate::types::brief(&why.detail.repeat(2))] {
+            assert!(
+                text.contains("panic: Failed to run") && text.contains(cause) && text.len() < 600,
+                "{text}"
+            );
+        }
     }
 }

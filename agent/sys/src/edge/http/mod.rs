@@ -147,10 +147,9 @@ impl HttpResponse {
         httpdate::parse_http_date(value).ok()?.duration_since(now).ok()
     }
 
-    /// The body as text, for people: one line, at most its first 200 characters.
+    /// The body as text, for people: one line, with at most 200 of its characters.
     pub fn excerpt(&self) -> String {
-        let text: String = String::from_utf8_lossy(&self.body).trim().chars().take(200).collect();
-        brief(&text)
+        brief(&crate::types::shorten(String::from_utf8_lossy(&self.body).trim(), 200))
     }
 }
 
