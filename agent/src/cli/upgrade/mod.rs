@@ -21,9 +21,9 @@ use crate::gossip::Role;
 use crate::k3s::release::{Arch, Sha256, self_verified};
 use crate::k3s::step::Release;
 use crate::order::Stage;
-use crate::order::rollout::{awaited_machines, describe_k3s_step, read_k3s_upgrade};
+use crate::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
 use crate::report::{Status, StatusPeer};
-use crate::types::{MusterProgress, Rule, Upgrade, Why, brief, columns};
+use crate::types::{MusterProgress, MusterStage, Rule, Upgrade, Why, brief, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum UpgradeCommand {
@@ -195,7 +195,9 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
     });
     let mut table = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
     let left = machines.iter().filter_map(unfinished).count();
+    let muster = describe_muster_upgrade(&machines);
     match &target {
+        Some(_) if left == 0 && muster.is_some() => {}
         Some(release) if left == 0 => table.push_str(&format!("\nDone: every machine runs k3s {release}.\n")),
         Some(release) => {
             let (done, all) = (machines.len() - left, machines.len());
@@ -203,7 +205,17 @@ fn table(status: &Status, request: Option<&Upgrade>) -> String {
         }
         None => {}
     }
-    table
+    table + &muster.unwrap_or_default()
+}
+
+/// `None` unless an upgrade of Muster is under way.
+fn describe_muster_upgrade(machines: &[StatusPeer]) -> Option<String> {
+    let newest = machines.iter().filter_map(|one| Some(&one.muster.as_ref()?.release)).max()?;
+    let count = |stage| list_at_stage(machines, newest, stage).len();
+    let (done, all) = (count(MusterStage::Done), machines.len());
+
+    (!newest.is_cancellation() && done + count(MusterStage::Skipped) < all)
+        .then(|| format!("\nReady with Muster {}: {done} of {all} machines.\n", newest.version))
 }
 
 fn show(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -326,5 +338,24 @@ mod tests {
         assert_eq!(sum(&digits).unwrap(), (Arch::here().unwrap().to_string(), digits.clone()));
         assert_eq!(sum(&format!("arm={digits}")).unwrap(), ("arm".to_owned(), digits.clone()));
         assert!(sum("abc").is_err() && sum(&format!("x86={digits}")).is_err());
+    }
+
+    #[test]
+    fn nothing_is_done_while_a_machine_lacks_the_new_muster() {
+        let (id, sums) = (ClusterId::from_digest(&[1; 32]), BTreeMap::new());
+        let release =
+            crate::types::MusterRelease { number: 1, version: "9.0.0".to_owned(), cluster: id, sums };
+        let done = release.at(MusterStage::Done, "");
+
+        let mut status = cluster();
+        status.wanted.muster = Some(done.clone());
+        let shown = table(&status, None);
+        assert!(
+            shown.ends_with("Ready with Muster 9.0.0: 1 of 4 machines.\n") && !shown.contains("Done"),
+            "{shown}"
+        );
+
+        status.peers.iter_mut().for_each(|peer| peer.muster = Some(Box::new(done.clone())));
+        assert!(table(&status, None).contains("Done: "));
     }
 }

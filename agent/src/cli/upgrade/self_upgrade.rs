@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
 use super::SEE_PROGRESS;
@@ -24,7 +24,7 @@ use crate::k3s::release::{Arch, check_elf};
 use crate::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
 use crate::report::{StatusPeer, listed};
 use crate::types::version::takes_orders;
-use crate::types::{MusterRelease, MusterStage};
+use crate::types::{MusterProgress, MusterRelease, MusterStage};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
@@ -33,6 +33,14 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
+
+    if release.compared_to_own().is_lt() {
+        bail!(prepare_going_back(
+            &server.settings.state_dir,
+            progress(&server.settings.state_dir, &server.record),
+            &release.version
+        )?);
+    }
 
     let submit = || {
         requests::submit(&server.settings.state_dir, &release.clone().at(MusterStage::Fetching, ""))?;
@@ -53,6 +61,21 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
         skipped => format!("Done, except on {}. Upgrade Muster there as you installed it.", listed(skipped)),
     };
     Ok(answer.conclude(&done, SEE_PROGRESS))
+}
+
+/// Withdraws the cluster's release, which new machines would fetch again. Returns what is left to do.
+fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &str) -> anyhow::Result<String> {
+    let mut text =
+        format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
+
+    if let Some(last) = last.map(|last| last.release).filter(|last| !last.is_cancellation()) {
+        requests::submit(state_dir, &last.cancellation().at(MusterStage::Done, ""))?;
+        text += &format!(
+            ". New machines no longer fetch Muster {} from the servers. To undo that, run this command with that program",
+            last.version
+        );
+    }
+    Ok(text)
 }
 
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
@@ -77,7 +100,11 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
         cluster: server.cluster.clone(),
         sums: BTreeMap::new(),
     };
-    muster_upgrade(&release, before.map(|before| before.stage)).map_err(anyhow::Error::msg)?;
+    muster_upgrade(before.map(|before| before.stage)).map_err(anyhow::Error::msg)?;
+    if release.compared_to_own().is_lt() {
+        return Ok(release);
+    }
+
     for (arch, bytes) in programs {
         release.sums.insert(arch, store(state_dir, &bytes)?);
     }
@@ -183,5 +210,24 @@ mod tests {
             });
             assert_eq!(accepted, expected, "{commit}");
         }
+    }
+
+    #[test]
+    fn going_back_withdraws_the_release_that_new_machines_fetch() {
+        let state = tempfile::tempdir().unwrap();
+        let saved = || requests::read::<MusterProgress>(state.path()).yes().cloned();
+        assert!(!prepare_going_back(state.path(), None, "0.4.0").unwrap().contains("New machines"));
+        assert_eq!(saved(), None);
+
+        let cluster = crate::types::ClusterId::from_digest(&[1; 32]);
+        let release =
+            MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
+        let said = prepare_going_back(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.4.0");
+        assert!(said.unwrap().contains("no longer fetch Muster 9.0.0"));
+
+        let withdrawn = saved().unwrap();
+        assert!(withdrawn.release > release && withdrawn.release.is_cancellation());
+        prepare_going_back(state.path(), saved(), "0.4.0").unwrap();
+        assert_eq!(saved(), Some(withdrawn));
     }
 }

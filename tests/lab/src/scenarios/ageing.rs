@@ -15,9 +15,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("old-image", "a machine from the first image has the cluster's Muster, k3s and image archive before its k3s starts", old_image)
         .long()
         .stand_in_only("its archives hold no images"),
+    Scenario::new("mixed-go-back-newcomer", "after going back to an older Muster, a new machine does not fetch the newer one", go_back)
+        .long()
+        .with_released(OLDER),
     Scenario::new("discarded-bounded", "a machine rejoins twice: the older copy of its data is deleted, and data of unknown origin stays", discarded).long(),
 ];
 
+/// 0.4.0, whose new machines fetch the cluster's Muster.
+const OLDER: &str = "b2f0af2";
 pub(super) const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
 
 /// Gives a host the first day's archive, and a source with a later release. Returns that release.
@@ -78,6 +83,28 @@ fn old_image(ctx: &mut Context) -> Result<()> {
     ensure!(at_start.contains("new images") && at_start.contains("newer"), "k3s started with {at_start:?}");
     ctx.until("the newcomer has installed the new Muster", 90, || has_new_muster(&newcomer))?;
     ctx.formed(&lab, &lab.hosts, 1, 60).map(drop)
+}
+
+fn go_back(ctx: &mut Context) -> Result<()> {
+    let old = std::fs::read(super::mixed::find_released(OLDER)?)?;
+    let mut lab = ctx.cluster().up()?;
+    let server = lab.hosts[0].clone();
+    server.shell("cp /usr/local/bin/muster /root/same && muster upgrade muster /root/same --no-wait")?;
+    ctx.until("the cluster has a release", 60, || {
+        Ok(server.shell("muster upgrade | grep 'is installed'").ok())
+    })?;
+
+    server.write_mode("/root/old", &old, 0o755)?;
+    server.shell("muster upgrade muster /root/old 2>&1 | tr -s ' \\n' ' ' | grep 'no longer fetch'")?;
+    super::invite::run(&server, "/root/old up")?;
+
+    let newcomer = add_agent(ctx, &mut lab)?;
+    newcomer.write_mode("/usr/local/bin/muster", &old, 0o755)?;
+    newcomer.start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    ctx.throughout(10, || {
+        newcomer.shell("! ls /var/lib/muster/programs/* && muster --version | grep -F 0.4.0").map(drop)
+    })
 }
 
 fn discarded(ctx: &mut Context) -> Result<()> {

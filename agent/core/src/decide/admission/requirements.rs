@@ -6,7 +6,7 @@ use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
 use crate::types::version::FIRST_VERSION;
-use crate::types::{CaHash, MusterRelease, MusterStage, Rule, Why};
+use crate::types::{CaHash, MusterStage, Rule, Why};
 
 /// Shortest time for which a drill stops k3s.
 const MIN_OUTAGE_SECONDS: u64 = 5;
@@ -116,15 +116,9 @@ pub fn token_rotation(has_previous_token_file: bool) -> Result<(), &'static str>
 }
 
 /// `muster upgrade muster`, after this server's last such upgrade.
-pub fn muster_upgrade(release: &MusterRelease, last: Option<MusterStage>) -> Result<(), String> {
+pub fn muster_upgrade(last: Option<MusterStage>) -> Result<(), String> {
     if last == Some(MusterStage::Trial) {
         return Err("this server is trying a new Muster. Run the command again in three minutes".into());
-    }
-    if release.compared_to_own().is_lt() {
-        let version = &release.version;
-        return Err(format!(
-            "Muster {version} is older than this one. To go back, run its muster up on each machine"
-        ));
     }
     Ok(())
 }
@@ -284,12 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn muster_is_upgraded_neither_backwards_nor_during_its_trial() {
-        let cluster = crate::types::ClusterId::from_digest(&[1; 32]);
-        let newer = MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums: Default::default() };
-        assert_eq!(muster_upgrade(&newer, Some(MusterStage::Done)), Ok(()));
-        refuses(muster_upgrade(&newer, Some(MusterStage::Trial)), "is trying");
-        refuses(muster_upgrade(&MusterRelease { version: "0.2.0".into(), ..newer }, None), "older");
+    fn no_upgrade_of_muster_begins_during_a_trial() {
+        assert_eq!(muster_upgrade(Some(MusterStage::Done)), Ok(()));
+        refuses(muster_upgrade(Some(MusterStage::Trial)), "is trying");
     }
 
     #[test]
