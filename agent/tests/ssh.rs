@@ -48,13 +48,20 @@ impl Workstation {
     }
 
     fn run(&self, arguments: &[&str]) -> (Option<i32>, String, String) {
+        self.run_with("", &[&["--ssh", "me@node4"], arguments].concat())
+    }
+
+    fn run_with(&self, variable: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
         let machine = self.path("machine").display().to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
         command.env_clear().env("HOME", self.0.path()).env("MUSTER_CONFIG_DIR", &machine);
         command
             .env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()))
             .current_dir(self.0.path());
-        command.args(["--ssh", "me@node4", "--state-dir", &machine, "--run-dir", &machine]).args(arguments);
+        command
+            .env("MUSTER_SSH", variable)
+            .args(["--state-dir", &machine, "--run-dir", &machine])
+            .args(arguments);
 
         let output = command.output().unwrap();
         (
@@ -103,7 +110,12 @@ fn only_a_command_for_servers_is_passed_on() {
     let (_, _, errors) = workstation.run(&["backup", "list"]);
     let logins = workstation.logins();
     assert!(errors.contains(&format!("runs on {server}")) && logins.len() == 2, "{errors}");
-    for option in [&*format!("HostName={server}"), "ProxyJump=me@node4", "Port=2222"] {
+    for option in [
+        &*format!("HostName={server}"),
+        &format!("HostKeyAlias=[{server}]:2222"),
+        "ProxyJump=me@node4",
+        "Port=2222",
+    ] {
         assert!(logins[1].contains(option), "{logins:?}");
     }
 
@@ -142,6 +154,7 @@ fn a_failure_of_the_connection_is_named() {
     for (script, wanted) in [
         ("exit 255".to_owned(), "cannot log in"),
         ("exit 127".to_owned(), "not installed"),
+        ("echo 'Please login as the user debian'; echo; exit 142".to_owned(), "as the user debian"),
         ("exit 2".to_owned(), "newer than 0.4.0"),
         (format!("{started}; exit 255"), "A change that has begun continues"),
     ] {
@@ -149,4 +162,19 @@ fn a_failure_of_the_connection_is_named() {
         let (code, _, errors) = workstation.run(&["resume"]);
         assert!(code == Some(1) && errors.contains(wanted), "{errors}");
     }
+}
+
+#[test]
+fn the_variable_takes_the_place_of_the_flag() {
+    let workstation = Workstation::new();
+
+    let (_, _, errors) = workstation.run_with("me@node5", &["status"]);
+    assert!(errors.contains("muster up") && !errors.contains("add --ssh"), "{errors}");
+    assert_eq!(workstation.run_with("me@node5", &["token", "new"]).0, Some(0));
+    workstation.run_with("me@node5", &["status", "--ssh", "me@node4"]);
+
+    let logins = workstation.logins();
+    assert!(
+        matches!(&logins[..], [first, second] if first.contains("me@node5") && second.contains("me@node4"))
+    );
 }

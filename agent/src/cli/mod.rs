@@ -45,7 +45,7 @@ use muster_client::cli::{
     user_data, wants_json, workstation,
 };
 
-use crate::config::{K3sOnDisk, with_texts};
+use crate::config::{Env, K3sOnDisk, with_texts};
 use crate::edge::http::Http;
 
 /// The whole command line, for the generator of manual pages and completions.
@@ -75,7 +75,7 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
     let shown = command.get_name() == "up";
     let needed: &[&str] = match command.get_name() {
         "user-data" => &["token-file", "servers", "founders", "machines", "founding"],
-        "kubeconfig" | "status" | "why" => &["token-file"],
+        "kubeconfig" | "status" | "why" | "health" => &["token-file"],
         _ => &[],
     };
     let is_shown = |arg: &clap::Arg| shown || arg.get_long().is_some_and(|name| needed.contains(&name));
@@ -91,7 +91,8 @@ fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Comman
 
 fn parse(line: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
     let matches = args::help::add_settings_topic(command()).try_get_matches_from(line)?;
-    Ok(Cli { kubeconfig: remote::read_flags(&matches), ..Cli::from_arg_matches(&matches)? })
+    let cli = Cli::from_arg_matches(&matches)?;
+    Ok(Cli { kubeconfig: remote::read_flags(&matches, &cli.settings), ..cli })
 }
 
 /// Prints the help that was asked for, or what is wrong with the command line.
@@ -104,8 +105,11 @@ fn report_usage(error: &clap::Error) -> ExitCode {
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     crate::edge::secrecy::no_dumps();
-    ssh::run_if_asked()
-        .unwrap_or_else(|| parse(std::env::args_os()).map_or_else(|error| report_usage(&error), execute))
+    let parsed = parse(std::env::args_os());
+    let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_of_a_service());
+
+    let through_ssh = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service));
+    through_ssh.unwrap_or_else(|| parsed.map_or_else(|error| report_usage(&error), execute))
 }
 
 fn execute(cli: Cli) -> ExitCode {
@@ -167,7 +171,7 @@ fn execute(cli: Cli) -> ExitCode {
         Command::Log(args) => status::log::log(ctx, &args),
         Command::Discarded(args) => remove::discarded::discarded(ctx, args),
         Command::Discover => discover::discover(ctx),
-        Command::Health { all: true, .. } => status::cluster::cluster(ctx),
+        Command::Health { all: true, server, .. } => status::cluster::cluster(ctx, &server),
         Command::Health { ready, wait, .. } => {
             let wait = wait.map(std::time::Duration::from_secs);
             status::health::health(ctx, status::health::HealthQuery { ready, wait })

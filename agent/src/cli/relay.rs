@@ -61,7 +61,7 @@ fn serve(connection: &str) -> anyhow::Result<ExitCode> {
     if code == ExitCode::from(FAILED) && !is_root() {
         eprintln!("This did not run as root. Log in as root, or as a user whose sudo needs no password.");
     }
-    if is_for_people && output::has_recommended_command() {
+    if is_for_people && !request.is_default && output::has_recommended_command() {
         eprintln!(
             "From here, add --ssh {} to a muster command, or --ssh with the machine that it is for.",
             request.destination

@@ -25,7 +25,7 @@ pub(super) struct Cli {
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
     #[arg(long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
-    /// Run the command on this machine, through ssh.
+    /// Run the command on this machine, through ssh. The variable MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
     _ssh: Option<String>,
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(super) enum Command {
     Token(TokenCommand),
     /// Show the state of the cluster. It needs --kubeconfig, or --server and --token-file.
     Status(StatusArgs),
-    /// Show what a machine waits for. It needs --server and --token-file.
+    /// Show what a machine waits for. It needs --kubeconfig, or --server and --token-file.
     Why {
         /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
         #[arg(long, value_name = "RULE")]
@@ -55,11 +55,13 @@ pub(super) enum Command {
         #[command(flatten)]
         server: ServerArg,
     },
-    /// Check the whole cluster. The result is the exit code. It needs --kubeconfig.
+    /// Check the whole cluster. The result is the exit code. It needs --kubeconfig, or --server and --token-file.
     Health {
         /// List everything that is wrong, for how long, and what to do.
         #[arg(long, required = true)]
         all: bool,
+        #[command(flatten)]
+        server: ServerArg,
     },
     /// Show what happened to the cluster. It needs --kubeconfig.
     Log(LogArgs),

@@ -12,10 +12,10 @@ use super::{
     DONE, Invocation, USAGE, exit_code, kubeconfig, reboot, remove, ssh, status, user_data, wants_json,
     workstation,
 };
-use crate::config::NoK3sFiles;
+use crate::config::{Env, NoK3sFiles};
 
 pub fn main() -> ExitCode {
-    if let Some(code) = ssh::run_if_asked() {
+    if let Some(code) = ssh::run_if_asked(Env::of_process().ssh()) {
         return code;
     }
 
@@ -31,9 +31,10 @@ pub fn main() -> ExitCode {
     };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
+    let kubeconfig = remote::read_flags(&matches, &cli.settings);
     let only_shows = !matches!(cli.command, Command::Remove(_) | Command::Reboot(_));
     match wants_json(cli.output) {
-        Ok(json) => exit_code(run(cli, json, remote::read_flags(&matches)), only_shows),
+        Ok(json) => exit_code(run(cli, json, kubeconfig), only_shows),
         Err(error) => {
             eprintln!("muster: {error}");
             ExitCode::from(USAGE)
@@ -57,7 +58,7 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
         Command::Why { explain: Some(Some(rule)), .. } => status::explain::explain(&rule, json),
         Command::Why { explain: Some(None), .. } => status::explain::all(json),
         Command::Why { explain: None, server } => status::why(ctx, &server),
-        Command::Health { .. } => status::cluster::cluster(ctx),
+        Command::Health { server, .. } => status::cluster::cluster(ctx, &server),
         Command::Log(args) => status::log::log(ctx, &args),
         Command::Remove(args) => remove::remove_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),
         Command::Reboot(args) => reboot::reboot_by_kubeconfig(ctx, require_kubeconfig(ctx)?, &args),

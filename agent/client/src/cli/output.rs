@@ -72,6 +72,11 @@ pub fn has_recommended_command() -> bool {
     HAS_RECOMMENDED.load(Ordering::Relaxed)
 }
 
+/// For messages whose commands nobody needs to run.
+pub fn forget_recommendations() {
+    HAS_RECOMMENDED.store(false, Ordering::Relaxed);
+}
+
 fn prepare(text: Arguments<'_>) -> String {
     let text = with_users_names(text.to_string());
     HAS_RECOMMENDED.fetch_or(recommends_command(&text), Ordering::Relaxed);

@@ -267,7 +267,8 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         let detail = format!("{} is {}: {}", peer.name, peer.phase, peer.why);
         let place =
             if peer.why == Rule::DuplicateName { peer.address.to_string() } else { peer.name.clone() };
-        let next = format!("run muster why on {place}");
+        let condition = if fixed_by == FixedBy::Muster { "if it lasts, " } else { "" };
+        let next = format!("{condition}run muster why on {place}");
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next).about(&peer.name)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {

@@ -60,6 +60,7 @@ fn state(status: &Status) -> String {
         _ if status.certificate.is_none() => {
             format!("There is no cluster here yet: {}", awaited_founders(status).as_deref().unwrap_or(detail))
         }
+        Phase::Founding => format!("The cluster is starting: {detail}"),
         _ => format!("{name} is on its way into the cluster: {detail}"),
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct Cli {
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
     #[arg(long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
-    /// Run the command on this machine, through ssh, such as ubuntu@10.0.0.11. Files in the command are those of this computer.
+    /// Run the command on this machine, through ssh, such as ubuntu@10.0.0.11. Files in the command are those of this computer. The variable MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
     pub(super) _ssh: Option<String>,
     /// The flags that `remote::add_flags` gives to some commands.
@@ -226,6 +226,8 @@ pub(super) enum Command {
         /// Check the whole cluster: list everything that is wrong, for how long, and what to do. It works while the API is down.
         #[arg(long, conflicts_with_all = ["ready", "wait"])]
         all: bool,
+        #[command(flatten)]
+        server: status::by_token::ServerArg,
     },
     /// Recover from a lost quorum: keep this server's data; the others rejoin empty.
     ///
@@ -586,7 +588,7 @@ mod tests {
         let parse = |name| crate::cli::command().try_get_matches_from(["muster", name, "--kubeconfig", "a"]);
 
         assert_eq!(
-            crate::cli::remote::read_flags(&parse("status").unwrap()).unwrap().file,
+            crate::cli::remote::read_flags(&parse("status").unwrap(), &Default::default()).unwrap().file,
             PathBuf::from("a")
         );
         assert!(parse("leave").is_err() && parse("uninstall").is_err() && parse("health").is_err());

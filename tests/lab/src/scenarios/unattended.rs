@@ -202,6 +202,12 @@ fn one_server(ctx: &mut Context) -> Result<()> {
     ensure!(nodes.matches(" Ready ").count() == 2, "kubectl shows {nodes}");
     user.wait_for(ctx, "muster log --kubeconfig admin.yaml -v", &worker.name)?;
     user.wait_for(ctx, "muster health --all --kubeconfig admin.yaml", "Nothing is wrong")?;
+    user.wait_for(ctx, "KUBECONFIG=admin.yaml muster why", ": serving")?;
+    user.wait_for(
+        ctx,
+        &format!("muster health --all --server {} --token-file token", server.address()),
+        "Nothing is wrong",
+    )?;
     for secret in ["token", "user-data.yaml", "admin.yaml"] {
         ensure!(desk.mode(&format!("{HOME}/{secret}")) == Some(0o600), "others can read {secret}");
     }

@@ -10,7 +10,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 
 use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_old};
-use super::{Invocation, output, runtime};
+use super::{Invocation, advice, output, runtime};
+use crate::config::{Env, Flags};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpError, MutualTls, Trust};
 use crate::edge::task::Runtime;
@@ -21,7 +22,7 @@ use crate::types::{Phase, lock};
 
 const FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
-const COMMANDS: [&str; 6] = ["status", "health", "log", "remove", "reboot", "user-data"];
+const COMMANDS: [&str; 7] = ["status", "why", "health", "log", "remove", "reboot", "user-data"];
 /// Commands that follow their work ask for the status several times a second.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.
@@ -43,13 +44,15 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
     }
 
     let flag = clap::Arg::new(FLAG).long(FLAG).value_name("FILE").value_parser(clap::value_parser!(PathBuf));
-    let flag = if command.get_name() == "health" {
+    let (command, flag) = if command.get_name() == "health" {
         let local = ["ready", "wait"]
             .into_iter()
             .filter(|id| command.get_arguments().any(|arg| arg.get_id().as_str() == *id));
-        flag.requires("all").conflicts_with_all(local)
+        let local = Vec::from_iter(local);
+        let needs_all = |arg: clap::Arg| arg.requires("all").conflicts_with_all(local.clone());
+        (command.mut_arg("server", needs_all), needs_all(flag))
     } else {
-        flag
+        (command, flag)
     };
     let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME").requires(FLAG);
 
@@ -58,19 +61,43 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
         .arg(context.help("Use this context of the kubeconfig, and not its current one"))
 }
 
-pub fn read_flags(matches: &clap::ArgMatches) -> Option<Target> {
-    let (_, arguments) = matches.subcommand().filter(|(name, _)| COMMANDS.contains(name))?;
-    Some(Target {
-        file: arguments.get_one(FLAG).cloned()?,
-        context: arguments.get_one(CONTEXT_FLAG).cloned(),
-    })
+pub fn read_flags(matches: &clap::ArgMatches, flags: &Flags) -> Option<Target> {
+    choose_target(matches, flags, &Env::of_process(), advice::is_workstation)
+}
+
+/// `KUBECONFIG` may name any cluster, so it counts only for reading, and only where there is no other.
+fn choose_target(
+    matches: &clap::ArgMatches,
+    flags: &Flags,
+    env: &Env,
+    is_workstation: impl FnOnce() -> bool,
+) -> Option<Target> {
+    let (command, arguments) = matches.subcommand().filter(|(name, _)| COMMANDS.contains(name))?;
+    if let Some(file) = arguments.get_one(FLAG).cloned() {
+        return Some(Target { file, context: arguments.get_one(CONTEXT_FLAG).cloned() });
+    }
+
+    let reads_cluster = match command {
+        "log" => true,
+        "status" => !arguments.contains_id("server"),
+        "why" => !arguments.contains_id("server") && !arguments.contains_id("explain"),
+        "health" => !arguments.contains_id("server") && arguments.get_flag("all"),
+        _ => false,
+    };
+    let names_directory = flags.config_dir.is_some()
+        || flags.state_dir.is_some()
+        || flags.run_dir.is_some()
+        || env.names_directory();
+
+    let file = env.kubeconfig.clone().filter(|_| reads_cluster && !names_directory && is_workstation())?;
+    Some(Target { file, context: None })
 }
 
 /// Messages name commands as they are typed on a machine.
 pub fn explain_commands(ctx: &Invocation) {
     if ctx.remote.is_some() && !ctx.json && output::has_recommended_command() {
         eprintln!(
-            "From here, add --ssh USER@MACHINE to a muster command. status, health --all, log, remove and reboot also take --kubeconfig."
+            "From here, add --ssh USER@MACHINE to a muster command. status, why, health --all, log, remove and reboot also take --kubeconfig."
         );
     }
 }
@@ -204,6 +231,36 @@ mod tests {
 
         for now in [10_090, 10_000, 3_000, 50_000] {
             assert_eq!(now - parse_status(&report, now).unwrap().written_unix, 90);
+        }
+    }
+
+    #[test]
+    fn the_variable_names_the_cluster_only_for_reading_on_a_workstation() {
+        use clap::FromArgMatches;
+        let choose = |line: &str, is_workstation: bool| {
+            let matches = crate::cli::args::command()
+                .try_get_matches_from(format!("muster {line}").split(' '))
+                .unwrap();
+            let flags = Flags::from_arg_matches(&matches).unwrap();
+            let env = Env::of(&[("KUBECONFIG", ":first:second")]);
+            choose_target(&matches, &flags, &env, || is_workstation)
+                .map(|target| target.file.display().to_string())
+        };
+
+        for line in ["status", "why", "health --all", "log"] {
+            assert_eq!((choose(line, true).as_deref(), choose(line, false)), (Some("first"), None), "{line}");
+            assert_eq!(choose(&format!("{line} --kubeconfig own"), false).as_deref(), Some("own"), "{line}");
+        }
+        for line in [
+            "remove node1",
+            "reboot --all",
+            "user-data",
+            "why --explain",
+            "why --server 10.0.0.1",
+            "health --all --server 10.0.0.1",
+            "status --run-dir /run/other",
+        ] {
+            assert_eq!(choose(line, true), None, "{line}");
         }
     }
 }

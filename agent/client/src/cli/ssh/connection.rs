@@ -56,9 +56,8 @@ impl Connection {
 
         let (input, output) = ssh.0.stdin.take().zip(ssh.0.stdout.take()).context("ssh has no streams")?;
         let mut output = BufReader::new(output);
-        if await_greeting(&mut output)? {
-            return Ok(Self { ssh, input, output });
-        }
+        let Err(last_text) = await_greeting(&mut output)? else { return Ok(Self { ssh, input, output }) };
+        let said = if last_text.is_empty() { last_text } else { format!(". The machine says: {last_text}") };
 
         let machine = hop.map_or_else(|| destination.to_owned(), |hop| hop.address.to_string());
         match ssh.wait()? {
@@ -70,7 +69,7 @@ impl Connection {
                 bail!("--ssh needs a Muster newer than 0.4.0 on {machine}. Log in there to upgrade it")
             }
             code => bail!(
-                "the login to {machine} has ended with code {code} before Muster started. Nothing was changed"
+                "the login to {machine} has ended with code {code} before Muster started. Nothing was changed{said}"
             ),
         }
     }
@@ -80,8 +79,13 @@ fn list_options(destination: &str, hop: Option<Hop>) -> Vec<String> {
     let mut options =
         ["RequestTTY=no", "RemoteCommand=none", "ServerAliveInterval=15"].map(str::to_owned).to_vec();
     if let Some(Hop { address, port }) = hop {
+        // ssh's own name for the server in known_hosts. The destination's alias would stand for another key.
+        let alias = port
+            .filter(|port| *port != 22)
+            .map_or_else(|| address.to_string(), |port| format!("[{address}]:{port}"));
         // A shared connection would lead to the destination itself.
         options.extend([
+            format!("HostKeyAlias={alias}"),
             format!("HostName={address}"),
             format!("ProxyJump={destination}"),
             "ControlPath=none".to_owned(),

@@ -22,9 +22,15 @@ const FLAG: &str = "--ssh";
 /// How the name of a result begins if the user has given none.
 pub const SUPPORT_ARCHIVE: &str = "muster-support-";
 
-/// Runs this process's command on another machine, if it has `--ssh`.
-pub fn run_if_asked() -> Option<ExitCode> {
-    let (destination, arguments) = match take_destination(std::env::args_os().skip(1).collect()) {
+/// Runs this process's command on another machine, if it has `--ssh`. `default` is the value of `MUSTER_SSH`.
+pub fn run_if_asked(default: Option<&str>) -> Option<ExitCode> {
+    let mut all: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let default = default.filter(|_| needs_machine(&all));
+    if let Some(destination) = default {
+        all.insert(0, format!("{FLAG}={destination}").into());
+    }
+
+    let (destination, arguments) = match take_destination(all) {
         Ok(found) => found?,
         Err(error) => {
             eprintln!("muster: {error}");
@@ -35,11 +41,41 @@ pub fn run_if_asked() -> Option<ExitCode> {
     // On Windows, this turns on the escapes with which the machine redraws its progress.
     console::Term::stderr().features().colors_supported();
 
+    if default.is_some() && Terminal::current().stderr {
+        eprintln!("On {destination}, by MUSTER_SSH:");
+    }
+
     let prefers_json = Env::of_process().output().eq_ignore_ascii_case("json");
-    let request =
-        Request { arguments, destination, terminal: Terminal::current(), prefers_json, was_passed_on: false };
+    let request = Request {
+        arguments,
+        destination,
+        terminal: Terminal::current(),
+        prefers_json,
+        was_passed_on: false,
+        is_default: default.is_some(),
+    };
     let code = Connection::open(&request.destination, None).and_then(|connection| run(connection, request));
     Some(exit_code(code, false))
+}
+
+/// Whether a command line needs a machine of the cluster, and names no way to one.
+fn needs_machine(all: &[OsString]) -> bool {
+    let words: Vec<_> =
+        all.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
+    let has = |flag: &&str| words.iter().any(|word| word.split('=').next() == Some(*flag));
+    if [FLAG, "--kubeconfig", "--token-file"].iter().any(has) {
+        return false;
+    }
+
+    // Each flag that may precede a command has a value.
+    let is_value = |at: usize| at > 0 && words[at - 1].starts_with("--") && !words[at - 1].contains('=');
+    let mut command =
+        (0..words.len()).filter(|at| !is_value(*at) && !words[*at].starts_with('-')).map(|at| &*words[at]);
+    !matches!(
+        (command.next(), command.next()),
+        (None | Some("user-data" | "image" | "completion" | "version" | "help"), _)
+            | (Some("token"), Some("new"))
+    )
 }
 
 /// Separates the flag's value from the other arguments.
@@ -64,7 +100,7 @@ fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<St
     let is_plain = destination.chars().all(|c| c.is_alphanumeric() || "@.:/_-+[]".contains(c));
     ensure!(
         is_plain && !destination.is_empty() && !destination.starts_with('-'),
-        "--ssh needs a destination, such as ubuntu@10.0.0.11, ssh://root@node1:2222, or a Host from ~/.ssh/config"
+        "--ssh or MUSTER_SSH needs a destination, such as ubuntu@10.0.0.11, ssh://root@node1:2222, or a Host from ~/.ssh/config"
     );
     Ok(Some((destination, arguments)))
 }
@@ -197,6 +233,32 @@ mod tests {
         assert!(is_wanted_result(&arguments, "../copy") && is_wanted_result(&[], "muster-support-1.tar.gz"));
         for to in ["latest", ".profile", "muster-support-1/../.profile"] {
             assert!(!is_wanted_result(&arguments, to), "{to}");
+        }
+    }
+
+    #[test]
+    fn the_variable_applies_unless_the_command_needs_no_machine_or_names_its_cluster() {
+        let applies = |line: &str| needs_machine(&Vec::from_iter(line.split(' ').map(OsString::from)));
+
+        for line in [
+            "status",
+            "--output json backup now",
+            "token rotate",
+            "--cluster version why",
+            "config set a -- --ssh",
+        ] {
+            assert!(applies(line), "{line}");
+        }
+        for line in [
+            "--version",
+            "--output json version",
+            "--output=json token new",
+            "user-data",
+            "status --kubeconfig=admin.yaml",
+            "why --server 10.0.0.1 --token-file token",
+            "why --ssh other",
+        ] {
+            assert!(!applies(line), "{line}");
         }
     }
 }

@@ -32,6 +32,9 @@ pub struct Request {
     /// Whether `MUSTER_OUTPUT` asks for JSON.
     pub prefers_json: bool,
     pub was_passed_on: bool,
+    /// Whether the destination is that of `MUSTER_SSH`.
+    #[serde(default)]
+    pub is_default: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -84,12 +87,19 @@ pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result
         .context("the other side is not understood. Use the same Muster version on both")
 }
 
-/// Skips what the login shell prints. False if the stream ends first.
-pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<bool> {
+/// Skips what the login shell prints. If the stream ends first, returns the last text in it, which may say why.
+pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Result<(), String>> {
+    let mut last = String::new();
     loop {
         let line = read_line(stream)?;
-        if line.is_empty() || line.trim_ascii_end().ends_with(GREETING.as_bytes()) {
-            return Ok(!line.is_empty());
+        if line.is_empty() {
+            return Ok(Err(last));
+        }
+        if line.trim_ascii_end().ends_with(GREETING.as_bytes()) {
+            return Ok(Ok(()));
+        }
+        if !line.trim_ascii().is_empty() {
+            last = crate::types::brief(&String::from_utf8_lossy(&line));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::cli::remote::Remote;
+use super::by_token::ServerArg;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
 use crate::edge::clock;
 use crate::edge::http::{Http, HttpRequest};
@@ -50,18 +50,18 @@ pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     Ok(ClusterHealth { status, old, found, unsure })
 }
 
-/// A workstation reaches only the API, so it relies on what the servers report.
-fn check_remotely(remote: &Remote) -> anyhow::Result<ClusterHealth> {
-    let status = remote.read_status()?;
+/// A workstation does not reach every server, so it relies on what one machine reports.
+fn check_remotely(status: Status) -> ClusterHealth {
     let found =
         findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
-    Ok(ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() })
+    ClusterHealth { old: status::is_old(&status), status, found, unsure: Vec::new() }
 }
 
-pub fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
-    let ClusterHealth { status, old, found, .. } = match &ctx.remote {
-        Some(remote) => check_remotely(remote)?,
-        None => runtime()?.block_on(check_cluster(ctx))?,
+pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
+    let machine = server.open(&ctx.flags)?;
+    let ClusterHealth { status, old, found, .. } = match (&machine, &ctx.remote) {
+        (None, None) => runtime()?.block_on(check_cluster(ctx))?,
+        _ => check_remotely(status::read_named(ctx, machine.as_ref())?),
     };
     let now_unix = clock::wall_seconds();
     let code = if old { FAILED } else { code(&found) };
@@ -78,6 +78,13 @@ pub fn cluster(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         print!("{}", crate::cli::terminal::screen::fitted(&text(&found)));
         print!("{}", status::name_reporter(ctx, &status));
+    }
+
+    if code == DONE {
+        crate::cli::output::forget_recommendations();
+    }
+    if let Some(machine) = &machine {
+        machine.explain_commands(ctx);
     }
     Ok(code)
 }

@@ -15,12 +15,13 @@ use std::time::Duration;
 use anyhow::Context;
 use console::Term;
 
-use self::by_token::ServerArg;
+use self::by_token::{AskedMachine, ServerArg};
 pub use self::freshness::{OLD, age, current, is_old};
 use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
 use crate::edge::fs;
+use crate::report::findings::{FindingContext, FixedBy, findings};
 use crate::report::status::StatusSummary;
 use crate::report::{Status, headline, history, span, status_table, summary, why_text, wrap};
 use crate::types::{Phase, Why};
@@ -54,32 +55,45 @@ fn name_reporter(ctx: &Invocation, status: &Status) -> String {
     format!("\nAs seen by {}, {} ago.\n", status.node.name, span(age(status).max(0).unsigned_abs()))
 }
 
+/// The status of the machine of `--server`, of the cluster of a kubeconfig, or else of this machine.
+fn read_named(ctx: &Invocation, machine: Option<&AskedMachine>) -> anyhow::Result<Status> {
+    match (machine, &ctx.remote) {
+        (None, _) => ctx.status(),
+        (Some(machine), None) => machine.read_status(),
+        (Some(_), Some(_)) => anyhow::bail!("give either --server or --kubeconfig"),
+    }
+}
+
+fn needs_person(status: &Status) -> bool {
+    let found =
+        findings(status, &FindingContext { now_unix: status.written_unix, ..FindingContext::default() });
+    is_old(status) || found.iter().any(|finding| finding.fixed_by == FixedBy::You)
+}
+
 pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
-    let path = ctx.status_path();
     let machine = args.server.open(&ctx.flags)?;
-    let shown = || {
-        let status = match (&machine, &ctx.remote) {
-            (None, None) => read_at(&path)?,
-            (None, Some(remote)) => remote.read_status()?,
-            (Some(machine), None) => machine.read_status()?,
-            (Some(_), Some(_)) => anyhow::bail!("give either --server or --kubeconfig"),
-        };
+    let describe = |status: &Status| -> anyhow::Result<String> {
         if !ctx.json {
-            return Ok(text(ctx, &status, args.detail.is_verbose()) + &name_reporter(ctx, &status));
+            return Ok(text(ctx, status, args.detail.is_verbose()) + &name_reporter(ctx, status));
         }
 
-        let mut json = serde_json::to_string(&status)?;
+        let mut json = serde_json::to_string(status)?;
         if ctx.remote.is_some() || machine.is_some() {
             let mut object: serde_json::Value = serde_json::from_str(&json)?;
-            object["stale"] = is_old(&status).into();
+            object["stale"] = is_old(status).into();
             json = object.to_string();
         }
         Ok(json + "\n")
     };
     if args.watch {
-        return watch(ctx.json, shown);
+        return watch(ctx.json, || describe(&read_named(ctx, machine.as_ref())?));
     }
-    print!("{}", shown()?);
+
+    let status = read_named(ctx, machine.as_ref())?;
+    print!("{}", describe(&status)?);
+    if !needs_person(&status) {
+        super::output::forget_recommendations();
+    }
     if let Some(machine) = &machine {
         machine.explain_commands(ctx);
     }
@@ -120,15 +134,14 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
 
 pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     let machine = server.open(&ctx.flags)?;
-    let status = match &machine {
-        Some(machine) => machine.read_status()?,
-        None => ctx.status()?,
-    };
+    let status = read_named(ctx, machine.as_ref())?;
     if ctx.json {
         let Status { phase, why, host, notes, .. } = &status;
         print_json(&serde_json::json!({ "phase": phase, "why": why, "host": host, "notes": notes }))?;
     } else {
-        warn_if_old(&status);
+        if let Some(warning) = stale_warning(ctx, &status) {
+            paragraph!("{warning}\n");
+        }
         println!("{}: {}", status.node.name, status.phase);
         print!("{}", screen::fitted(&explain::on_this_machine(&why_text(&status))));
     }
@@ -326,5 +339,14 @@ mod tests {
             text == kept,
             "testdata/status.txt has another text; run with MUSTER_BLESS=1 and read it:\n{text}"
         );
+    }
+
+    #[test]
+    fn the_first_status_says_that_the_cluster_is_starting() {
+        let why = vec![Why::named("founded", "this machine has created the cluster", "")];
+        let certificate = Some(muster_core::founding::testing::certificate(1));
+        let status = Status { phase: Phase::Founding, why, certificate, ..crate::report::testing::cluster() };
+
+        assert!(headline(&status).starts_with("The cluster is starting"), "{}", headline(&status));
     }
 }

@@ -36,7 +36,8 @@ pub(super) const FOR_OLDER: &str = "zz-for-older-muster.toml";
 pub(super) const CREDENTIAL: &str = "muster.token";
 
 /// Variables of the agent's environment that set no key.
-const OTHER_VARIABLES: [&str; 4] = ["MUSTER_TOKEN", "MUSTER_CONFIG_DIR", "MUSTER_LOG", "MUSTER_OUTPUT"];
+const OTHER_VARIABLES: [&str; 5] =
+    ["MUSTER_TOKEN", "MUSTER_CONFIG_DIR", "MUSTER_LOG", "MUSTER_OUTPUT", "MUSTER_SSH"];
 
 /// The part of the environment that configures the agent. Its token is never shown.
 #[derive(Clone, Default)]
@@ -46,6 +47,8 @@ pub struct Env {
     pub(super) token: Option<Secret>,
     pub(super) credentials: Option<PathBuf>,
     config_dir: Option<PathBuf>,
+    /// The first file of `KUBECONFIG`.
+    pub kubeconfig: Option<PathBuf>,
     /// A revision to use in place of the saved one.
     revision: Option<Revision>,
     is_without_cluster: bool,
@@ -110,10 +113,24 @@ impl Env {
         self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
     }
 
+    /// The destination in MUSTER_SSH.
+    pub fn ssh(&self) -> Option<&str> {
+        self.variables.get("MUSTER_SSH").map(|text| text.trim()).filter(|text| !text.is_empty())
+    }
+
+    /// Whether a variable names the configuration, the state or the status of a Muster on this computer.
+    pub fn names_directory(&self) -> bool {
+        self.config_dir.is_some()
+            || ["MUSTER_STATE_DIR", "MUSTER_RUN_DIR"].iter().any(|name| self.variables.contains_key(*name))
+    }
+
     fn set(&mut self, name: String, value: String) {
         match name.as_str() {
             "MUSTER_TOKEN" => self.token = Some(Secret::new(value)),
             "MUSTER_CONFIG_DIR" => self.config_dir = (!value.trim().is_empty()).then(|| value.into()),
+            "KUBECONFIG" => {
+                self.kubeconfig = std::env::split_paths(&value).find(|file| !file.as_os_str().is_empty())
+            }
             "CREDENTIALS_DIRECTORY" => self.credentials = Some(value.into()),
             name if name.starts_with("MUSTER_") => {
                 self.variables.insert(name.to_owned(), value);

@@ -86,13 +86,16 @@ fn begun(
     let counts = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
     let new: BTreeSet<NodeId> = heard.filter(counts).cloned().collect();
     if !new.is_empty() {
-        let detail = format!("{} heard in era {}", counted(new.len() + own.heard.len(), "voter"), own.era);
+        let detail = format!(
+            "{} can vote on who creates the cluster",
+            counted(new.len() + own.heard.len(), "machine")
+        );
         return Judgement::go(
             Phase::Seeking,
             Move::Hear(new),
             Rule::VotersHeard,
             detail,
-            "they are written to the ledger",
+            "Muster saves their names, and continues",
         );
     }
     let most = quorum::most_voters(terms.founders);

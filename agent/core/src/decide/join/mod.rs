@@ -76,8 +76,11 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     }
     match &seen.k3s.disk_ca {
         Known::Yes(ca) if *ca == certificate.ca_hash => {
-            let detail = "this machine's provisional cluster was chosen";
-            let why = Why::new(Rule::Founded, detail, "from now on this machine can only join");
+            let why = Why::new(
+                Rule::Founded,
+                "this machine has created the cluster",
+                "the other machines join now",
+            );
             let next = seen.record.with_data(Data::member(Role::Server, certificate));
 
             // In this tick, because Muster restarts before the next one if a restore has brought other settings.
