@@ -72,8 +72,32 @@ mod tests {
         proposal.unwrap().begin(vec![], 0).end(Ok(()))
     }
 
+    fn read(server: &Server, file: &str) -> Option<String> {
+        fs::read_text(&server.paths.root.join(file)).unwrap()
+    }
+
     fn list_flags(server: &Server) -> Vec<String> {
         read_k3s_settings(&server.checker()).unwrap().unwrap().server_config.into_keys().collect()
+    }
+
+    #[test]
+    fn k3s_gets_the_flags_and_files_of_a_backup_and_the_key_of_the_store_stays() {
+        let server = Server::with_settings(
+            "[backup]\nbucket = \"backups\"\ncredentials-file = \"/etc/muster/store-key\"\n",
+        );
+        server.write("etc/muster/store-key", "new");
+        let values = format!("{PROVIDER}k3s.server-config.secrets-encryption = true\n");
+        let files =
+            [("server-files/etc/kubernetes/keys.yaml", "keys"), ("server-files/etc/muster/store-key", "old")];
+
+        apply(&server.checker(), Some(&backed_up(&values, &files))).unwrap();
+        assert_eq!(list_flags(&server), ["kube-apiserver-arg", "secrets-encryption"]);
+        assert_eq!(read(&server, "etc/kubernetes/keys.yaml").as_deref(), Some("keys"));
+        assert_eq!(read(&server, "etc/muster/store-key").as_deref(), Some("new"));
+
+        apply(&server.checker(), None).unwrap();
+        assert!(read_k3s_settings(&server.checker()).unwrap().is_none());
+        assert_eq!(read(&server, "etc/kubernetes/keys.yaml"), None);
     }
 
     #[test]

@@ -104,7 +104,8 @@ fn harden(ctx: &mut Context, lab: &Lab, store: StoreSettings<'_>) -> Result<()> 
     let server = &lab.hosts[0];
     server.shell("muster backup check")?;
     let line = format!("set k3s.server-config.kube-apiserver-arg {arguments} --no-rehearsal");
-    config(ctx, server, "provider_seconds", &line, true)?;
+    config(ctx, server, "flag_seconds", &line, true)?;
+    config(ctx, server, "file_seconds", &format!("put {PROVIDER_FILE} --no-rehearsal"), true)?;
 
     if lab.real {
         server.shell("kubectl create secret generic before --from-literal=a=b")?;
