@@ -85,9 +85,11 @@ fn read_ending(seen: &Observed) -> Option<&FinalBackupSeen> {
     (is_ending && !is_outdated && seen.datastore() == Datastore::Etcd).then_some(progress)
 }
 
-/// The progress on the last server.
+/// The progress on the last server, unless that will not agree to go. It would then be stopped and alive, and no
+/// machine could take its place.
 fn read_progress(seen: &Observed) -> Option<&FinalBackupSeen> {
-    read_ending(seen).filter(|_| seen.record.voters.keys().eq([&seen.node.name]))
+    let is_last = seen.record.voters.keys().eq([&seen.node.name]);
+    read_ending(seen).filter(|_| is_last && super::group::find_objection(seen).is_none())
 }
 
 /// The snapshot of a server that ends while no other one stays. It runs in the background, next to any plan.
@@ -205,6 +207,26 @@ mod tests {
 
         seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
         assert!(!is_stored(&seen), "k3s takes writes again");
+    }
+
+    #[test]
+    fn a_server_that_will_not_agree_to_go_keeps_serving_until_it_shuts_down() {
+        let mut seen = last_server(LeaveRequest::unattended("its group ends it"));
+        seen.discovery.group.has_lifecycle = true;
+        heal_of(&mut seen).requests.notice = Some("its group ends it".to_owned());
+        heal_of(&mut seen).volumes.own = Known::Yes(vec!["shop/data".into()]);
+        progress(&mut seen).has_snapshot = true;
+
+        let plan = decide(&seen, &with_store());
+        assert_eq!((plan.phase, next_step(&seen)), (Phase::Serving, None));
+        assert!(plan.why.iter().any(|why| why.next.contains("keeps the cluster running")), "{plan:?}");
+
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
+        assert!(!has_stopped(&seen), "k3s must start again");
+
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+        heal_of(&mut seen).since.departure.is_powering_off = true;
+        assert_eq!(next_step(&seen), Some(FinalStep::StopK3s));
     }
 
     #[test]

@@ -81,6 +81,19 @@ pub fn may_go(seen: &Observed) -> bool {
         && !super::local_volumes::are_claims_unknown(seen)
 }
 
+/// Why this machine will not agree to its end. Its group may then keep it, also after the hook has run out.
+pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
+    let group = &seen.discovery.group;
+    let may_be_kept =
+        seen.heal.requests.notice.is_some() && group.has_lifecycle && group.notice_period.is_none();
+    if !may_be_kept || seen.heal.since.departure.is_powering_off {
+        return None;
+    }
+
+    let then = "it keeps the cluster running until it shuts down";
+    super::local_volumes::object_to_end(seen, then).or_else(|| super::local_volumes::await_claims(seen, then))
+}
+
 /// Whether no server serves, so that the cluster may need this server's disk to come back.
 pub fn is_server_in_outage(seen: &Observed) -> bool {
     seen.holds_data() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)

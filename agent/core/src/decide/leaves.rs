@@ -33,6 +33,7 @@ const SERVER: &[Step] = &[
     // Its own API answers.
     is_not_listed,
     hand_over::waits_for_successor,
+    keeps_cluster_running,
     final_backup::begin,
     is_not_admitted,
     resigns_its_vote,
@@ -205,6 +206,19 @@ fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
     let detail = "it is no longer in its own member list";
     let why = Why::new(Rule::Leaving, detail, "another server confirms it");
     RuleResult::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
+}
+
+/// If the whole cluster ends, the servers that will not agree to go remain its members.
+fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
+    let seen = case.seen;
+    let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
+    if is_deleting
+        || !hand_over::is_unattended(seen)
+        || hand_over::list_staying_servers(seen).next().is_some()
+    {
+        return None;
+    }
+    RuleResult::note(super::group::find_objection(seen)?)
 }
 
 fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
