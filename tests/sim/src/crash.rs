@@ -32,11 +32,11 @@ impl Points {
 }
 
 /// Crashes `bases` fault-free histories after each of their effects.
-pub fn enumerate(bases: usize, seed: u64) -> Points {
+pub fn enumerate(kind: Kind, bases: usize, seed: u64) -> Points {
     let mut scripts = Vec::new();
     let mut effects = 0;
     for base in 0..bases as u64 {
-        let calm = Script { calm: Some(None), ..Script::of(seed + base) };
+        let calm = Script { kind, calm: Some(None), ..Script::of(seed + base) };
         let all = run(calm).effects;
         effects += all as usize;
         for at in 1..=all {

@@ -57,7 +57,7 @@ fn crash_points(cli: &Cli) -> Points {
     let scenes = cli.crash_points.unwrap_or(usize::MAX);
 
     match cli.kind() {
-        Kind::Founding | Kind::Restoring => crash::enumerate(foundings, cli.seed),
+        kind @ (Kind::Founding | Kind::Restoring) => crash::enumerate(kind, foundings, cli.seed),
         Kind::Healing if scenes > 0 => crash::enumerate_healing(scenes, cli.seed),
         Kind::Recovery => crash::enumerate_recovery(scenes, cli.seed),
         Kind::Healing | Kind::Losses | Kind::Upgrading | Kind::Adopting | Kind::Overlapping => {
