@@ -255,18 +255,44 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));
     }
     if let Some(store) = store(settings)? {
-        match runtime()?.block_on(store.list()) {
-            Ok(all) if all.is_empty() => println!("In the store: none"),
-            Ok(all) => {
-                println!("In the store: {}", counted(all.len(), "backup"));
-                for one in all.iter().rev() {
-                    println!("  {}  {} MiB", one.id, one.bytes.div_ceil(1 << 20));
-                }
-            }
-            Err(error) => println!("The store cannot be listed: {error}."),
-        }
+        list_store(&store)?;
     }
     Ok(DONE)
+}
+
+fn list_store(store: &Store) -> anyhow::Result<()> {
+    let all = match runtime()?.block_on(store.list()) {
+        Ok(all) => all,
+        Err(error) => {
+            println!("The store cannot be listed: {error}.");
+            return Ok(());
+        }
+    };
+    if all.is_empty() {
+        println!("In the store: none");
+        return Ok(());
+    }
+
+    let contents = read_contents(store, None);
+    let latest = match &contents {
+        Ok(contents) => contents.find_latest().map_err(|ambiguity| ambiguity.to_string()),
+        Err(error) => Err(format!("{error:#}")),
+    };
+    let is_foreign = |id: &str| contents.iter().flat_map(|all| &all.foreign).any(|backup| backup.id == id);
+
+    println!("In the store: {}", counted(all.len(), "backup"));
+    for one in all.iter().rev() {
+        let note = match &latest {
+            Ok(Some(latest)) if latest.id == one.id => "  latest",
+            _ if is_foreign(&one.id) => "  of another history",
+            _ => "",
+        };
+        println!("  {}  {} MiB{note}", one.id, one.bytes.div_ceil(1 << 20));
+    }
+    if let Err(cause) = latest {
+        paragraph!("None of them counts as the latest: {cause}");
+    }
+    Ok(())
 }
 
 /// etcd keeps some objects under historical names.
@@ -481,8 +507,8 @@ fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(Str
     let id = match (id, known, store(settings)?) {
         ("latest", Some(known), _) => known.to_owned(),
         ("latest", None, Some(store)) => {
-            let newest = read_contents(&store, settings, None)?.line.into_iter().next();
-            newest.context("there is no backup yet, and none in the store")?.id
+            let contents = read_contents(&store, None)?;
+            contents.find_latest()?.context("there is no backup yet, and none in the store")?.id.clone()
         }
         ("latest", None, None) => {
             bail!("there is no backup yet; to take one on a server: muster backup now")
@@ -509,13 +535,8 @@ pub(super) fn store(settings: &Settings) -> anyhow::Result<Option<Arc<Store>>> {
     Ok(Store::new(settings)?.map(Arc::new))
 }
 
-pub(super) fn read_contents(
-    store: &Store,
-    settings: &Settings,
-    named: Option<&str>,
-) -> anyhow::Result<StoreContents> {
-    let has_heartbeat = settings.backups.restores_automatically();
-    Ok(runtime()?.block_on(store.read_contents(has_heartbeat, named, &mut Default::default()))?)
+pub(super) fn read_contents(store: &Store, named: Option<&str>) -> anyhow::Result<StoreContents> {
+    Ok(runtime()?.block_on(store.read_contents(named, &mut Default::default()))?)
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ impl Real {
             }
             Act::FinalBackup { step } => self.continue_final_backup(step).await?,
             Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
-            Act::Seal { backup, folder } => self.seal(&backup, &folder).await,
+            Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,
             Act::Discard { number } => {
                 self.k3s.disarm()?;
                 self.floating.stop().await;

@@ -16,13 +16,21 @@ pub(crate) fn request_opening(
     run_dir: &Path,
     era: u64,
     reason: &str,
-    restores: Option<(String, Option<String>)>,
+    restore: Option<OrderedRestore>,
 ) -> anyhow::Result<()> {
     let until = clock::since_boot() + REQUEST_LIFETIME;
     let until_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
-    let (restores, replaces) = restores.map_or((None, None), |(backup, replaces)| (Some(backup), replaces));
-    let request = OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces };
+    let (restores, replaces, is_copy) =
+        restore.map_or((None, None, false), |one| (Some(one.backup), one.replaces, one.is_copy));
+    let request = OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces, is_copy };
     requests::submit_for_this_boot(run_dir, &request)
+}
+
+/// See [`OpenRequest`].
+pub(crate) struct OrderedRestore {
+    pub(crate) backup: String,
+    pub(crate) replaces: Option<String>,
+    pub(crate) is_copy: bool,
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@
 //! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //! | check of the store | `backup/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backup/sources.rs` | on a server that serves, with automatic restores | a day | |
-//! | heartbeat | `backup/probes.rs` | on a server that serves, with automatic restores | 60 s | |
+//! | heartbeat | `backup/heartbeat.rs` | with a store, on a server that serves | 60 s | |
 //!
 //! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an

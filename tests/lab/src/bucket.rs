@@ -144,6 +144,10 @@ impl Bucket {
         self.state().objects.get(key).map(|object| object.body.clone())
     }
 
+    pub fn delete(&self, key: &str) {
+        self.state().objects.remove(key);
+    }
+
     /// Damages an object in its middle.
     pub fn damage(&self, key: &str) {
         if let Some(object) = self.state().objects.get_mut(key) {
@@ -477,9 +481,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use muster::backup::rule::name;
-    use muster::backup::store::{
-        ClaimResult, HeartbeatOf, Restorer, Roster, Store, StoreError, StoredBackup, folder,
-    };
+    use muster::backup::store::{ClaimResult, Restorer, Roster, Store, StoreError, StoredBackup, folder};
     use muster::backup::{About, Reason};
     use muster::config::{StoreService, StoreSettings};
     use muster::edge::http::web::Web;
@@ -487,6 +489,7 @@ mod tests {
     use muster::types::{CaHash, ClusterId};
 
     use muster_core::config::testing::restoring_store;
+    use muster_core::founding::testing::certificate;
 
     use super::*;
 
@@ -568,18 +571,11 @@ mod tests {
 
     /// Returns the age with which it is read again.
     async fn write_heartbeat(store: &Store) -> Duration {
-        let About { cluster_id, ca, era, .. } = about(0, Reason::Schedule);
-        let roster = Roster {
-            cluster: cluster_id,
-            ca: Some(ca),
-            era,
-            recovery: 0,
-            servers: [].into(),
-            behind: [].into(),
-        };
-        store.write_heartbeat(HeartbeatOf::FirstCluster, &roster).await.unwrap();
+        let About { cluster_id, ca, .. } = about(0, Reason::Schedule);
+        let roster = Roster { cluster: cluster_id, ca: Some(ca), ..Roster::of(&certificate(1)) };
+        store.write_heartbeat(&roster).await.unwrap();
 
-        let read = store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap().unwrap();
+        let read = store.read_heartbeat().await.unwrap().unwrap();
         assert_eq!(read.roster, Some(roster));
         read.age
     }
@@ -604,10 +600,29 @@ mod tests {
         store.keep(&torn, &place.room.path().join("torn")).await.unwrap();
 
         store.prune(&restored.ca, NOW, None).await.unwrap();
-        let contents = store.read_contents(true, None, &mut Default::default()).await.unwrap();
+        let contents = store.read_contents(None, &mut Default::default()).await.unwrap();
         assert_eq!(contents.line, [restored.info(), yesterday.info()]);
         assert_eq!(contents.foreign, [foreign.info()]);
         assert_eq!(contents.unreadable, [torn.id].into());
+    }
+
+    #[tokio::test]
+    async fn pruning_keeps_the_last_backup_of_the_living_cluster_and_not_that_of_an_old_copy() {
+        let place = Place::new();
+        let store = place.store("correct-horse-battery-staple");
+        let own = about(60 * DAY, Reason::Schedule);
+        let copy = About {
+            era: 2,
+            cluster_id: ClusterId::from_digest(&[2; 32]),
+            ..about(70 * DAY, Reason::Schedule)
+        };
+        for one in [&own, &copy] {
+            place.keep(&store, one, 10).await.unwrap();
+        }
+        write_heartbeat(&store).await;
+
+        store.prune(&own.ca, NOW, None).await.unwrap();
+        assert_eq!(ids(&store).await, [own.id]);
     }
 
     #[tokio::test]
@@ -620,9 +635,9 @@ mod tests {
         }
         let (well, archived) = ((0, ""), (403, "InvalidObjectState"));
         let read = async |answers: [(u16, &'static str); 2], named: Option<&str>| {
-            // The list is read first, then the old backup, then the new one.
-            place.bucket.stumbles(&[answers[1], answers[0], well]);
-            store.read_contents(false, named, &mut Default::default()).await
+            // The heartbeat and the list are read first, then the old backup, then the new one.
+            place.bucket.stumbles(&[answers[1], answers[0], well, well]);
+            store.read_contents(named, &mut Default::default()).await
         };
 
         let contents = read([archived, well], None).await.unwrap();
@@ -705,7 +720,7 @@ mod tests {
     async fn a_missing_bucket_is_not_an_empty_one() {
         let place = Place::new();
         let store = place.store_in("another", "", "correct-horse-battery-staple");
-        let error = store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap_err();
+        let error = store.read_heartbeat().await.unwrap_err();
         assert!(error.to_string().starts_with("there is no such bucket; "), "{error}");
     }
 
@@ -857,9 +872,8 @@ mod tests {
     async fn what_is_in_the_way_is_said_in_words() {
         let place = Place::new();
         let store = place.store("correct-horse-battery-staple");
-        assert!(store.read_heartbeat(HeartbeatOf::FirstCluster).await.unwrap().is_none());
+        assert!(store.read_heartbeat().await.unwrap().is_none());
         assert!(write_heartbeat(&store).await < Duration::from_secs(60));
-        assert!(store.read_heartbeat(HeartbeatOf::SecondCluster).await.unwrap().is_none());
         place.bucket.feels(Mood::WriteOnly);
         assert!(matches!(store.list().await, Err(StoreError::Denied(_))));
         let about = about(0, Reason::Schedule);

@@ -217,12 +217,8 @@ impl Loss {
 
         let age = Duration::from_secs(3_600);
         let roster = Roster {
-            cluster: certificate(9).cluster_id.clone(),
-            recovery: 0,
             servers: state.roster.iter().map(|n| (instance(*n), name(*n))).collect(),
-            ca: Some(certificate(9).ca_hash.clone()),
-            era: 1,
-            behind: BTreeSet::new(),
+            ..Roster::of(&certificate(9))
         };
         let backup = BackupInfo {
             id: "backup".into(),

@@ -227,6 +227,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BackupsUnknown, Runs),
     (Rule::DrillFailed, Outside("there are no backups in the simulator")),
     (Rule::BackupNotStored, Outside("there are no backups in the simulator")),
+    (Rule::StoreMoved, Outside("the simulator's heartbeat has no warnings")),
+    (Rule::StoreWriteOnly, Outside("there are no backups in the simulator")),
     (Rule::StoreLimited, Outside("there are no backups in the simulator")),
     (Rule::BackupFailed, Outside("there are no backups in the simulator")),
     (Rule::BackupNotShared, Outside("there are no backups in the simulator")),

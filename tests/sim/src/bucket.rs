@@ -1,13 +1,16 @@
 //! The backups and the heartbeat of a cluster in a cloud, and the check that the newest data wins.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::{
-    BackupInfo, BackupsSeen, DataVersion, Heartbeat, RestoreTerms, Roster, Standing, StoreContents, made_at,
+    BackupInfo, BackupsSeen, DataVersion, FolderSeen, Heartbeat, RestoreTerms, Roster, Standing,
+    StoreContents, made_at,
 };
+use muster_core::config::StoreSettings;
 use muster_core::decide::{Observed, Readings, loss, tasks};
+use muster_core::founding::{Certificate, OpenRequest};
 use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::Known;
@@ -30,7 +33,12 @@ pub struct Bucket {
     pub backups: Vec<Backup>,
     /// By how much the store's clock has been advanced.
     pub ahead: Duration,
-    heartbeat: Option<Written>,
+    /// By folder. All machines' files name the one without a name.
+    heartbeats: BTreeMap<String, Written>,
+    /// A person's `muster recover --from`, and the machine on which it was given.
+    pub order: Option<(u8, OpenRequest)>,
+    /// The machines of a rehearsal.
+    pub rehearsing: BTreeSet<u8>,
     /// The backup that each machine has restored.
     restored: BTreeMap<u8, Backup>,
     tasks: BTreeMap<u8, Tasks>,
@@ -41,6 +49,9 @@ pub struct Backup {
     pub info: BackupInfo,
     pub is_stored: bool,
     pub is_damaged: bool,
+    /// Whether a person has gone back to an earlier one.
+    pub is_given_up: bool,
+    folder: String,
     /// The machine that has a copy.
     pub copy_on: Option<u8>,
     kube: Kube,
@@ -92,6 +103,11 @@ impl World {
     pub fn back_up_on(&mut self, number: u8, lead: Duration) -> Option<&mut Backup> {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return None };
         let record = self.machine(number).record.clone();
+        let folder = self.store_of(number)?.folder;
+        if let Standing::Copy { .. } = self.read_folder(&folder).find_standing(record.certificate.as_ref()?) {
+            return None;
+        }
+        self.check_writer(number);
 
         let recovery = recovery_number(record.recovery.as_ref());
         let info = BackupInfo {
@@ -107,6 +123,8 @@ impl World {
             info,
             is_stored: true,
             is_damaged: false,
+            is_given_up: false,
+            folder,
             copy_on: None,
             kube: self.etcds[cluster].kube.clone(),
         };
@@ -150,14 +168,10 @@ impl World {
             let roster = loss::build_roster(seen, &self.settings[usize::from(number) - 1]);
             let is_due = |last: &Written| last.roster != roster || store_time >= last.at + HEARTBEAT_INTERVAL;
             if own.written.as_ref().is_none_or(is_due) {
-                let last = self.read_heartbeat();
-                let standing =
-                    roster.as_ref().map(|own| own.find_standing(last.as_ref(), None, Duration::MAX));
-                if !matches!(standing, Some(Standing::First { .. })) {
-                    self.broken(|| format!("node{number} takes its cluster for a second one"));
+                if let Some((roster, certificate)) = roster.as_ref().zip(seen.record.certificate.as_ref()) {
+                    self.write_heartbeats(number, roster, certificate);
                 }
                 own.written = Some(Written { at: store_time, roster });
-                self.bucket().heartbeat.clone_from(&own.written);
             }
         }
 
@@ -176,27 +190,79 @@ impl World {
         self.bucket().tasks.insert(number, own);
     }
 
+    fn store_of(&self, number: u8) -> Option<StoreSettings> {
+        self.settings[usize::from(number) - 1].backups.store.clone()
+    }
+
+    pub fn rehearses(&self, number: u8) -> bool {
+        self.cloud.as_ref().is_some_and(|cloud| cloud.bucket.rehearsing.contains(&number))
+    }
+
+    /// Called for every write to the store.
+    pub fn check_writer(&mut self, number: u8) {
+        if self.rehearses(number) {
+            self.broken(|| format!("node{number} of a rehearsal writes into the folder of the original"));
+        }
+    }
+
+    fn write_heartbeats(&mut self, number: u8, roster: &Roster, own: &Certificate) {
+        let Some(store) = self.store_of(number) else { return };
+        if !store.folder.is_empty() && self.control != Control::MoveUnrecorded {
+            self.put_heartbeat(number, "", Roster::moved(own, &store.describe()));
+        }
+
+        let folder = self.read_folder(&store.folder);
+        if folder.find_standing(own) == Standing::Owner {
+            let mut roster = folder.complete_roster(roster, own);
+            roster.rewind.take_if(|_| self.control == Control::RewindUnrecorded);
+            self.put_heartbeat(number, &store.folder, roster);
+        } else if !self.rehearses(number) {
+            self.broken(|| format!("node{number} takes its cluster for a second one"));
+        }
+    }
+
+    fn put_heartbeat(&mut self, number: u8, folder: &str, roster: Roster) {
+        self.check_writer(number);
+        let at = self.now + self.bucket().ahead;
+        self.bucket().heartbeats.insert(folder.to_owned(), Written { at, roster: Some(roster) });
+    }
+
     fn search(&mut self, number: u8) -> Reading {
         match self.find_store_failure(number) {
             Some(Outage::StoreDenied) => StoreContents::denied(true, "denied".to_owned()),
             Some(_) => Known::unknown("the store", "no answer"),
-            None => Known::Yes(self.list_bucket()),
+            None => Known::Yes(self.list_bucket(number)),
         }
     }
 
-    fn read_heartbeat(&mut self) -> Option<Heartbeat> {
+    fn read_folder(&mut self, folder: &str) -> FolderSeen {
+        let markers = self.store.iter().flat_map(|store| store.marks.values()).cloned().collect();
         let store_time = self.now + self.bucket().ahead;
-        let last = self.bucket().heartbeat.clone()?;
-        Some(Heartbeat { age: store_time - last.at, written_unix: to_unix(last.at), roster: last.roster })
+        let bucket = self.bucket();
+
+        let heartbeat = bucket.heartbeats.get(folder).cloned().map(|last| Heartbeat {
+            age: store_time - last.at,
+            written_unix: to_unix(last.at),
+            roster: last.roster,
+        });
+        let stored = bucket.backups.iter().filter(|one| one.is_stored && one.folder == folder);
+        FolderSeen { heartbeat, backups: stored.map(|one| one.info.clone()).collect(), markers }
     }
 
-    fn list_bucket(&mut self) -> Arc<StoreContents> {
-        let stored = self.bucket().backups.iter().filter(|one| one.is_stored).map(|one| one.info.clone());
-        let mut contents = StoreContents::new(stored.collect(), self.read_heartbeat(), None);
+    pub fn list_bucket(&mut self, number: u8) -> Arc<StoreContents> {
+        let folder = self.store_of(number).map(|store| store.folder).unwrap_or_default();
+        let FolderSeen { heartbeat, backups, .. } = self.read_folder(&folder);
+        let mut contents = StoreContents::new(backups, heartbeat, None);
 
         let marked = contents.find_marker_folder(u64::MAX, None).zip(self.store.as_ref());
         contents.restorer = marked.and_then(|(folder, store)| store.marks.get(&folder).cloned());
         contents.into()
+    }
+
+    /// Whether an unrelated cluster has stored the last backup.
+    pub fn has_two_histories(&mut self) -> bool {
+        let last = self.bucket().backups.last().map(|one| one.info.ca.clone());
+        last.zip(self.store.as_ref()).is_some_and(|(last, store)| last != store.ca)
     }
 
     /// The intact backups of the first cluster's line that a machine can get, the newest first.
@@ -210,6 +276,7 @@ impl World {
         all.filter(move |one| {
             Some(&one.info.ca) == line
                 && !one.is_damaged
+                && !one.is_given_up
                 && (one.is_stored || one.copy_on.is_some_and(has_copy))
         })
     }
@@ -230,7 +297,7 @@ impl World {
         });
         let runs = |node: &crate::kube::Node| {
             let machine = &self.machines[usize::from(node.number) - 1];
-            !machine.gone && machine.record.is_member()
+            !machine.gone && machine.record.is_member() && !self.rehearses(number)
         };
         if let Some((name, _)) =
             before.iter().find(|(name, node)| runs(node) && !backup.kube.nodes.contains_key(*name))
@@ -241,6 +308,8 @@ impl World {
         let newest = self.list_usable_backups(number).next().map(|one| one.info.clone());
         if self.store.as_ref().is_some_and(|store| store.ca != backup.info.ca) {
             self.broken(|| "another cluster's backup is restored".to_owned());
+        } else if backup.is_given_up {
+            self.broken(|| format!("backup {id} is restored, although a person has gone back from it"));
         } else if let Some(newest) = newest.filter(|newest| newest.version > backup.info.version) {
             self.broken(|| format!("an older backup is restored, although {} is within reach", newest.id));
         }

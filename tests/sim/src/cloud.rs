@@ -24,6 +24,8 @@ pub struct Cloud {
     pub abroad: BTreeSet<u8>,
     /// The machines that were terminated so long ago that the API has forgotten them.
     pub unlisted: BTreeSet<u8>,
+    /// The machines with a local volume, which their group keeps.
+    pub with_volume: BTreeSet<u8>,
     pub launched: BTreeMap<u8, Duration>,
     /// Who has once been told that an old instance does not exist, and which one.
     misled: BTreeSet<(u8, u8)>,
@@ -123,9 +125,10 @@ impl World {
         }
     }
 
-    /// Without a person, there are no two clusters even for a moment.
+    /// Apart from a rehearsal, there are no two clusters even for a moment.
     fn check_one_cluster_serves(&mut self) {
         let members = self.machines.iter().filter(|machine| machine.up && machine.record.is_member());
+        let members = members.filter(|machine| !self.rehearses(machine.number));
         let serving: BTreeSet<usize> = members.filter_map(|machine| self.api(machine.number)).collect();
         if serving.len() > 1 {
             self.broken(|| "two clusters serve".to_owned());

@@ -71,6 +71,14 @@ pub enum Control {
     OnlyLastServerStores,
     /// Losses: a machine that powers off takes that for its end.
     PowerOffIsEnd,
+    /// Losses: the heartbeat does not say that a person has gone back to a backup.
+    RewindUnrecorded,
+    /// Losses: a restore next to a living cluster takes the marker like any other.
+    CopyTakesFolder,
+    /// Losses: a folder that the cluster has left is not told so.
+    MoveUnrecorded,
+    /// Losses: the last server stops k3s although its group keeps it.
+    KeptServerStops,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
@@ -122,6 +130,10 @@ impl Control {
         Control::PauseHoldsSuccessor,
         Control::OnlyLastServerStores,
         Control::PowerOffIsEnd,
+        Control::RewindUnrecorded,
+        Control::CopyTakesFolder,
+        Control::MoveUnrecorded,
+        Control::KeptServerStops,
     ];
 
     /// The kind of history that exposes this control.

@@ -41,6 +41,7 @@ impl World {
             reason: "that cluster is gone for good".to_owned(),
             restores: None,
             replaces: None,
+            is_copy: false,
         });
         PermissionSeen { today, opened, ..PermissionSeen::default() }
     }

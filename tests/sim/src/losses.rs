@@ -1,5 +1,5 @@
-//! One history of a loss in a cloud, with `backup.restore = "latest"` and no operator. One cluster must serve in the
-//! end, without the Nodes of terminated machines.
+//! One history of a loss in a cloud, with `backup.restore = "latest"` and no operator, unless `restore_orders.rs`
+//! brings one. One cluster must serve in the end, without the Nodes of terminated machines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
 use crate::machine::Crash;
 use crate::outage::Outage;
+use crate::restore_orders::Deed;
 use crate::scene::Heals;
 use crate::world::World;
 
@@ -60,6 +61,8 @@ enum Loss {
     ScaledToZero,
     /// A server is switched off in order and on again, perhaps during a pause, or just after another one has died.
     PoweredOff,
+    /// Everything is lost after a person has acted.
+    After(Deed),
 }
 
 const LOSSES: &[Loss] = &[
@@ -91,6 +94,16 @@ impl Loss {
             Control::PauseHoldsSuccessor => Loss::RefreshInPause,
             Control::OnlyLastServerStores => Loss::ScaledToZero,
             Control::PowerOffIsEnd => Loss::PoweredOff,
+            Control::RewindUnrecorded => {
+                Loss::After([Deed::GoesBack, Deed::ChoosesOlder][script.seed as usize % 2])
+            }
+            Control::CopyTakesFolder => Loss::After(Deed::Rehearses),
+            Control::MoveUnrecorded => Loss::After(Deed::MovesStore),
+            Control::KeptServerStops => Loss::After(Deed::KeepsMachines),
+            // No seed that once failed has this remainder.
+            Control::None if script.seed % 5 == 2 => {
+                Loss::After(Deed::ALL[script.seed as usize / 5 % Deed::ALL.len()])
+            }
             _ => LOSSES[script.seed as usize % LOSSES.len()],
         }
     }
@@ -104,6 +117,7 @@ impl Loss {
                 | Loss::Grown
                 | Loss::RestorersEnd
                 | Loss::ScaledToZero
+                | Loss::After(_)
         )
     }
 }
@@ -123,7 +137,8 @@ pub fn run(script: Script) -> History {
     if world.form_in_cloud(agents, loss, &mut dice) {
         world.fill_bucket(loss, &mut dice);
         // A power cut would end a shutdown, which the other losses play.
-        let shuts_down = matches!(loss, Loss::ScaledToZero | Loss::PoweredOff);
+        let shuts_down =
+            matches!(loss, Loss::ScaledToZero | Loss::PoweredOff | Loss::After(Deed::KeepsMachines));
         let crash = if dice.chance(500) && !shuts_down { Crash::Power } else { Crash::Agent };
         let heals = world.heals.get_or_insert_default();
         heals.begun = true;
@@ -132,7 +147,11 @@ pub fn run(script: Script) -> History {
 
         world.say(0, || format!("loss: {loss:?}"));
         world.play_loss(loss, &mut dice);
-        let ends_well = if loss == Loss::StaleSurvivor { World::names_a_backup } else { World::has_healed };
+        let ends_well = match loss {
+            Loss::StaleSurvivor => World::names_a_backup,
+            _ if loss.ends_all_servers() && world.has_two_histories() => World::names_two_histories,
+            _ => World::has_healed,
+        };
         rested = until(&mut world, PEACE_TIMEOUT, |world| world.peace(None), ends_well);
 
         let has_restored = world.machines.iter().any(|machine| machine.record.era > 1);
@@ -196,7 +215,8 @@ impl World {
         match twist {
             1 => last.is_damaged = true,
             2 if loss != Loss::RestorersEnd => (last.is_stored, last.copy_on) = (false, agent),
-            3 => {
+            // After `RestorersEnd`, there would be no restorer to end.
+            3 if loss != Loss::RestorersEnd => {
                 let other = dice.bytes();
                 (last.info.ca, last.info.cluster) =
                     (CaHash::from_digest(&other), ClusterId::from_digest(&other));
@@ -206,7 +226,7 @@ impl World {
         self.pass(Duration::from_secs(3));
     }
 
-    fn launch(&mut self, machines: usize) -> Vec<u8> {
+    pub fn launch(&mut self, machines: usize) -> Vec<u8> {
         let first = self.machines.len() + 1;
         for _ in 0..machines {
             self.come(Settings::clone(&self.settings[0]), None);
@@ -232,7 +252,7 @@ impl World {
         self.cloud.get_or_insert_default().unlisted.extend(gone);
     }
 
-    fn terminate(&mut self, numbers: &[u8]) {
+    pub fn terminate(&mut self, numbers: &[u8]) {
         numbers.iter().for_each(|number| self.destroy(*number));
     }
 
@@ -254,7 +274,8 @@ impl World {
         let agent = all.iter().copied().find(|number| !voters.contains(number));
 
         // A roster that misses a change of the servers is a known limit, and a final backup needs the store.
-        if !matches!(loss, Loss::Outdated | Loss::ScaledToZero) {
+        // So does the record of a person's deed.
+        if !matches!(loss, Loss::Outdated | Loss::ScaledToZero | Loss::After(_)) {
             self.scatter_outages(dice);
         }
         match loss {
@@ -362,6 +383,10 @@ impl World {
                 self.scatter_outages(dice);
                 self.launch(voters.len());
             }
+            Loss::After(deed) => {
+                self.play_deed(deed, dice);
+                self.scatter_outages(dice);
+            }
             Loss::PoweredOff => {
                 if dice.chance(500) {
                     self.pause(majority[0]);
@@ -409,6 +434,11 @@ impl World {
         survivors
             .flat_map(|machine| &machine.why)
             .any(|why| why.next.contains("newer than this server's data"))
+    }
+
+    fn names_two_histories(&self) -> bool {
+        let running = self.machines.iter().filter(|machine| !machine.gone);
+        running.flat_map(|machine| &machine.why).any(|why| why.next.contains("two histories"))
     }
 
     fn has_healed(&self) -> bool {

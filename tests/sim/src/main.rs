@@ -45,6 +45,7 @@ mod release;
 mod removal;
 mod repair_orders;
 mod report;
+mod restore_orders;
 #[cfg(test)]
 mod revisions;
 mod routine;
@@ -134,7 +135,7 @@ struct Cli {
     /// Histories of recoveries instead: a cluster that lost its quorum, or seems to have, and persons who say `muster recover`.
     #[arg(long, conflicts_with = "healing")]
     recovery: bool,
-    /// Histories of losses instead: a cloud terminates servers, and the others recover or restore without a person.
+    /// Histories of losses instead: a cloud terminates servers, and the others recover or restore. In some, a person acts first.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     losses: bool,
     /// Histories of upgrades instead: another release of k3s, reboots or a new key for Secrets in a cluster that serves, while machines fail.

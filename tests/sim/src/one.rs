@@ -479,7 +479,7 @@ impl Door for One<'_> {
                 }
             }
             Act::Restore { backup, ballot, terms } => self.world.restore(number, &backup, ballot, *terms),
-            Act::Seal { folder, .. } => self.world.seal(number, &folder),
+            Act::Seal { folder, .. } => self.world.seal(number, folder.as_deref()),
             Act::PromoteLearner { member } => self.world.promote_learner(number, member),
             Act::Mark => self.mark(),
             Act::RecordInstance { instance } => self.record_instance(instance),

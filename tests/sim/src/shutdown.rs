@@ -8,6 +8,7 @@ use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
 use muster_core::ledger::Data;
+use muster_core::types::Known;
 
 use crate::control::Control;
 use crate::machine::Crash;
@@ -35,6 +36,11 @@ impl World {
         {
             backups.final_backup =
                 Some(self.machines[usize::from(number) - 1].healer.final_backup.seen.clone());
+        }
+
+        if self.cloud.as_ref().is_some_and(|cloud| cloud.with_volume.contains(&number)) {
+            readings.heal.volumes.own = Known::Yes(vec!["shop/data".to_owned()]);
+            readings.discovery.group.has_lifecycle = self.control != Control::KeptServerStops;
         }
 
         let requests = &mut readings.heal.requests;

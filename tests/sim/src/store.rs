@@ -9,6 +9,7 @@ use muster_core::backup::{BackupInfo, DataVersion, Heartbeat, RestoreTerms, Rest
 use muster_core::config::{Settings, testing};
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
+use muster_core::decide::requests::{Expires, ReadAt};
 use muster_core::engine::Outcome;
 use muster_core::founding::{OpenRequest, PermissionSeen};
 use muster_core::ledger::Data as Kept;
@@ -44,7 +45,7 @@ pub struct Restoring {
 
 /// Has the effect of `backup.restore = "latest"`.
 pub fn allow(settings: &mut Settings) {
-    settings.backups.store = Some(testing::restoring_store());
+    settings.backups.store.get_or_insert_with(testing::restoring_store);
 }
 
 impl World {
@@ -78,7 +79,16 @@ impl World {
                 reason: "its restorer is gone".to_owned(),
                 restores: Some("backup".to_owned()),
                 replaces: Some(replaces.clone()),
+                is_copy: false,
             });
+        }
+
+        let at = ReadAt { since_boot: self.clock(number), unix: 0, written_unix: None };
+        let order = self.cloud.as_ref().and_then(|cloud| cloud.bucket.order.as_ref());
+        if let Some((_, request)) = order.filter(|(on, _)| *on == number)
+            && request.counts(&self.machines[usize::from(number) - 1].record, at)
+        {
+            seen.opened = Some(request.clone());
         }
         seen
     }
@@ -111,11 +121,16 @@ impl World {
         let Some(store) = self.store.as_mut().filter(|_| reaches_store) else { return Outcome::Begun };
 
         let me = &terms.restorer;
-        let mark = store.marks.entry(terms.folder.clone()).or_insert_with(|| me.clone());
-        let ours =
-            mark.node == me.node || careless || mark.yields_to(me, &terms.heard, terms.replaces.as_deref());
-        if ours && !mark.covers(me) {
-            *mark = me.clone();
+        let mut ours = true;
+        if let Some(folder) = &terms.folder {
+            let mark = store.marks.entry(folder.clone()).or_insert_with(|| me.clone());
+            ours = mark.node == me.node
+                || careless
+                || mark.yields_to(me, &terms.heard, terms.replaces.as_deref());
+            if ours && !mark.covers(me) {
+                *mark = me.clone();
+            }
+            self.check_writer(number);
         }
         let restoring = &mut self.machine(number).restoring;
         (restoring.elsewhere, restoring.sealed) = (!ours, false);
@@ -134,7 +149,7 @@ impl World {
     }
 
     /// Makes the right to restore permanent.
-    pub fn seal(&mut self, number: u8, folder: &str) -> Outcome {
+    pub fn seal(&mut self, number: u8, folder: Option<&str>) -> Outcome {
         let is_reply_lost = self.suffers(number, Outage::StoreLate);
         let me = self.identities[usize::from(self.machines[usize::from(number) - 1].disk.identity)].clone();
         let careless = self.control == Control::CarelessStore;
@@ -142,8 +157,9 @@ impl World {
         let Some(store) = self.store.as_mut().filter(|_| reaches_store) else {
             return Outcome::Failed("the store does not answer".to_owned());
         };
-        let ours = match store.marks.get_mut(folder) {
-            Some(mark) if mark.node == me.as_str() => {
+        let ours = match folder.map(|folder| store.marks.get_mut(folder)) {
+            None => true,
+            Some(Some(mark)) if mark.node == me.as_str() => {
                 mark.sealed = true;
                 true
             }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{BackupInfo, Heartbeat, Restorer, Roster, made_at};
+use super::{BackupInfo, DataVersion, Heartbeat, Restorer, Roster, describe_time, made_at};
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Known};
 
@@ -13,18 +13,41 @@ const MAX_CLOCK_DIFFERENCE: i64 = 30 * 60;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreContents {
-    /// The backups of one cluster and of those that were restored from it, the newest first.
+    /// The backups that lead up to the cluster of the heartbeat, the newest first.
     pub line: Vec<BackupInfo>,
-    /// The backups of other clusters with the same name and token, in the order of their names.
+    /// All others, in the order of their names: of unrelated clusters, of copies, and those that a person gave up.
     pub foreign: Vec<BackupInfo>,
     /// The backups whose description is damaged.
     pub unreadable: BTreeSet<String>,
-    /// Read only with `backup.restore = "latest"`.
     pub heartbeat: Option<Heartbeat>,
-    /// The heartbeat of a second cluster in the same folder.
-    pub second_heartbeat: Option<Heartbeat>,
     /// The marker in the folder of [`Self::find_marker_folder`], for the next era.
     pub restorer: Option<Restorer>,
+}
+
+/// Why only a person can say which backup continues the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Ambiguity {
+    #[error(
+        "the cluster has moved its backups to {0}, so those here are out of date. Set backup.bucket in the \
+         configuration of new machines"
+    )]
+    Moved(String),
+    #[error(
+        "the store has two histories. One ends with {}, the other with {}. Choose one: muster recover --from BACKUP",
+        describe(.own),
+        describe(.other)
+    )]
+    TwoHistories { own: String, other: String },
+    #[error(
+        "the cluster went back to {}, which is not in the store. Choose one from muster backup list: muster \
+         recover --from BACKUP",
+        describe(.0)
+    )]
+    Unstored(String),
+}
+
+fn describe(id: &str) -> String {
+    describe_time(id).map_or_else(|| format!("backup {id}"), |time| format!("backup {id} of {time}"))
 }
 
 impl StoreContents {
@@ -41,10 +64,83 @@ impl StoreContents {
             .or_else(|| of_roster(roster?))
             .or_else(|| Some(backups.last()?.ca.clone()));
 
-        let (mut line, foreign): (Vec<_>, Vec<_>) =
-            backups.into_iter().rev().partition(|backup| Some(&backup.ca) == ca.as_ref());
+        Self::of_line(backups, heartbeat, ca.as_ref())
+    }
+
+    /// The line is the one with this CA. `backups` are in the order of their names.
+    pub fn of_line(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
+        let all = Self { foreign: backups, heartbeat, ..Self::default() };
+        let is_of_roster = all.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
+        let continues = |backup: &BackupInfo| {
+            Some(&backup.ca) == ca
+                && !(is_of_roster && all.is_given_up(&backup.id, &backup.cluster, backup.version))
+        };
+
+        let (mut line, foreign): (Vec<_>, Vec<_>) = all.foreign.iter().cloned().partition(continues);
+        line.reverse();
         line.sort_by_key(|backup| Reverse(backup.version));
-        Self { line, foreign: foreign.into_iter().rev().collect(), heartbeat, ..Self::default() }
+        Self { line, foreign, ..all }
+    }
+
+    /// The backup that continues the cluster that ran last. Every `latest` means this one.
+    pub fn find_latest(&self) -> Result<Option<&BackupInfo>, Ambiguity> {
+        if let Some(place) = self.roster().and_then(|roster| roster.moved_to.clone()) {
+            return Err(Ambiguity::Moved(place));
+        }
+
+        let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
+        match (self.line.first(), self.list_rivals().max_by_key(|rival| rival.taken_unix), rewind) {
+            (Some(own), Some(other), _) => {
+                Err(Ambiguity::TwoHistories { own: own.id.clone(), other: other.id.clone() })
+            }
+            (None, _, Some(rewind)) => Err(Ambiguity::Unstored(rewind.backup.clone())),
+            (latest, ..) => Ok(latest),
+        }
+    }
+
+    /// The backups of other clusters that clients may have used after the line's last one.
+    pub fn list_rivals(&self) -> impl Iterator<Item = &BackupInfo> {
+        self.list_all().filter(|other| {
+            let is_fork = Some(&other.ca) == self.ca() && self.is_fork(&other.cluster, other.version);
+            let Some(own) = self.line.first() else { return is_fork };
+            let lead = other.taken_unix.saturating_sub(own.taken_unix);
+
+            if other.ca != own.ca {
+                lead > 0
+            } else if is_fork {
+                lead >= -MAX_CLOCK_DIFFERENCE
+            } else {
+                other.version.era < own.version.era && lead > MAX_CLOCK_DIFFERENCE
+            }
+        })
+    }
+
+    /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
+    pub fn is_given_up(&self, id: &str, cluster: &ClusterId, version: DataVersion) -> bool {
+        let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
+        let is_undone =
+            rewind.filter(|rewind| rewind.backup != id && version < rewind.since).is_some_and(|rewind| {
+                let target =
+                    self.list_all().find(|one| one.id == rewind.backup && one.version < rewind.since);
+                target.is_none_or(|target| version > target.version)
+            });
+        is_undone || self.is_fork(cluster, version)
+    }
+
+    /// Whether this data is of a cluster that was restored next to the one of the heartbeat.
+    fn is_fork(&self, cluster: &ClusterId, version: DataVersion) -> bool {
+        // Muster 0.4.0 writes neither a CA nor an era.
+        let roster = self.roster().filter(|roster| roster.ca.is_some() && roster.ca.as_ref() == self.ca());
+        roster.is_some_and(|roster| version.era >= roster.era && *cluster != roster.cluster)
+    }
+
+    pub fn list_all(&self) -> impl Iterator<Item = &BackupInfo> {
+        self.line.iter().chain(&self.foreign)
+    }
+
+    /// The backups with the line's CA, including those that are given up.
+    fn list_related(&self) -> impl Iterator<Item = &BackupInfo> {
+        self.list_all().filter(|backup| Some(&backup.ca) == self.ca())
     }
 
     /// The reading of a machine that the store denies. Write-only credentials are an option only without
@@ -80,7 +176,7 @@ impl StoreContents {
         self.restorer
             .as_ref()
             .is_some_and(|marker| marker.sealed && marker.node == certificate.founder.as_str())
-            || self.line.iter().any(|backup| backup.cluster == *id)
+            || self.list_related().any(|backup| backup.cluster == *id)
     }
 
     /// The last era in which a cluster of the line has served.
@@ -89,7 +185,7 @@ impl StoreContents {
     }
 
     fn backup_era(&self) -> u64 {
-        self.line.first().map_or(0, |backup| backup.version.era)
+        self.list_related().map(|backup| backup.version.era).max().unwrap_or_default()
     }
 
     /// The machine that restores the line's last cluster, with the era that it has begun.
@@ -114,9 +210,9 @@ impl StoreContents {
     pub fn find_marker_folder(&self, era: u64, chosen: Option<&str>) -> Option<String> {
         let other_line =
             self.foreign.iter().find(|backup| Some(&*backup.id) == chosen).map(|backup| &backup.ca);
-        let backups = self.line.iter().chain(&self.foreign);
-        let earlier =
-            backups.filter(|backup| Some(&backup.ca) == other_line.or(self.ca()) && backup.version.era < era);
+        let earlier = self
+            .list_all()
+            .filter(|backup| Some(&backup.ca) == other_line.or(self.ca()) && backup.version.era < era);
 
         let stored = earlier.max_by_key(|backup| backup.version).map(|backup| &backup.cluster);
         stored.or_else(|| Some(&self.roster().filter(|roster| roster.era < era)?.cluster)).map(folder)
@@ -133,7 +229,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::backup::DataVersion;
+    use crate::backup::Rewind;
+    use crate::founding::testing::certificate;
 
     fn backup(id: &str, line: u8, (era, recovery, revision): (u64, u64, u64)) -> BackupInfo {
         BackupInfo {
@@ -147,6 +244,49 @@ mod tests {
 
     fn names(backups: &[BackupInfo]) -> Vec<&str> {
         backups.iter().map(|backup| &*backup.id).collect()
+    }
+
+    fn roster_of(backup: &BackupInfo) -> Roster {
+        let (cluster, ca) = (backup.cluster.clone(), Some(backup.ca.clone()));
+        Roster { cluster, ca, era: backup.version.era, ..Roster::of(&certificate(1)) }
+    }
+
+    fn read(backups: &[&BackupInfo], roster: Option<Roster>) -> StoreContents {
+        let heartbeat = Heartbeat { age: Duration::ZERO, written_unix: 0, roster };
+        StoreContents::new(backups.iter().copied().cloned().collect(), Some(heartbeat), None)
+    }
+
+    #[test]
+    fn the_backups_that_a_person_went_back_from_are_not_the_latest() {
+        let [older, target, undone] = [("a", 4), ("b", 5), ("c", 9)].map(|(id, n)| backup(id, 1, (1, 0, n)));
+        let next = backup("d", 1, (1, 1, 6));
+        let since = DataVersion { era: 1, recovery: 1, revision: 0 };
+        let roster =
+            Some(Roster { rewind: Some(Rewind { backup: "b".into(), since }), ..roster_of(&target) });
+
+        assert_eq!(read(&[&older, &target, &undone], roster.clone()).find_latest(), Ok(Some(&target)));
+        assert_eq!(names(&read(&[&older, &target, &undone, &next], roster.clone()).line), ["d", "b", "a"]);
+        assert_eq!(read(&[&older, &undone], roster).find_latest(), Err(Ambiguity::Unstored("b".into())));
+    }
+
+    #[test]
+    fn a_copy_never_outranks_the_living_cluster_and_is_a_rival_until_that_has_outlived_it() {
+        let (own, copy) = (backup("a", 1, (1, 0, 5)), backup("b", 1, (2, 0, 6)));
+        let later = BackupInfo { taken_unix: 3_600, ..backup("c", 1, (1, 0, 9)) };
+        let two =
+            |own: &str, other: &str| Err(Ambiguity::TwoHistories { own: own.into(), other: other.into() });
+
+        assert_eq!(read(&[&own, &copy], Some(roster_of(&own))).find_latest(), two("a", "b"));
+        assert_eq!(read(&[&own, &copy, &later], None).find_latest(), two("b", "c"));
+
+        let contents = read(&[&own, &copy, &later], Some(roster_of(&own)));
+        assert_eq!((contents.find_latest(), contents.next_era()), (Ok(Some(&later)), 3));
+    }
+
+    #[test]
+    fn a_folder_that_the_cluster_has_left_has_no_latest_backup() {
+        let contents = read(&[&backup("a", 1, (1, 0, 5))], Some(Roster::moved(&certificate(1), "b/new")));
+        assert_eq!(contents.find_latest(), Err(Ambiguity::Moved("b/new".into())));
     }
 
     #[test]
@@ -165,14 +305,7 @@ mod tests {
     fn a_second_cluster_is_chosen_only_by_name() {
         let (blue, green) = (backup("a", 1, (1, 0, 5)), backup("b", 2, (3, 0, 9)));
         for ca in [Some(blue.ca.clone()), None] {
-            let roster = Roster {
-                cluster: blue.cluster.clone(),
-                ca,
-                era: 1,
-                recovery: 0,
-                servers: [].into(),
-                behind: [].into(),
-            };
+            let roster = Roster { ca, ..roster_of(&blue) };
             let heartbeat = Heartbeat { age: Duration::ZERO, written_unix: 0, roster: Some(roster) };
             let read =
                 |named| StoreContents::new(vec![blue.clone(), green.clone()], Some(heartbeat.clone()), named);

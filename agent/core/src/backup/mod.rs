@@ -5,13 +5,15 @@ mod heartbeat;
 mod name;
 mod restorer;
 mod seen;
+mod standing;
 mod store_check;
 mod version;
 
-pub use contents::{StoreContents, folder};
-pub use heartbeat::{HEARTBEAT_SILENCE, Heartbeat, Roster, Standing};
+pub use contents::{Ambiguity, StoreContents, folder};
+pub use heartbeat::{HEARTBEAT_SILENCE, Heartbeat, Rewind, Roster};
 pub use name::{DAY, HOUR, describe_time, made_at};
 pub use restorer::{RestoreTerms, Restorer};
 pub use seen::{BackupCauses, BackupsSeen, FailedAttempt, FinalBackupSeen};
+pub use standing::{FolderSeen, Standing};
 pub use store_check::{Ability, Lack, Outcome, StoreCheck};
 pub use version::{BackupInfo, DataVersion};

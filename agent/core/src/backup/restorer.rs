@@ -26,12 +26,16 @@ pub struct Restorer {
     /// The names of the other machines that may join its cluster before that has written a heartbeat.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<Instance, String>,
+    /// The backup, if a person has chosen it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chosen: Option<String>,
 }
 
 impl Restorer {
     /// Whether this marker already gives the right that `claim` asks for.
     pub fn covers(&self, claim: &Restorer) -> bool {
-        (&self.node, self.era) == (&claim.node, claim.era) && (self.sealed || self.ballot >= claim.ballot)
+        let is_current = self.ballot >= claim.ballot && self.chosen == claim.chosen;
+        (&self.node, self.era) == (&claim.node, claim.era) && (self.sealed || is_current)
     }
 
     /// Whether another nominee may take over. It may under a higher ballot if this nominee is in its `heard`
@@ -46,8 +50,8 @@ impl Restorer {
 /// How a nominee takes the marker, and what it leaves out of the backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RestoreTerms {
-    /// The folder with the marker.
-    pub folder: String,
+    /// The folder with the marker. A copy of a cluster takes none.
+    pub folder: Option<String>,
     pub restorer: Restorer,
     pub heard: BTreeSet<String>,
     pub replaces: Option<String>,

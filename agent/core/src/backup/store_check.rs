@@ -98,6 +98,23 @@ impl StoreCheck {
         self.0.get(&Ability::Write) == Some(&Outcome::Works)
     }
 
+    /// Whether the credentials may not write the marker of a restore, or not replace it.
+    pub fn denies_marker(&self) -> bool {
+        let is_denied = |ability| matches!(self.0.get(ability), Some(Outcome::Denied(_)));
+        [Ability::Write, Ability::WriteConditionally].iter().any(is_denied)
+    }
+
+    /// Credentials that may only write are a choice, but one that a person must know of before a disaster.
+    pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
+        let stops_restore = |lack: &Lack<'_>| matches!(lack.ability, Ability::Read | Ability::List);
+        let Lack { ability, advice, .. } =
+            self.lacks(store).into_iter().find(|lack| !lack.is_needed && stops_restore(lack))?;
+
+        let detail = format!("a restore with these credentials would fail: they may not {}", ability.words());
+        let next = format!("keep other credentials for a restore outside the cluster, or {advice}");
+        Some(Why::new(Rule::StoreWriteOnly, detail, next))
+    }
+
     pub fn lacks(&self, store: &StoreSettings) -> Vec<Lack<'_>> {
         self.outcomes().filter_map(|(ability, outcome)| find_lack(ability, outcome, store)).collect()
     }
@@ -176,6 +193,18 @@ mod tests {
             assert!(warn(ability, &denied, true).unwrap().rule == Rule::StoreLimited);
         }
         assert!(warn(Ability::Delete, &denied, true).is_none());
+    }
+
+    #[test]
+    fn credentials_that_cannot_restore_get_a_remark_unless_they_get_a_warning() {
+        let mut check = StoreCheck::default();
+        check.note(Ability::Delete, Outcome::Denied("403".into()));
+        let asking = StoreSettings { restores: false, ..restoring_store() };
+        assert!(check.remark(&asking).is_none());
+
+        check.note(Ability::List, Outcome::Denied("403".into()));
+        assert!(check.remark(&asking).unwrap().next.ends_with("grant s3:ListBucket"));
+        assert!(check.remark(&restoring_store()).is_none());
     }
 
     #[test]

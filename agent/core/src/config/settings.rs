@@ -329,6 +329,21 @@ pub struct StoreSettings {
     pub restores: bool,
 }
 
+impl StoreSettings {
+    /// The value of `backup.bucket`, and the endpoint if there is one.
+    pub fn describe(&self) -> String {
+        let Self { bucket, folder, .. } = self;
+        let place = match &self.service {
+            StoreService::S3 => format!("{bucket}/{folder}"),
+            StoreService::Google => format!("gs://{bucket}/{folder}"),
+            StoreService::Azure { account } => format!("az://{account}/{bucket}/{folder}"),
+        };
+
+        let place = place.trim_end_matches('/');
+        self.endpoint.as_ref().map_or_else(|| place.to_owned(), |endpoint| format!("{place} at {endpoint}"))
+    }
+}
+
 impl Default for BackupSettings {
     /// A backup costs a second or two and a few megabytes.
     fn default() -> Self {

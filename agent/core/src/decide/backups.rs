@@ -157,7 +157,15 @@ fn find_overdue(case: &Case<'_>) -> Option<Duration> {
     let backed_up = all.iter().filter_map(|one| one.has.settings).max();
     let unsaved = here.last_change.filter(|(number, _)| Some(*number) > backed_up);
     let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
-    scheduled.max(after_change)
+    scheduled.max(after_change).max(settled_for.filter(|_| has_gone_back(case)))
+}
+
+/// Whether the cluster has gone back to a backup, and has made none since.
+fn has_gone_back(case: &Case<'_>) -> bool {
+    let rewind = case.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
+    let backed_up = case.all.iter().filter_map(|one| Some(one.has.data.as_ref()?.version.recovery)).max();
+
+    rewind.zip(backed_up).is_some_and(|(rewind, backed_up)| backed_up < rewind.number)
 }
 
 /// Whether this machine makes a backup that is overdue. `all` includes this machine. The servers take turns: if

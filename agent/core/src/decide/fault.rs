@@ -43,7 +43,8 @@ pub enum Fault {
     SourcesStale { release: String, cause: String },
     StoreUnusable(String),
     HeartbeatFailed(String),
-    StoreShared { other: crate::types::ClusterId, is_first: bool },
+    StoreShared { owner: crate::types::ClusterId, is_copy: bool, heartbeat: String },
+    StoreMoved { from: String, to: String, failure: Option<String> },
     BackupsNotShared { cause: String, is_port_of_k3s: bool },
     BalancerPortTaken(String),
     ProgramFailed { name: &'static str, cause: String },
@@ -219,16 +220,31 @@ impl Fault {
                 "fix the cause soon: new machines that reach no server restore the cluster next to this one \
                  after 5 minutes without such a mark; tried again every 5 seconds",
             ),
-            Self::StoreShared { other, is_first } => {
-                let detail =
-                    format!("cluster {} has the same name, token and folder in the store", other.short());
-                let next = if *is_first {
-                    "this cluster was there first. Shut the other one down, or give it another folder in backup.bucket"
+            Self::StoreShared { owner, is_copy, heartbeat } => {
+                let result = if *is_copy {
+                    "this cluster is a copy of it, and stores no backups"
                 } else {
-                    "this cluster is not restored without a person. Give it another folder in backup.bucket. Only if \
-                     the other one is destroyed: delete the file alive in the store"
+                    "this cluster is not restored without a person"
                 };
+                let detail =
+                    format!("the folder in the store belongs to cluster {}, so {result}", owner.short());
+                let next = format!(
+                    "set another folder in backup.bucket. Only if the other cluster is destroyed, give this one \
+                     the folder: delete {heartbeat} in the bucket"
+                );
                 Why::new(Rule::StoreShared, detail, next)
+            }
+            Self::StoreMoved { from, to, failure } => {
+                let detail = format!("backups go to {to}, but this server's files name {from}");
+                let result = match failure {
+                    None => "restore nothing".to_owned(),
+                    Some(cause) => {
+                        format!("may restore an old backup, because the move is not recorded there: {cause}")
+                    }
+                };
+                let next =
+                    format!("change the configuration of new machines. With the old one, they {result}");
+                Why::new(Rule::StoreMoved, detail, next)
             }
             Self::BackupsNotShared { cause, is_port_of_k3s } => {
                 // Nobody may stop k3s for this.

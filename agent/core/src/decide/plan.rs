@@ -226,7 +226,7 @@ pub enum Act {
         terms: Box<crate::backup::RestoreTerms>,
     },
     /// Make sure that no other machine restores the same cluster, before others vote for this one.
-    Seal { backup: String, folder: String },
+    Seal { backup: String, folder: Option<String> },
     /// Stop k3s and move its data aside.
     Discard {
         /// Number of the target directory.

@@ -129,6 +129,7 @@ mod tests {
             reason: String::new(),
             restores: None,
             replaces: None,
+            is_copy: false,
         };
         assert!(open(1, 60_001).counts(&new, NOW) && !open(1, 60_000).counts(&new, NOW));
         assert!(!open(1, 60_001).counts(&certified, NOW));

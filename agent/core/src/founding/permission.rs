@@ -49,6 +49,9 @@ pub struct OpenRequest {
     /// A machine that restored the same cluster before, and that the operator declared destroyed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
+    /// Whether the backup is restored as a copy, which writes nothing to the store.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
 }
 
 /// The part of a claim about the permission to create a cluster.
@@ -65,6 +68,9 @@ pub struct PermissionClaim {
     /// A person chose the backup that this node restores. Muster 0.4.0 shows that only by `opened`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deliberate: bool,
+    /// The operator's request on this node is for a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub copy: bool,
 }
 
 impl PermissionClaim {

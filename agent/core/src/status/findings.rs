@@ -105,7 +105,7 @@ fn needs_person(rule: &str) -> bool {
 fn who_fixes_note(why: &Why) -> FixedBy {
     if why.rule == Rule::SettingsChanging {
         FixedBy::Muster
-    } else if why.is_any(&[Rule::FilesDiffer, Rule::SettingsMixed]) {
+    } else if why.is_any(&[Rule::FilesDiffer, Rule::SettingsMixed, Rule::StoreMoved, Rule::StoreWriteOnly]) {
         // The difference may be meant.
         FixedBy::Nobody
     } else {

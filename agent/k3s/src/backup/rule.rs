@@ -18,11 +18,18 @@ fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// Selects the backups of one line to keep: all of the last day, the last of each day of a week and of each week of
-/// a month, manual ones for two weeks, and always the one with the newest data.
+/// Selects the backups of one line to keep: the one with the newest data, and those of [`kept_by_age`].
 pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
     let newest = all.clone().into_iter().map(|about| (about.version(), about.id.as_str())).max();
-    let mut kept: BTreeSet<&str> = newest.map(|(_, id)| id).into_iter().collect();
+    let mut kept = kept_by_age(all, now_unix);
+    kept.extend(newest.map(|(_, id)| id));
+    kept
+}
+
+/// All backups of the last day, the last of each day of a week and of each week of a month, and manual ones for two
+/// weeks.
+pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix: i64) -> BTreeSet<&'a str> {
+    let mut kept = BTreeSet::new();
     let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
     for about in all {
         let (id, taken_unix, why) = (about.id.as_str(), about.taken_unix, about.why);

@@ -4,8 +4,7 @@
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
 //!     0123456789abcdef/ID.muster-backup     backups of the cluster whose id has this prefix
 //!     0123456789abcdef/restored             the machine that restores that cluster, or has done so
-//!     alive                                 written while a cluster serves, with its servers' instance IDs
-//!     alive-second                          the same, by a cluster that has found another one there
+//!     alive                                 the heartbeat of the cluster that owns the folder
 //!     checks/ID                             written and deleted by a check of the store
 //! ```
 
@@ -20,8 +19,8 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use credentials::CredentialSource;
-use muster_core::backup::{BackupInfo, StoreContents};
-pub use muster_core::backup::{Heartbeat, Restorer, Roster, folder};
+use muster_core::backup::{BackupInfo, FolderSeen, StoreContents};
+pub use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat, Restorer, Roster, folder};
 
 use super::pack::{self, About, PackError};
 use super::rule;
@@ -31,7 +30,7 @@ use crate::edge::http::web::Web;
 pub use crate::edge::store::StoreError;
 use crate::edge::store::{Bucket, PutResult, Version, WriteIf, failed};
 use crate::identity::BackupKey;
-use crate::types::CaHash;
+use crate::types::{CaHash, ClusterId};
 
 const END: &str = ".muster-backup";
 const RESTORED: &str = "restored";
@@ -58,13 +57,6 @@ pub enum ClaimResult {
     Untold,
 }
 
-/// The two heartbeats of a store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HeartbeatOf {
-    FirstCluster,
-    SecondCluster,
-}
-
 /// The descriptions that were read before, by key and size; `None` for a damaged one. A backup never changes.
 #[derive(Default)]
 pub struct DescriptionCache(BTreeMap<(String, u64), Option<About>>);
@@ -76,10 +68,23 @@ struct Described {
     failure: Option<String>,
 }
 
+fn list_intact(all: &[Described]) -> Vec<BackupInfo> {
+    all.iter().filter_map(|one| one.about.as_ref()).map(About::info).collect()
+}
+
+/// For readings that credentials may lack, because they may only write.
+fn unless_denied<T: Default>(result: Result<T, StoreError>) -> Result<T, StoreError> {
+    match result {
+        Err(StoreError::Denied(_)) => Ok(T::default()),
+        result => result,
+    }
+}
+
 /// The store of one cluster.
 pub struct Store {
     bucket: Bucket,
     root: String,
+    name: String,
 }
 
 impl Store {
@@ -107,7 +112,7 @@ impl Store {
         clouds: &[CloudSettings],
     ) -> Self {
         let folder = if wanted.folder.is_empty() { String::new() } else { format!("{}/", wanted.folder) };
-        let web = Arc::new(web);
+        let (name, web) = (wanted.describe(), Arc::new(web));
         let access = CredentialSource {
             service: wanted.service,
             file: wanted.credentials,
@@ -121,7 +126,12 @@ impl Store {
             access: Box::new(access),
             web,
         };
-        Self { bucket, root: format!("{folder}{cluster}-{}", key.mark()) }
+        Self { bucket, root: format!("{folder}{cluster}-{}", key.mark()), name }
+    }
+
+    /// Its place, as the settings name it.
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     fn place(&self, stored: &StoredBackup) -> String {
@@ -187,31 +197,25 @@ impl Store {
     /// failure counts as a denial: there may be backups.
     pub async fn read_contents(
         &self,
-        has_heartbeat: bool,
         named: Option<&str>,
         cache: &mut DescriptionCache,
     ) -> Result<StoreContents, StoreError> {
         // The heartbeat comes first: once it is old, the list has the last server's final backup.
-        let (mut first, mut second) = (None, None);
-        if has_heartbeat {
-            first = self.read_heartbeat(HeartbeatOf::FirstCluster).await?;
-            second = self.read_heartbeat(HeartbeatOf::SecondCluster).await?;
-        }
+        let heartbeat = match self.read_heartbeat().await {
+            Err(StoreError::Denied(cause)) if !self.list().await?.is_empty() => return Err(failed(cause)),
+            result => result?,
+        };
         let mut all = self.describe_all(cache).await?;
 
         // The last backup of a cluster that 0.4.0 has backed up is taken to be from after its last recovery.
-        if let Some(roster) = first.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
+        if let Some(roster) = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
             let mut described = all.iter_mut().rev().filter_map(|one| one.about.as_mut());
             if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
                 last.recovery = last.recovery.or(Some(roster.recovery));
             }
         }
 
-        let backups: Vec<BackupInfo> =
-            all.iter().filter_map(|one| one.about.as_ref()).map(About::info).collect();
-        let mut contents = StoreContents::new(backups, first, named);
-        contents.second_heartbeat = second;
-
+        let mut contents = StoreContents::new(list_intact(&all), heartbeat, named);
         for one in all.into_iter().filter(|one| one.about.is_none()) {
             let may_be_newest = named.is_none() && contents.may_be_newest(&one.stored.id);
             if may_be_newest && let Some(cause) = one.failure {
@@ -234,15 +238,18 @@ impl Store {
     /// Deletes the expired backups of the line with this CA, except the one in `never`. If that is not permitted, a
     /// rule of the bucket must do it.
     pub async fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Result<(), StoreError> {
-        let all = match self.describe_all(&mut DescriptionCache::default()).await {
-            Err(StoreError::Denied(_)) => return Ok(()),
-            all => all?,
-        };
+        let heartbeat = unless_denied(self.read_heartbeat().await)?;
+        let all = unless_denied(self.describe_all(&mut DescriptionCache::default()).await)?;
+        let contents = StoreContents::of_line(list_intact(&all), heartbeat, Some(ca));
+
         let line: Vec<(&StoredBackup, &About)> = all
             .iter()
             .filter_map(|one| Some((&one.stored, one.about.as_ref().filter(|about| about.ca == *ca)?)))
             .collect();
-        let kept = rule::kept(line.iter().map(|(_, about)| *about), now_unix);
+        let mut kept = rule::kept_by_age(line.iter().map(|(_, about)| *about), now_unix);
+        kept.extend(
+            contents.line.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
+        );
 
         for (one, _) in
             line.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
@@ -256,22 +263,52 @@ impl Store {
         Ok(())
     }
 
-    fn heartbeat_key(&self, of: HeartbeatOf) -> String {
-        match of {
-            HeartbeatOf::FirstCluster => format!("{}/alive", self.root),
-            HeartbeatOf::SecondCluster => format!("{}/alive-second", self.root),
+    pub fn heartbeat_key(&self) -> String {
+        format!("{}/alive", self.root)
+    }
+
+    /// Reads what decides whether this cluster may write here. A cluster whose credentials may only write finds an
+    /// empty folder: if it fell silent, it would be restored elsewhere.
+    pub async fn read_folder(
+        &self,
+        cluster: &ClusterId,
+        cache: &mut DescriptionCache,
+    ) -> Result<FolderSeen, StoreError> {
+        let heartbeat = match self.read_heartbeat().await {
+            Err(StoreError::Denied(_)) => return Ok(FolderSeen::default()),
+            result => result?,
+        };
+
+        let mut folder = FolderSeen { heartbeat, ..FolderSeen::default() };
+        if !folder.names(cluster) {
+            folder.backups = list_intact(&unless_denied(self.describe_all(cache).await)?);
+            folder.markers = unless_denied(self.list_markers().await)?;
         }
+        Ok(folder)
+    }
+
+    async fn list_markers(&self) -> Result<Vec<Restorer>, StoreError> {
+        let mut markers = Vec::new();
+        for object in self.bucket.list(&format!("{}/", self.root)).await? {
+            if object.key.ends_with(RESTORED)
+                && let Some(found) = self.bucket.get_whole(&object.key).await?
+            {
+                // A damaged marker proves nothing, and must not stop the heartbeat.
+                markers.extend(serde_json::from_slice::<Restorer>(&found.body).ok());
+            }
+        }
+        Ok(markers)
     }
 
     /// Records that a cluster with this name serves.
-    pub async fn write_heartbeat(&self, of: HeartbeatOf, roster: &Roster) -> Result<(), StoreError> {
+    pub async fn write_heartbeat(&self, roster: &Roster) -> Result<(), StoreError> {
         let body = serde_json::to_vec(roster).map_err(failed)?;
-        self.bucket.put(&self.heartbeat_key(of), &body, WriteIf::Always).await.map(drop)
+        self.bucket.put(&self.heartbeat_key(), &body, WriteIf::Always).await.map(drop)
     }
 
     /// The last heartbeat; `None` if no server ever wrote one.
-    pub async fn read_heartbeat(&self, of: HeartbeatOf) -> Result<Option<Heartbeat>, StoreError> {
-        let Some(reply) = self.bucket.get_whole(&self.heartbeat_key(of)).await? else {
+    pub async fn read_heartbeat(&self) -> Result<Option<Heartbeat>, StoreError> {
+        let Some(reply) = self.bucket.get_whole(&self.heartbeat_key()).await? else {
             return Ok(None);
         };
         let (Some(now), Some(modified)) = (reply.read, reply.written) else {

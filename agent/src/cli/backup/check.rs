@@ -46,6 +46,8 @@ fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
 
     if lacks.is_empty() {
         println!("The store does everything that Muster needs.");
+    } else if check.remark(wanted).is_some() {
+        println!("Backups reach the store, but a restore with these credentials would fail.");
     } else if lacks.iter().all(|lack| !lack.is_needed) {
         println!("Backups reach the store, with these limits.");
     } else if check.can_write() {

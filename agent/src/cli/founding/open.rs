@@ -21,7 +21,7 @@ use crate::types::{Known, Rule, Why};
 /// Why this machine creates no cluster without a person.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
     let contents = match store(settings)? {
-        Some(store) => Known::of_result("the store", read_contents(&store, settings, None).map(Arc::new)),
+        Some(store) => Known::of_result("the store", read_contents(&store, None).map(Arc::new)),
         None => Known::Absent,
     };
     let permission = match Permission::of(settings.founds, &today(), false, &contents) {

@@ -2,13 +2,15 @@
 //! machine.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
-use muster_core::backup::{BackupInfo, StoreContents};
+use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, Heartbeat, StoreContents};
 
 use super::{RecoverArgs, follow_recovery};
 use crate::backup::pack::SNAPSHOT;
 use crate::backup::snapshot;
+use crate::backup::store::Store;
 use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, read_contents, store};
 use crate::cli::up::arrival::follow_founding;
 use crate::cli::{FAILED, Invocation, runtime};
@@ -17,7 +19,7 @@ use crate::decide::admission::requirements::Restore;
 use crate::decide::recover::RecoverRequest;
 use crate::edge::clock;
 use crate::edge::http::Http;
-use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
+use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
 use crate::k3s::Paths;
 use crate::k3s::data::reset::restored;
@@ -107,7 +109,7 @@ pub(super) fn living(
 /// The newest backup that a machine has, if the store lacks it and it is of the store's line.
 fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
     let id = ctx.status().ok()?.backup?.id;
-    if contents.line.iter().any(|backup| backup.id == id) {
+    if contents.list_all().any(|backup| backup.id == id) {
         return None;
     }
 
@@ -140,12 +142,20 @@ pub(super) fn all_lost(
         )
     })?;
     let named = Some(id).filter(|id| *id != "latest");
-    let contents = read_contents(&store, &settings, named)?;
-    let mut backups = contents.line.clone();
-    backups.extend(find_unstored_copy(ctx, &settings, &contents));
+    let contents = read_contents(&store, named)?;
+    let latest = contents.find_latest();
+    if let (Err(ambiguity), None) = (&latest, named) {
+        bail!("{ambiguity}. Nothing was done");
+    }
 
-    let newest = backups.iter().max_by_key(|backup| (backup.version, &backup.id));
-    let found = if named.is_some() { backups.iter().find(|backup| backup.id == id) } else { newest };
+    let copy = find_unstored_copy(ctx, &settings, &contents);
+    let continued = copy.iter().filter(|copy| !contents.is_given_up(&copy.id, &copy.cluster, copy.version));
+    let newest = contents.line.iter().chain(continued).max_by_key(|backup| (backup.version, &backup.id));
+    let found = if named.is_some() {
+        contents.list_all().chain(&copy).find(|backup| backup.id == id)
+    } else {
+        newest
+    };
     let about = found.with_context(|| match contents.foreign.last().filter(|_| named.is_none()) {
         Some(other) => format!(
             "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
@@ -163,7 +173,10 @@ pub(super) fn all_lost(
     if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
         println!("A newer one is there: {}.", newer.id);
     }
-    if let Some(other) = contents.foreign.last() {
+    if let Err(ambiguity) = &latest {
+        paragraph!("Note that {ambiguity}");
+    }
+    if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != about.ca) {
         paragraph!(
             "The store also has backups of another cluster with this name. Its last one is {}.",
             other.id
@@ -185,18 +198,66 @@ pub(super) fn all_lost(
         "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
          lost. If one returns later, there are two clusters."
     );
+    let fresh = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
+    if let Some(last) = fresh {
+        paragraph!(
+            "A server wrote to the store {} s ago. If its cluster still runs, this restores a copy, which writes \
+             nothing to the store.",
+            last.age.as_secs()
+        );
+    }
     if !args.yes {
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
     }
-    let replaces = before.map(|before| before.node);
+    let is_copy = is_copy(&store, fresh)?;
+    let restore =
+        OrderedRestore { backup: about.id.clone(), replaces: before.map(|before| before.node), is_copy };
     let reason = format!("back to backup {}", about.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
     let era = record.era.max(contents.next_era()).max(about.version.era.saturating_add(1));
-    request_opening(&settings.run_dir, era, &reason, Some((about.id.clone(), replaces)))?;
+    request_opening(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
         REQUEST_LIFETIME.as_secs() / 60
     );
     follow_founding(ctx, OrderKind::Recover, era, args.wait)
+}
+
+/// Whether the restored cluster must leave the store alone. `fresh` is a heartbeat that may be of a living cluster.
+fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Result<bool> {
+    let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
+        "The cluster still runs"
+    } else if runtime()?.block_on(store.check()).denies_marker() {
+        "These credentials may not change the store"
+    } else {
+        return Ok(false);
+    };
+
+    paragraph!(
+        "\n{cause}, so Muster restores a copy. The copy stores no backups. To give it the folder later, see: \
+         muster why"
+    );
+    Ok(true)
+}
+
+/// Waits until a server writes the next heartbeat, or until that is overdue.
+fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
+    const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+    let left = HEARTBEAT_SILENCE.saturating_sub(last.age);
+    paragraph!("\nMuster waits for up to {} s to see whether that cluster still runs.", left.as_secs());
+
+    let deadline = clock::since_boot() + left;
+    runtime()?.block_on(async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if store.read_heartbeat().await?.is_some_and(|now| now.written_unix > last.written_unix) {
+                return Ok(true);
+            }
+            if clock::since_boot() >= deadline {
+                return Ok(false);
+            }
+        }
+    })
 }

@@ -97,7 +97,7 @@ impl FinalWork {
             Err(cause) => return Attempt::Failed { cause, unstored: None },
         };
 
-        match self.worker.store_backup(&id).await {
+        match self.worker.store_backup(&id, &self.certificate).await {
             Ok(()) => Attempt::Stored,
             Err(cause) => Attempt::Failed { cause, unstored: Some(id) },
         }

@@ -1,6 +1,7 @@
 //! Reads this machine's backups, and starts the steps that `decide/backups.rs` plans.
 
 mod final_backup;
+mod heartbeat;
 mod probes;
 pub(super) mod restore;
 mod sources;
@@ -13,7 +14,7 @@ use muster_core::backup::StoreContents;
 use tokio::sync::{Notify, watch};
 
 use super::tasks::{Job, Probe};
-use crate::backup::store::{Roster, Store};
+use crate::backup::store::Store;
 use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
 use crate::config::Settings;
 use crate::config::revisions::Stage;
@@ -29,7 +30,8 @@ use crate::host::HELD_BY_K3S;
 use crate::ledger::Record;
 use crate::report::StatusBackup;
 use crate::types::{ClusterId, Known, Why};
-use probes::{HeartbeatWriter, Search};
+use heartbeat::{FormerStore, HeartbeatWriter, Serving};
+use probes::Search;
 use store_check::StoreChecker;
 use worker::{Finished, Worker};
 
@@ -43,7 +45,8 @@ pub(super) struct Backups {
     search: Probe<Search>,
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
-    roster: watch::Sender<Option<Roster>>,
+    serving: watch::Sender<Serving>,
+    former_stores: Vec<FormerStore>,
     store_check: Probe<StoreChecker>,
     served: Option<HttpServer>,
     seen: BackupsSeen,
@@ -80,7 +83,8 @@ impl Backups {
             search: Probe::new(wake),
             sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
-            roster: watch::Sender::default(),
+            serving: watch::Sender::default(),
+            former_stores: Vec::new(),
             store_check: Probe::new(wake),
             served: Some(served),
             seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
@@ -92,6 +96,7 @@ impl Backups {
     pub(super) fn run_probes(&mut self, seen: &Observed) {
         self.final_backup.discard_outdated_work(seen);
         self.note_last_change(seen);
+        self.run_heartbeat(seen);
         let Some(worker) = &self.worker else { return };
         let Some(store) = &worker.finder.store else { return };
         let restores = worker.settings.backups.restores_automatically();
@@ -103,7 +108,9 @@ impl Backups {
 
         if let Some(wanted) = &worker.settings.backups.store {
             let may_serve = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
-            self.store_check.run_if(may_serve, || StoreChecker::new(store, wanted));
+            let is_copy = |fault: &Fault| matches!(fault, Fault::StoreShared { is_copy: true, .. });
+            let may_write = !self.heartbeat.output.peek(|faults| faults.iter().any(is_copy));
+            self.store_check.run_if(may_serve && may_write, || StoreChecker::new(store, wanted));
         }
 
         let release = &seen.heal.restart.release;
@@ -114,17 +121,36 @@ impl Backups {
             release: release.runs.clone().unwrap_or_default(),
             has_failed: false,
         });
+    }
 
-        let writes = restores && tasks::writes_heartbeat(seen);
+    fn run_heartbeat(&mut self, seen: &Observed) {
+        let Some(worker) = &self.worker else { return };
+        let has_store = worker.finder.store.is_some() || !self.former_stores.is_empty();
+
+        let writes = has_store && self.unfit.is_none() && tasks::writes_heartbeat(seen);
         if writes {
-            let roster = loss::build_roster(seen, &worker.settings);
-            self.roster.send_if_modified(|last| std::mem::replace(last, roster) != *last);
+            let serving = loss::build_roster(seen, &worker.settings).zip(seen.record.certificate.clone());
+            self.serving.send_if_modified(|last| std::mem::replace(last, serving) != *last);
         }
         self.heartbeat.run_if(writes, || HeartbeatWriter {
-            store: Arc::clone(store),
-            roster: self.roster.subscribe(),
+            store: worker.finder.store.clone(),
+            former: self.former_stores.clone(),
+            restores: worker.settings.backups.restores_automatically(),
+            serving: self.serving.subscribe(),
             started: clock::since_boot(),
+            cache: Default::default(),
         });
+    }
+
+    /// Notes the store of settings that are no longer in force, if it is another one.
+    pub(in crate::engine) fn add_former_store(&mut self, settings: &Settings, is_in_files: bool) {
+        let Some(worker) = &self.worker else { return };
+        let Ok(Some(store)) = Store::new(settings) else { return };
+
+        let mut known = worker.finder.store.iter().chain(self.former_stores.iter().map(|one| &one.store));
+        if known.all(|other| other.name() != store.name()) {
+            self.former_stores.push(FormerStore { store: Arc::new(store), is_in_files });
+        }
     }
 
     fn note_last_change(&mut self, seen: &Observed) {
@@ -263,14 +289,15 @@ impl Backups {
         let is_port_of_k3s = HELD_BY_K3S.contains(&worker.settings.gossip_port);
         let unshared = self.served.as_ref().and_then(HttpServer::failure);
         let faults = [
-            self.heartbeat.output.peek(Clone::clone),
             self.sources.output.peek(Clone::clone),
             self.unfit.as_ref().map(|cause| Fault::StoreUnusable(format!("{cause:#}"))),
             unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
         ];
         let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
-        let lack = checked.and_then(|((_, check), store)| check.warning(store));
+        let lack =
+            checked.and_then(|((_, check), store)| check.warning(store).or_else(|| check.remark(store)));
         lack.into_iter()
+            .chain(self.heartbeat.output.peek(|faults| Vec::from_iter(faults.iter().map(Fault::why))))
             .chain(faults.iter().flatten().map(Fault::why))
             .chain(warnings::of_backups(seen))
             .collect()

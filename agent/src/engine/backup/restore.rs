@@ -120,7 +120,7 @@ impl Real {
     }
 
     /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
-    pub(crate) async fn seal(&mut self, backup: &str, folder: &str) -> Outcome {
+    pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder().and_then(|finder| finder.store);
         let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
         self.reset.restorer = done.as_ref().err().and_then(Taken::by);
@@ -135,7 +135,8 @@ impl Real {
     }
 }
 
-async fn seal(store: Option<&Store>, folder: &str, node: &str) -> anyhow::Result<()> {
+async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
+    let Some(folder) = folder else { return Ok(()) };
     match store.context("there is no store")?.seal(folder, node).await? {
         ClaimResult::Ours | ClaimResult::Untold => Ok(()),
         ClaimResult::By(other) => bail!(Taken(other.name)),
@@ -173,6 +174,7 @@ impl RestoreJob {
     async fn take_right(&self) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no store")?;
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
+        let Some(folder) = folder else { return Ok(()) };
         match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Ours => Ok(()),
             ClaimResult::Untold if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),

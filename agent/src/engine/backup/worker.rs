@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
+use muster_core::backup::Standing;
 
 use crate::backup::dir::proven;
 use crate::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
@@ -13,7 +14,7 @@ use crate::edge::systemd::Init;
 use crate::edge::{clock, fs};
 use crate::founding::Certificate;
 use crate::k3s::service::logtext;
-use crate::types::{CaHash, ClusterId, Rule};
+use crate::types::{ClusterId, Rule};
 
 pub(super) struct Worker {
     pub(super) settings: Settings,
@@ -69,7 +70,7 @@ impl Worker {
             }
             BackupStep::Test { id, from } => self.test(&id, &from).await,
             BackupStep::Upload { id, keep } => {
-                let failed = self.upload(&id, &certificate.ca_hash, keep.as_deref()).await.err();
+                let failed = self.upload(&id, certificate, keep.as_deref()).await.err();
                 Finished::Uploaded(
                     id,
                     failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
@@ -140,14 +141,19 @@ impl Worker {
         Finished::Tested { failure, was_starved }
     }
 
-    async fn upload(&self, id: &str, ca: &CaHash, keep: Option<&str>) -> anyhow::Result<()> {
-        self.store_backup(id).await?;
+    async fn upload(&self, id: &str, own: &Certificate, keep: Option<&str>) -> anyhow::Result<()> {
+        self.store_backup(id, own).await?;
         let store = self.finder.store.as_ref().context("there is no store")?;
-        Ok(store.prune(ca, clock::wall_seconds(), keep).await?)
+        Ok(store.prune(&own.ca_hash, clock::wall_seconds(), keep).await?)
     }
 
-    pub(super) async fn store_backup(&self, id: &str) -> anyhow::Result<()> {
+    pub(super) async fn store_backup(&self, id: &str, own: &Certificate) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no store")?;
+        let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
+        if let Standing::Copy { owner } = folder.find_standing(own) {
+            bail!("the folder belongs to cluster {}", owner.short());
+        }
+
         let path = self.finder.backup_dir.path(id).context("it has no name")?;
         store.keep(&pack::about(&path)?, &path).await?;
         self.finder.backup_dir.note_stored(id)?;

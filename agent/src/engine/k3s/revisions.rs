@@ -250,6 +250,15 @@ impl Real {
         own.loaded = Some(loaded.clone());
         own.keeper.running = loaded.revision.values.clone();
         own.keeper.claim.overrides = brief(&loaded.overrides.join(", "));
+
+        // New machines look in the store of their files, which may also be that of the revision before.
+        let before =
+            own.keeper.stored().map(|copy| (Env::of_process().with_revision(copy.before.clone()), false));
+        for (env, is_in_files) in [(Env::of_process().without_cluster(), true)].into_iter().chain(before) {
+            if let Ok(earlier) = crate::config::load(&self.k3s.paths.root, &env, flags) {
+                self.backups.add_former_store(&earlier.settings, is_in_files);
+            }
+        }
     }
 
     pub(crate) fn steer_revisions(&mut self, seen: &Observed) {

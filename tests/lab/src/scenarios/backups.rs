@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use muster::backup::store::HEARTBEAT_SILENCE;
 use serde_json::Value;
 
 use super::Scenario;
@@ -301,6 +302,7 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
         tells(ctx, host, &bucket, "ask")?;
     }
     ctx.checker = Some(Checker::start(&new));
+    bucket.ages(HEARTBEAT_SILENCE);
     lab.start(&new)?;
     for host in &new {
         let why = ctx.says(host, "backups-found", 60)?;
@@ -386,6 +388,7 @@ pub(super) fn servers_lost(ctx: &mut Context) -> Result<()> {
         tells(ctx, host, &bucket, "ask")?;
     }
     ctx.checker = Some(Checker::start(&new));
+    bucket.ages(HEARTBEAT_SILENCE);
     lab.start(&new)?;
     let began = Instant::now();
     ctx.until("a new machine heard of the lost cluster", 60, || {
@@ -455,6 +458,7 @@ pub(super) fn measured(ctx: &mut Context) -> Result<()> {
     let told = |host: &Host| {
         host.shell("kubectl get namespace default -o json").is_ok_and(|text| text.contains("\"before\""))
     };
+    bucket.ages(HEARTBEAT_SILENCE);
     let began = Instant::now();
     lab.start(&lab.hosts)?;
     for host in &lab.hosts {
@@ -500,6 +504,7 @@ fn restore_with_failing_reset(ctx: &mut Context) -> Result<()> {
     let (_, violations) = ctx.checker.take().context("nobody watches")?.finish();
     ensure!(violations.is_empty(), "{}", violations.join("; "));
     server.wipe()?;
+    bucket.ages(HEARTBEAT_SILENCE);
     tells(ctx, &server, &bucket, "ask")?;
     // k3s cannot remove a mount point, so its copy of the database fails.
     let blocked = "[Service]\nTemporaryFileSystem=/var/lib/rancher/k3s/server/db/etcd-tmp:ro\n";

@@ -44,6 +44,7 @@ mod itself;
 mod large;
 pub(crate) mod large_database;
 mod large_founding;
+mod latest_backup;
 mod leak;
 mod liar;
 pub mod life;
@@ -271,6 +272,7 @@ const FILES: &[&[Scenario]] = &[
     backups::SCENARIOS,
     stores::SCENARIOS,
     hardened_restore::SCENARIOS,
+    latest_backup::SCENARIOS,
     clouds::SCENARIOS,
     token::SCENARIOS,
     volumes::SCENARIOS,

@@ -183,7 +183,8 @@ fn lose_and_restore(ctx: &mut Context, lab: &Lab, configure: impl Fn(&Context) -
     host.start()?;
     ctx.says(host, "backups-found", 60)?;
 
-    let done = host.inside(&["muster", "recover", "--from", "latest", "--yes"], ctx.limit(120))?;
+    // The command first waits until the heartbeat is overdue.
+    let done = host.inside(&["muster", "recover", "--from", "latest", "--yes"], ctx.limit(210))?;
     ensure!(done.success(), "{}{}", done.stdout, done.stderr);
     ctx.until("the label is back", 120, || {
         Ok(host

@@ -1,13 +1,13 @@
 use super::*;
-use crate::backup::{Ability, Outcome, StoreCheck};
+use crate::backup::{Ability, DataVersion, Outcome, StoreCheck};
 use crate::config::StoreSettings;
 use crate::config::testing::restoring_store;
 use crate::decide::plan::{Act, waits};
 use crate::decide::tests::{address, alone, hears, record, server, settings};
 use crate::founding::testing::{certificate, id};
-use crate::gossip::Claim;
+use crate::gossip::{BackupData, Claim};
 use crate::ledger::Data;
-use crate::types::{Known, Rule, Why};
+use crate::types::{Known, Recovery, Rule, Why};
 
 const NOW: i64 = 1_797_714_000;
 
@@ -64,6 +64,28 @@ fn a_backup_is_due_when_the_newest_is_an_hour_old() {
     // A clock that is a month ahead must not stop all backups.
     for (age, is_due) in [(0, false), (3_599, false), (3_600, true), (-30 * DAY, true)] {
         assert_eq!(step(&serving(Some(age))) == Some(BackupStep::Make), is_due, "{age}");
+    }
+}
+
+#[test]
+fn a_backup_is_due_at_once_after_the_cluster_has_gone_back() {
+    let mut seen = serving(Some(10));
+    let cluster = certificate(1).cluster_id.clone();
+    record(&mut seen).recovery = Some(Recovery {
+        number: 1,
+        cluster: cluster.clone(),
+        survivor: id(1),
+        name: "node1".into(),
+        reason: String::new(),
+        keeps: false,
+        restores: Some(named(HOUR)),
+        signature: String::new(),
+    });
+
+    for (recovery, wanted) in [(0, Some(BackupStep::Make)), (1, None)] {
+        let version = DataVersion { era: 1, recovery, revision: 9 };
+        here(&mut seen).own.data = Some(BackupData { cluster: cluster.clone(), version }.into());
+        assert_eq!(step(&seen), wanted);
     }
 }
 

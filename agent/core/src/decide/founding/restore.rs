@@ -244,7 +244,7 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     let restore = |folder| Act::Restore {
         backup: backup.clone(),
         ballot: ballot.counter,
-        terms: build_terms(seen, settings, folder).into(),
+        terms: build_terms(seen, settings, backup, folder).into(),
     };
     Some(folder.map(restore).into_iter().collect())
 }
@@ -268,26 +268,35 @@ pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
     let is_due = !seen.heal.restore.sealed && find_doubt(seen, settings).is_none();
     let folder = find_marker_folder(seen, backup).filter(|_| is_due)?;
-    Some(Act::Seal { backup: backup.clone(), folder })
+    Some(Act::Seal { backup: backup.clone(), folder: Some(folder).filter(|_| !is_copy(seen)) })
 }
 
 /// Whether the marker rules out a second restorer. Outside a cloud, a person's restore also proceeds in a store that
 /// lacks conditional writes.
 pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool {
-    loss::has_cloud(seen, settings) || settings.backups.restores_automatically() && seen.opened().is_none()
+    let is_automatic = settings.backups.restores_automatically() && seen.opened().is_none();
+    (loss::has_cloud(seen, settings) || is_automatic) && !is_copy(seen)
+}
+
+/// Whether a person restores a copy of a cluster, which leaves the store to the original.
+fn is_copy(seen: &Observed) -> bool {
+    match seen.open_request() {
+        Some(request) => request.is_copy,
+        None => seen.live().any(|claim| claim.opens(seen.record.era) && claim.door.copy),
+    }
 }
 
 /// The machine that has sealed the marker for this era.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
-    (marker.sealed && era == seen.record.era).then(|| marker.node.parse().ok())?
+    (marker.sealed && era == seen.record.era && !is_copy(seen)).then(|| marker.node.parse().ok())?
 }
 
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
     loss::store(seen)?.find_marker_folder(seen.record.era, Some(backup))
 }
 
-fn build_terms(seen: &Observed, settings: &Settings, folder: String) -> RestoreTerms {
+fn build_terms(seen: &Observed, settings: &Settings, backup: &str, folder: String) -> RestoreTerms {
     let is_ordered = seen.opened().is_some();
     let declared = seen.open_request().and_then(|request| request.replaces.as_deref());
     let proven = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
@@ -302,8 +311,8 @@ fn build_terms(seen: &Observed, settings: &Settings, folder: String) -> RestoreT
     gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
 
     RestoreTerms {
-        folder,
-        restorer: loss::build_marker(seen, settings),
+        folder: Some(folder).filter(|_| !is_copy(seen)),
+        restorer: loss::build_marker(seen, settings, backup),
         heard: seen.record.heard.iter().map(|id| id.as_str().to_owned()).collect(),
         replaces: declared.or_else(proven).map(str::to_owned),
         is_ordered,

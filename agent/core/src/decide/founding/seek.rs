@@ -254,6 +254,11 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
         closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
         opened: seen.permission.opened.as_ref().is_some_and(|request| request.era == record.era),
         deliberate: record.restores_deliberately(),
+        copy: seen
+            .permission
+            .opened
+            .as_ref()
+            .is_some_and(|request| request.era == record.era && request.is_copy),
     }
 }
 

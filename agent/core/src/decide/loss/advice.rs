@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Doubt, account_for_servers, check_loss, find_newer_backup, has_cloud, needs_proof};
+use super::{Doubt, account_for_servers, check_loss, find_newer_backup, has_cloud, needs_proof, store};
+use crate::backup::StoreContents;
 use crate::config::Settings;
 use crate::decide::heal::quorum::majority;
 use crate::decide::observed::Observed;
@@ -30,6 +31,8 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
         }
         if settings.backups.restores_automatically() && seen.datastore() == Datastore::Etcd {
             describe_progress(seen, settings, why);
+        } else if let Some(Err(ambiguity)) = store(seen).map(StoreContents::find_latest) {
+            why.next = format!("{}. Note that {ambiguity}", why.next).into();
         }
     }
     plan.why.extend(warn_of_unknown_instance(seen, settings));

@@ -18,7 +18,7 @@ pub use roster::build_roster;
 
 use super::heal::GoneProof;
 use super::observed::Observed;
-use crate::backup::{HEARTBEAT_SILENCE, Heartbeat, Roster, StoreContents};
+use crate::backup::{Ambiguity, HEARTBEAT_SILENCE, Heartbeat, Roster, StoreContents};
 use crate::config::Settings;
 use crate::config::discovery::CloudSettings;
 use crate::gossip::{Claim, NoVote, Role};
@@ -26,9 +26,6 @@ use crate::types::{Datastore, Instance};
 
 /// How long the heartbeat must be silent where no cloud can prove a loss.
 const UNPROVEN_SILENCE: Duration = Duration::from_secs(300);
-/// How many seconds older than a backup the heartbeat of its cluster may be: a store takes requests from clocks that
-/// are wrong by up to 15 minutes.
-const MAX_HEARTBEAT_LAG: i64 = 20 * 60;
 /// How long the same machines must have answered. The first claim of a machine may not show its data.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
@@ -41,8 +38,8 @@ pub(super) enum Doubt {
     OutdatedHeartbeat,
     #[error("backup {0} is of a restored copy of the cluster, which has not written the last heartbeat")]
     RestoredCopy(String),
-    #[error("a second cluster with this name and token writes to the store")]
-    SecondCluster,
+    #[error(transparent)]
+    Ambiguous(#[from] Ambiguity),
     #[error("the store has no instance IDs of this cluster's servers")]
     NoRoster,
     #[error("{0} does not answer, and the store does not have its instance ID")]
@@ -167,12 +164,8 @@ pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
 /// A restore next to a living cluster forks the line. Only a person knows which side counts.
 fn check_line(seen: &Observed) -> Result<(), Doubt> {
     let Some(store) = store(seen) else { return Ok(()) };
-    match (store.line.first(), store.roster()) {
-        (Some(newest), Some(roster)) if roster.ca.is_some() && newest.version.era > roster.era => {
-            Err(Doubt::RestoredCopy(newest.id.clone()))
-        }
-        _ => Ok(()),
-    }
+    let copy = store.list_rivals().find(|rival| Some(&rival.ca) == store.ca());
+    copy.map_or(Ok(()), |copy| Err(Doubt::RestoredCopy(copy.id.clone())))
 }
 
 fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
@@ -182,12 +175,9 @@ fn check_silence(seen: &Observed, needed: Duration) -> Result<(), Doubt> {
 /// Checks that the cluster that wrote the heartbeat is lost, so that another one may take its place.
 pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Doubt> {
     let (store, heartbeat) = store(seen).zip(heartbeat(seen)).ok_or(Doubt::NoHeartbeat)?;
-    let last_covered = heartbeat.written_unix.saturating_add(MAX_HEARTBEAT_LAG);
-    if store.line.iter().chain(&store.foreign).any(|backup| backup.taken_unix > last_covered) {
+    store.find_latest()?;
+    if store.list_all().any(|backup| heartbeat.is_long_before(backup)) {
         return Err(Doubt::OutdatedHeartbeat);
-    }
-    if store.second_heartbeat.as_ref().is_some_and(|second| second.age < UNPROVEN_SILENCE) {
-        return Err(Doubt::SecondCluster);
     }
     if !needs_proof(seen, settings) {
         check_line(seen)?;

@@ -18,7 +18,8 @@ fn list_backups(seen: &Observed) -> impl Iterator<Item = (DataVersion, &str)> {
     let own = seen.backups.as_ref().map(|backups| &backups.own);
     let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
         let data = held.data.as_ref().filter(|data| is_of_line(&data.cluster))?;
-        Some((data.version, held.newest.as_str()))
+        let is_given_up = store?.is_given_up(&held.newest, &data.cluster, data.version);
+        (!is_given_up).then_some((data.version, held.newest.as_str()))
     });
     line().map(|backup| (backup.version, backup.id.as_str())).chain(copies)
 }

@@ -9,7 +9,7 @@ use crate::gossip::Role;
 use crate::types::Instance;
 
 /// This machine's marker for the store.
-pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings) -> Restorer {
+pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, backup: &str) -> Restorer {
     let voters = list_candidates(seen, settings).filter(|claim| claim.role != Role::Agent).map(|claim| {
         let instance = claim.instance.clone().unwrap_or_else(|| Instance::unidentified(&claim.name));
         (instance, claim.name.clone())
@@ -22,6 +22,7 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings) -> R
         era: seen.record.era,
         instance: seen.heal.instances.own.clone(),
         voters: voters.filter(|_| has_cloud(seen, settings)).collect(),
+        chosen: (seen.opened().is_some() || seen.record.restores_deliberately()).then(|| backup.to_owned()),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::has_cloud;
-use crate::backup::Roster;
+use crate::backup::{DataVersion, Rewind, Roster};
 use crate::config::Settings;
 use crate::decide::observed::Observed;
 use crate::gossip::Role;
@@ -38,13 +38,15 @@ pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
     let identify = |(instance, name): (Option<&Instance>, &str)| {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
     };
+    let recovery = number(seen.record.recovery.as_ref());
+    let since = DataVersion { era: certificate.era, recovery, revision: 0 };
+    let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
-        cluster: certificate.cluster_id.clone(),
-        ca: Some(certificate.ca_hash.clone()),
-        era: certificate.era,
         behind,
-        recovery: number(seen.record.recovery.as_ref()),
+        recovery,
+        rewind: restored.map(|backup| Rewind { backup, since }),
         servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },
+        ..Roster::of(certificate)
     })
 }
 

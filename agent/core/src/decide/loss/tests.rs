@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::backup::{BackupInfo, DataVersion, RestoreTerms, Restorer};
+use crate::config::StoreSettings;
 use crate::config::testing::{cloud, restoring_store};
 use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{
@@ -52,12 +53,8 @@ fn after_a_loss(servers: [u8; 3], fate: Fate, seconds: u64) -> Observed {
     let mut seen = alone(&restoring());
     let age = Duration::from_secs(seconds);
     let roster = Roster {
-        cluster: certificate(2).cluster_id.clone(),
-        recovery: 0,
         servers: servers.map(|n| (instance(n), format!("node{n}"))).into(),
-        ca: Some(certificate(2).ca_hash.clone()),
-        era: 1,
-        behind: BTreeSet::new(),
+        ..Roster::of(&certificate(2))
     };
     let heartbeat = Heartbeat { age, written_unix: 0, roster: Some(roster) };
     seen.permission.store =
@@ -384,13 +381,51 @@ fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
     };
 
     assert_eq!(find_doubt(|_| {}), None);
-    assert_eq!(find_doubt(|store| store.line[0].version.era = 2), Some(Doubt::RestoredCopy("b5".into())));
     assert_eq!(find_doubt(|store| store.line[1].taken_unix = 3_600), Some(Doubt::OutdatedHeartbeat));
 
-    let add_second = |store: &mut StoreContents| {
-        store.second_heartbeat = Some(Heartbeat { age: Duration::ZERO, written_unix: 0, roster: None });
+    let add_copy = |store: &mut StoreContents| {
+        let version = DataVersion { era: 2, recovery: 0, revision: 6 };
+        store.foreign.push(BackupInfo { cluster: certificate(3).cluster_id.clone(), version, ..backup(6) });
     };
-    assert_eq!(find_doubt(add_second), Some(Doubt::SecondCluster));
+    let add_second = |store: &mut StoreContents| {
+        store.foreign.push(BackupInfo { ca: certificate(3).ca_hash.clone(), taken_unix: 1, ..backup(6) });
+    };
+    let two = Some(Doubt::Ambiguous(Ambiguity::TwoHistories { own: "b5".into(), other: "b6".into() }));
+    assert_eq!(find_doubt(add_copy), two);
+    assert_eq!(find_doubt(add_second), two);
+
+    let mut seen = survivor();
+    add_copy(store_of(&mut seen));
+    assert_eq!(account_for_servers(&seen), Err(Doubt::RestoredCopy("b6".into())));
+}
+
+#[test]
+fn new_machines_name_the_place_to_which_the_backups_have_moved() {
+    for restores_by_itself in [true, false] {
+        let mut ours = settings(&[]);
+        ours.backups.store = Some(StoreSettings { restores: restores_by_itself, ..restoring_store() });
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+        hears(&mut seen, claim(2, &ours), &ours);
+        store_of(&mut seen).heartbeat.as_mut().unwrap().roster =
+            Some(Roster::moved(&certificate(2), "b/new"));
+
+        let plan = decide(&seen, &ours);
+        assert!(plan.commit.is_none() && plan.why[0].next.contains("b/new"), "{plan:?}");
+    }
+}
+
+#[test]
+fn a_copy_next_to_a_living_cluster_takes_no_marker() {
+    for (copy, has_marker) in [(false, true), (true, false)] {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        nominate(&mut seen);
+        let door = PermissionClaim { opened: true, copy, ..PermissionClaim::default() };
+        let peer = Claim { era: 2, restores: Some("b5".into()), door, ..claim(2, &restoring()) };
+        hears(&mut seen, peer, &restoring());
+
+        let terms = find_terms(&seen).unwrap();
+        assert_eq!((terms.folder.is_some(), terms.restorer.chosen.as_deref()), (has_marker, Some("b5")));
+    }
 }
 
 #[test]

@@ -1514,9 +1514,17 @@ rules! {
             | "checks it again within 5 minutes"
             | "`muster backup check` names what the store or the credentials lack";
         StoreShared "store-shared" Person:
-            "two clusters with the same name and token write to one folder of the [store](backups.md#without-a-person)"
-            | "keeps their backups apart, and restores neither by itself while the second one runs"
-            | "shut one of them down, or give the second one another folder in `backup.bucket`";
+            "this cluster's folder in the [store](backups.md#who-owns-a-folder) belongs to another cluster with the same name and token"
+            | "writes no heartbeat there. A restored copy stores no backups there, either"
+            | "set another folder in `backup.bucket`. Only if the other cluster is destroyed: delete the object `alive` in the folder";
+        StoreMoved "store-moved" Either:
+            "the cluster [stores its backups](backups.md#move-the-store) in another place than this server's files name"
+            | "records the move in the old place, so that new machines restore nothing from there"
+            | "put the new place into the configuration of new machines";
+        StoreWriteOnly "store-write-only" Either:
+            "the credentials may not read or list the [store](backups.md#check-the-store), so a restore with them would fail"
+            | "stores backups, and checks the store again after a day"
+            | "keep other credentials for a restore outside the cluster";
         InstanceUnknown "instance-unknown" Either:
             "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its termination"
             | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"

@@ -20,7 +20,14 @@ fn group(today: &str) -> (Observed, Settings) {
 }
 
 fn request(era: u64) -> Option<OpenRequest> {
-    Some(OpenRequest { era, until_ms: 200_000, reason: "burnt".into(), restores: None, replaces: None })
+    Some(OpenRequest {
+        era,
+        until_ms: 200_000,
+        reason: "burnt".into(),
+        restores: None,
+        replaces: None,
+        is_copy: false,
+    })
 }
 
 #[test]

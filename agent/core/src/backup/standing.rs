@@ -1,0 +1,191 @@
+//! Which cluster may write to a folder of the store.
+//!
+//! The invariant: the heartbeat names the folder's owner. A restored cluster follows that owner only if its restorer
+//! has sealed a marker there, and no cluster follows an owner that still writes.
+
+use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
+use crate::founding::Certificate;
+use crate::types::ClusterId;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Standing {
+    /// It writes the heartbeat, and stores backups.
+    Owner,
+    /// An unrelated cluster. It stores backups, because they cannot pass for the owner's.
+    Guest { owner: ClusterId },
+    /// It has the same origin as the owner, so it writes nothing.
+    Copy { owner: ClusterId },
+}
+
+/// What a cluster reads before it writes. Its owner needs only the heartbeat.
+#[derive(Debug, Clone, Default)]
+pub struct FolderSeen {
+    pub heartbeat: Option<Heartbeat>,
+    pub backups: Vec<BackupInfo>,
+    pub markers: Vec<Restorer>,
+}
+
+impl FolderSeen {
+    fn roster(&self) -> Option<&Roster> {
+        self.heartbeat.as_ref()?.roster.as_ref()
+    }
+
+    pub fn names(&self, cluster: &ClusterId) -> bool {
+        self.roster().is_some_and(|roster| roster.cluster == *cluster)
+    }
+
+    pub fn find_standing(&self, own: &Certificate) -> Standing {
+        let other = self.roster().filter(|other| other.cluster != own.cluster_id);
+        let Some((last, other)) = self.heartbeat.as_ref().zip(other) else { return Standing::Owner };
+
+        let line = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
+        let stored = || line().filter(|backup| backup.cluster == own.cluster_id);
+        let is_same_line =
+            other.ca.as_ref() == Some(&own.ca_hash) || line().any(|backup| backup.cluster == other.cluster);
+        // A cluster that is adopted twice keeps its CA, too, but in the first era.
+        let is_forked =
+            is_same_line && own.era.max(other.era) > 1 || line().any(|backup| backup.version.era < own.era);
+
+        let may_follow = if is_forked {
+            // With `restore = "ask"`, Muster 0.5.0 leaves an old heartbeat in place.
+            let has_outlived = stored().any(|backup| last.is_long_before(backup));
+            (self.find_marker(own).is_some() || has_outlived) && (!is_same_line || own.era > other.era)
+        } else {
+            // A guest stays one while the owner has scaled to zero.
+            stored().all(|backup| backup.taken_unix > last.written_unix)
+        };
+
+        let owner = other.cluster.clone();
+        if may_follow && last.age >= HEARTBEAT_SILENCE {
+            Standing::Owner
+        } else if is_forked {
+            Standing::Copy { owner }
+        } else {
+            Standing::Guest { owner }
+        }
+    }
+
+    fn find_marker(&self, own: &Certificate) -> Option<&Restorer> {
+        // Muster 0.4.0 writes no era.
+        let is_own =
+            |marker: &&Restorer| marker.node == own.founder.as_str() && [0, own.era].contains(&marker.era);
+        self.markers.iter().filter(|marker| marker.sealed).find(is_own)
+    }
+
+    /// The owner's next heartbeat. Only the store remembers the last rewind across recoveries and restores.
+    pub fn complete_roster(&self, roster: &Roster, own: &Certificate) -> Roster {
+        let chosen = self.find_marker(own).and_then(|marker| marker.chosen.clone());
+        let restored =
+            chosen.map(|backup| Rewind { backup, since: DataVersion { era: own.era, ..Default::default() } });
+        let earlier = self.roster().filter(|last| last.ca == roster.ca).and_then(|last| last.rewind.clone());
+
+        let all = [earlier, restored, roster.rewind.clone()].into_iter().flatten();
+        Roster { rewind: all.max_by_key(|rewind| rewind.since), ..roster.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::founding::testing::certificate;
+    use crate::types::CaHash;
+
+    const NIGHT: u64 = 36_000;
+
+    fn cluster(line: u8, era: u8) -> Certificate {
+        Certificate {
+            cluster_id: ClusterId::from_digest(&[10 * line + era; 32]),
+            ca_hash: CaHash::from_digest(&[line; 32]),
+            era: era.into(),
+            ..Certificate::clone(&certificate(era))
+        }
+    }
+
+    fn owned_by(owner: &Certificate, seconds: u64) -> FolderSeen {
+        let roster = Some(Roster::of(owner));
+        let heartbeat = Heartbeat { age: Duration::from_secs(seconds), written_unix: 0, roster };
+        FolderSeen { heartbeat: Some(heartbeat), backups: vec![backup(owner, -60)], markers: Vec::new() }
+    }
+
+    fn backup(of: &Certificate, taken_unix: i64) -> BackupInfo {
+        let version = DataVersion { era: of.era, ..Default::default() };
+        BackupInfo {
+            id: "b".into(),
+            cluster: of.cluster_id.clone(),
+            ca: of.ca_hash.clone(),
+            version,
+            taken_unix,
+        }
+    }
+
+    fn marker(of: &Certificate) -> Restorer {
+        Restorer { node: of.founder.as_str().into(), era: of.era, sealed: true, ..Default::default() }
+    }
+
+    #[test]
+    fn a_restored_cluster_gets_the_folder_only_with_its_marker_and_from_a_silent_owner() {
+        let (old, restored) = (cluster(1, 1), cluster(1, 2));
+        let copy = Standing::Copy { owner: old.cluster_id.clone() };
+
+        for (seconds, markers, wanted) in [
+            (NIGHT, vec![marker(&restored)], Standing::Owner),
+            (10, vec![marker(&restored)], copy.clone()),
+            (NIGHT, vec![Restorer { sealed: false, ..marker(&restored) }], copy.clone()),
+            (NIGHT, vec![marker(&cluster(1, 3))], copy.clone()),
+            (NIGHT, vec![], copy),
+        ] {
+            assert_eq!(FolderSeen { markers, ..owned_by(&old, seconds) }.find_standing(&restored), wanted);
+        }
+        assert_eq!(FolderSeen::default().find_standing(&restored), Standing::Owner);
+    }
+
+    #[test]
+    fn a_predecessor_never_takes_the_folder_back() {
+        let (old, restored) = (cluster(1, 2), cluster(1, 3));
+        let mut folder = FolderSeen { markers: vec![marker(&old)], ..owned_by(&restored, NIGHT) };
+        folder.backups.push(backup(&old, 3_600));
+
+        assert_eq!(folder.find_standing(&old), Standing::Copy { owner: restored.cluster_id });
+    }
+
+    #[test]
+    fn a_cluster_replaces_a_heartbeat_that_an_older_muster_has_left_behind() {
+        let mut folder = owned_by(&cluster(1, 1), NIGHT);
+        folder.backups.push(backup(&cluster(1, 3), 3_600));
+
+        assert_eq!(folder.find_standing(&cluster(1, 3)), Standing::Owner);
+    }
+
+    #[test]
+    fn an_unrelated_cluster_follows_only_an_owner_that_it_has_never_met() {
+        let (blue, green) = (cluster(1, 1), cluster(2, 1));
+        let guest = Standing::Guest { owner: blue.cluster_id.clone() };
+
+        for (seconds, taken_unix, wanted) in
+            [(10, 5, guest.clone()), (NIGHT, -5, guest), (NIGHT, 5, Standing::Owner)]
+        {
+            let mut folder = owned_by(&blue, seconds);
+            folder.backups.push(backup(&green, taken_unix));
+            assert_eq!(folder.find_standing(&green), wanted);
+        }
+    }
+
+    #[test]
+    fn a_persons_choice_reaches_the_heartbeat_and_stays_there() {
+        let (second, third) = (cluster(1, 2), cluster(1, 3));
+        let markers = vec![Restorer { chosen: Some("old".into()), ..marker(&second) }];
+        let written = FolderSeen { markers, ..owned_by(&cluster(1, 1), NIGHT) }
+            .complete_roster(&Roster::of(&second), &second);
+        assert_eq!(
+            written.rewind.as_ref().map(|rewind| (&*rewind.backup, rewind.since.era)),
+            Some(("old", 2))
+        );
+
+        let mut later = owned_by(&second, NIGHT);
+        later.heartbeat.as_mut().unwrap().roster = Some(written.clone());
+        assert_eq!(later.complete_roster(&Roster::of(&third), &third).rewind, written.rewind);
+        assert_eq!(later.complete_roster(&Roster::of(&cluster(2, 1)), &cluster(2, 1)).rewind, None);
+    }
+}
