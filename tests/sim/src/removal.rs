@@ -138,7 +138,13 @@ impl World {
         let machine = self.machine(node.number);
         let may_run_pods =
             !machine.gone && machine.disk.data != Data::Empty && machine.disk.password == Some(node.kubelet);
-        let was_drained = matches!(kind, Removal::Surplus | Removal::Leaves);
+        // An agent is drained before its promotion. It asks for its name if a former member still has it.
+        let is_promoted = kind == Removal::Newcomer
+            && machine.agent
+            && machine.k3s.is_none()
+            && matches!(machine.disk.data, Data::Agent { .. })
+            && self.etcds[cluster].members.iter().any(|member| member.number == node.number);
+        let was_drained = matches!(kind, Removal::Surplus | Removal::Leaves) || is_promoted;
         if node.has_volumes() && may_run_pods && !was_drained {
             self.broken(|| format!("the Node {name} is deleted with its volumes, and it may still run"));
         }
