@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use muster::types::lock;
 
-/// With this many hosts of the stand-in, a core is about two thirds busy.
+/// With this many hosts of the stand-in, a core is 60 to 75 % busy.
 const HOSTS_PER_CORE: usize = 8;
 const HOST_MEMORY_KIB: usize = 256 * 1024;
 
