@@ -82,6 +82,10 @@ pub struct AddOnSeen {
     pub author: Author,
     pub replicas: u64,
     pub is_autoscaled: bool,
+    /// Whether its pods have the delay before their stop that Muster gives to CoreDNS.
+    pub has_stop_delay: bool,
+    /// Whether Kubernetes is replacing its pods.
+    pub is_rolling_out: bool,
     pub has_budget: bool,
     /// Kubernetes evicts no pod that has two budgets.
     pub has_users_budget: bool,
@@ -107,6 +111,8 @@ pub enum Step {
     Double(AddOn),
     /// Moves the values for Traefik out of the user's place. Its pods stay.
     MoveValues,
+    /// It replaces the pods of CoreDNS, so it comes while there are still two.
+    RemoveStopDelay,
     /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number since.
     Release {
         add_on: AddOn,
@@ -141,6 +147,18 @@ impl AddOnSeen {
     fn needs_budget(&self) -> bool {
         let can_replace_pod = self.has_room_for(1) && !self.pods.iter().any(|pod| pod.is_unschedulable);
         self.is_doubled_by_muster() && can_replace_pod && !self.has_users_budget
+    }
+
+    fn choose_undoing_step(&self) -> Option<Step> {
+        if !self.is_configured_by_muster() {
+            None
+        } else if self.has_stop_delay {
+            Some(Step::RemoveStopDelay)
+        } else if self.is_rolling_out && self.has_room_for(2) {
+            None
+        } else {
+            Some(Step::Release { add_on: self.add_on, scales_down: self.is_doubled_by_muster() })
+        }
     }
 
     fn find_ready_pair(&self) -> Option<[&AddOnPod; 2]> {
@@ -180,8 +198,7 @@ impl Spreader {
         }
 
         if !is_wanted {
-            let scales_down = seen.is_doubled_by_muster();
-            return seen.is_configured_by_muster().then_some(Step::Release { add_on, scales_down });
+            return seen.choose_undoing_step();
         }
         if seen.author == Author::OlderMuster {
             return Some(Step::MoveValues);

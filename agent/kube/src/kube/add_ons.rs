@@ -18,7 +18,7 @@ use crate::edge::http::WriteMode;
 use crate::types::url_encoded;
 
 /// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
-const MARK: &str = "muster.internal/spread-add-ons";
+pub const MARK: &str = "muster.internal/spread-add-ons";
 /// The annotation with which k3s names the manifest of an object.
 const MANIFEST: &str = "objectset.rio.cattle.io/owner-name";
 const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
@@ -118,6 +118,31 @@ fn read_pod(pod: &Value) -> Option<AddOnPod> {
     })
 }
 
+fn build_stop_delay() -> Value {
+    json!({ "preStop": { "sleep": { "seconds": COREDNS_STOP_DELAY_SECONDS } } })
+}
+
+/// A user may have set the same delay. The API knows Muster 0.5.0 as the field manager `unknown`.
+fn has_musters_stop_delay(deployment: &Value) -> bool {
+    let mut authors = list_items(&deployment["metadata"]["managedFields"])
+        .filter(|writer| writer["fieldsV1"].to_string().contains("f:lifecycle"));
+
+    deployment["spec"]["template"]["spec"]["containers"][0]["lifecycle"] == build_stop_delay()
+        && authors.all(|writer| matches!(text(&writer["manager"]), "muster" | "unknown"))
+}
+
+/// A rollout that has no serving pod, or that Kubernetes has given up on, is not worth waiting for.
+fn is_rolling_out(deployment: &Value) -> bool {
+    let status = &deployment["status"];
+    let count = |field: &str| status[field].as_u64().unwrap_or(0);
+    let has_failed = find_condition(deployment, "Progressing").is_some_and(|one| one["status"] == "False");
+    let is_unfinished = status["observedGeneration"] != deployment["metadata"]["generation"]
+        || count("updatedReplicas") < count("replicas")
+        || count("updatedReplicas") > count("availableReplicas");
+
+    is_unfinished && count("availableReplicas") > 0 && !has_failed
+}
+
 /// The patch fails if the Deployment has changed since it was read.
 fn build_coredns_patch(deployment: &Value) -> Value {
     let version = &deployment["metadata"]["resourceVersion"];
@@ -128,9 +153,8 @@ fn build_coredns_patch(deployment: &Value) -> Value {
 
     let container = &deployment["spec"]["template"]["spec"]["containers"][0];
     if container["lifecycle"].is_null() {
-        let lifecycle = json!({ "preStop": { "sleep": { "seconds": COREDNS_STOP_DELAY_SECONDS } } });
         patch["spec"]["template"]["spec"]["containers"] =
-            json!([{ "name": container["name"], "lifecycle": lifecycle }]);
+            json!([{ "name": container["name"], "lifecycle": build_stop_delay() }]);
     }
     patch
 }
@@ -194,6 +218,8 @@ impl AddOnObjects {
             author: self.find_author(add_on),
             replicas: deployment["spec"]["replicas"].as_u64().unwrap_or(1),
             is_autoscaled: list_items(&autoscalers["items"]).any(scales_it),
+            has_stop_delay: add_on == AddOn::CoreDns && has_musters_stop_delay(deployment),
+            is_rolling_out: add_on == AddOn::CoreDns && is_rolling_out(deployment),
             has_budget: self.find_budget(add_on).is_some(),
             has_users_budget: list_items(&self.budgets["items"])
                 .filter(is_users)
@@ -275,7 +301,14 @@ impl KubeApi<'_> {
             Step::Double(AddOn::Traefik) | Step::MoveValues => {
                 self.add_traefik_values(&found.traefik_values).await
             }
-            // The delay stays, because removing it would restart the only pod.
+            Step::RemoveStopDelay => {
+                let name = &found.coredns["spec"]["template"]["spec"]["containers"][0]["name"];
+                let patch = json!({
+                    "metadata": { "resourceVersion": found.coredns["metadata"]["resourceVersion"] },
+                    "spec": { "template": { "spec": { "containers": [{ "name": name, "lifecycle": null }] } } },
+                });
+                self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
+            }
             Step::Release { add_on: AddOn::CoreDns, scales_down } => {
                 let version = &found.coredns["metadata"]["resourceVersion"];
                 let mut patch =

@@ -94,6 +94,8 @@ fn configure(ctx: &mut Context) -> Result<()> {
     ctx.until("CoreDNS has one replica again", 90, || {
         Ok((read(server, "deploy coredns")?["spec"]["replicas"] == 1).then_some(()))
     })?;
+    let container = &read(server, "deploy coredns")?["spec"]["template"]["spec"]["containers"][0];
+    ensure!(container["lifecycle"].is_null(), "CoreDNS has kept Muster's delay");
     ensure!(
         read(server, "helmchartconfigs traefik")?["spec"] == own["spec"],
         "the user's values were changed"

@@ -18,6 +18,8 @@ fn as_deployed(machines: &str) -> AddOnSeen {
         author: Author::K3s,
         replicas: 1,
         is_autoscaled: false,
+        has_stop_delay: false,
+        is_rolling_out: false,
         has_budget: false,
         has_users_budget: false,
         pods: Vec::new(),
@@ -153,6 +155,8 @@ fn switching_it_off_takes_back_only_musters_own_changes() {
 
     assert_eq!(steps_when_off(doubled("a b", "a b")), [Step::RemoveBudget(CoreDns)]);
     assert_eq!(steps_when_off(ours.clone()), released(true));
+    assert_eq!(steps_when_off(AddOnSeen { has_stop_delay: true, ..ours.clone() }), [Step::RemoveStopDelay]);
+    assert_eq!(steps_when_off(AddOnSeen { is_rolling_out: true, ..ours.clone() }), []);
     assert_eq!(steps_when_off(AddOnSeen { replicas: 3, ..ours.clone() }), released(false));
     assert_eq!(steps_when_off(AddOnSeen { author: Author::User, ..ours }), []);
     assert_eq!(steps_when_off(as_deployed("a b")), []);

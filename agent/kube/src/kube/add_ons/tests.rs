@@ -55,3 +55,30 @@ fn a_users_own_lifecycle_of_coredns_stays() {
     assert!(patch["spec"]["template"]["spec"]["containers"][0]["lifecycle"]["preStop"].is_object());
     assert_eq!(patch_for(json!({ "name": "coredns", "lifecycle": {} }))["spec"], json!({ "replicas": 2 }));
 }
+
+#[test]
+fn a_delay_that_a_user_has_set_is_not_musters_to_remove() {
+    let written_by = |manager: &str| {
+        json!({
+            "metadata": { "managedFields": [{ "manager": manager, "fieldsV1": { "f:lifecycle": {} } }] },
+            "spec": { "template": { "spec": { "containers": [{ "lifecycle": build_stop_delay() }] } } },
+        })
+    };
+
+    assert!(has_musters_stop_delay(&written_by("muster")));
+    assert!(has_musters_stop_delay(&written_by("unknown")));
+    assert!(!has_musters_stop_delay(&written_by("kubectl-patch")));
+}
+
+#[test]
+fn only_a_rollout_that_serves_and_advances_is_waited_for() {
+    let with = |updated: u64, available: u64, progresses: &str| {
+        let conditions = json!([{ "type": "Progressing", "status": progresses }]);
+        is_rolling_out(&json!({ "status": {
+            "replicas": 2, "updatedReplicas": updated, "availableReplicas": available, "conditions": conditions,
+        } }))
+    };
+
+    assert!(with(1, 1, "True") && with(2, 1, "True"));
+    assert!(!with(2, 2, "True") && !with(1, 0, "True") && !with(1, 1, "False"));
+}
