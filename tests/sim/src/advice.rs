@@ -117,7 +117,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::DatastoreRestored, DATABASE),
     (Rule::DatastoreOtherToken, DATABASE),
     (Rule::DatastoreUnfit, DATABASE),
-    (Rule::FoundingNever, FILES),
+    // If the store has two histories, it names the command that chooses one.
+    (Rule::FoundingNever, Runs),
     (Rule::FoundingClosed, Runs),
     (Rule::FoundingDateUnknown, Runs),
     (Rule::ApiAnswers, Looks),
