@@ -53,6 +53,11 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
     // k3s would never start with a flag whose file was lost with the machines.
     for lost in list_missing(paths, &loaded) {
         let path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
+        tracing::warn!(
+            "k3s restores the backup without {}, because {} is missing",
+            lost.setting,
+            lost.path.display()
+        );
         part.values.retain(|_, value| !value.to_string().contains(&*path));
     }
     checker.load_with(&part)
