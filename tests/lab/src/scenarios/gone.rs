@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::types::labels::INSTANCE;
+use muster::types::labels::{INSTANCE, LOCAL_CLAIMS};
 use serde_json::{Value, json};
 
 use super::context::Context;
@@ -55,6 +55,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 switch_off,
     )
     .long(),
+    Scenario::new(
+        "gone-held",
+        "a group scales to zero, and its servers have local volumes: they keep serving, and say why",
+        hold_for_volumes,
+    )
+    .long()
+    .stand_in_only("it makes up claims"),
     Scenario::new(
         "gone-maintenance",
         "a server is switched off in a pause, and a spare takes its place; it returns as an agent with its Node",
@@ -371,6 +378,49 @@ fn switch_off(ctx: &mut Context) -> Result<()> {
     ensure!(list_nodes(&hosts[0])? == nodes, "a Node was replaced while the cluster was off");
 
     scale_to_zero(ctx, &group)
+}
+
+fn hold_for_volumes(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 3, 0, "")?;
+    let hosts = &group.lab.hosts;
+
+    // The stand-in has no claims. With this volume the servers cannot list them, so the annotations stay.
+    let pin = json!({ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "In", "values": ["node1"] }] });
+    let affinity = json!({ "required": { "nodeSelectorTerms": [pin] } });
+    let volume = json!({ "metadata": { "name": "db" }, "spec": { "nodeAffinity": affinity } });
+    volumes::post(&hosts[0], "persistentvolumes", &volume)?;
+    for host in hosts {
+        host.shell(&format!("kubectl annotate node {0} {LOCAL_CLAIMS}=default/data-{0}", host.name))?;
+    }
+
+    group.cloud.account().has_hooks = true;
+    (0..hosts.len()).for_each(|number| group.cloud.account().set_state(number, Lifecycle::Held));
+    for host in hosts {
+        let is_objection = |why: &Why| why.rule == "leave-refused" && why.detail.contains("default/data-");
+        ctx.until(&format!("{} names its volume", host.name), 120, || {
+            Ok(host.status().filter(|status| status.why.iter().any(is_objection)))
+        })?;
+    }
+
+    // Longer than the servers wait for successors.
+    ctx.throughout(75, || {
+        let states: Vec<Lifecycle> = group.cloud.account().instances.iter().map(|one| one.state).collect();
+        ensure!(states == [Lifecycle::Held; 3], "a machine has agreed to its end: {states:?}");
+        Ok(())
+    })?;
+    for host in hosts {
+        host.shell(&format!("kubectl label namespace default written={} --overwrite", host.name))?;
+    }
+
+    stop_checker(ctx)?;
+    all(hosts, enable_leaving)?;
+    all(hosts, Host::power_off)?;
+    group.terminate(hosts)?;
+    group.age_heartbeat();
+    group.launch(ctx, hosts, "founding = \"never\"")?;
+    group.await_cluster(ctx)?;
+    ensure!(read_label(&hosts[0], "written")? == hosts[2].name, "the last write is lost");
+    Ok(())
 }
 
 fn maintain_server(ctx: &mut Context) -> Result<()> {
