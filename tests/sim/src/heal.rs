@@ -187,7 +187,6 @@ impl One<'_> {
         if self.world.heals.is_none() {
             return Outcome::Done;
         }
-        let leaves = remedy.subject().0 == self.world.machine(self.number).name;
         let kind = match remedy {
             Remedy::RemoveMember { name, .. }
                 if self.node(name).is_ok_and(|(_, node)| node.deleting.is_none()) =>
@@ -195,7 +194,7 @@ impl One<'_> {
                 Removal::Dead
             }
             Remedy::RemoveMember { .. } => Removal::Nodeless,
-            Remedy::Demote { .. } | Remedy::Resign { .. } if leaves => Removal::Leaves,
+            Remedy::Leave { .. } | Remedy::Resign { .. } => Removal::Leaves,
             Remedy::Demote { .. } => Removal::Surplus,
             Remedy::Forget { .. } => Removal::Gone,
             _ => Removal::Dead,
@@ -344,9 +343,9 @@ impl ClusterOps for InMemory<'_, '_> {
             return Outcome::AlreadySo;
         };
         world.check_member(number, cluster, &found, &member.seen.node, self.kind);
-        world
-            .coverage
-            .remedy(if self.kind == Removal::Dead { Removal::Dead } else { Removal::Nodeless }.word());
+        let kind =
+            if matches!(self.kind, Removal::Dead | Removal::Surplus) { self.kind } else { Removal::Nodeless };
+        world.coverage.remedy(kind.word());
         world.say(number, || format!("tells etcd to remove the member of {}", member.seen.node));
         world.remove_member(cluster, found.id);
         Outcome::Done

@@ -135,16 +135,17 @@ impl World {
         if kind == Removal::Gone && node.has_volumes() {
             self.broken(|| format!("the Node {name} is deleted before its volumes are free"));
         }
-        let machine = self.machine(node.number);
+        let machine = &self.machines[usize::from(node.number) - 1];
+        let identity = &self.identities[usize::from(machine.disk.identity)];
         let may_run_pods =
             !machine.gone && machine.disk.data != Data::Empty && machine.disk.password == Some(node.kubelet);
-        // An agent is drained before its promotion. It asks for its name if a former member still has it.
-        let is_promoted = kind == Removal::Newcomer
-            && machine.agent
-            && machine.k3s.is_none()
-            && matches!(machine.disk.data, Data::Agent { .. })
-            && self.etcds[cluster].members.iter().any(|member| member.number == node.number);
-        let was_drained = matches!(kind, Removal::Surplus | Removal::Leaves) || is_promoted;
+        let was_drained = kind == Removal::Leaves;
+        let is_its_own = !machine.gone && node.identity.as_deref() == Some(identity.as_str());
+        if kind == Removal::Surplus || kind == Removal::Newcomer && is_its_own {
+            self.broken(|| {
+                format!("the Node {name} is deleted with a person's marks, and its machine stays")
+            });
+        }
         if node.has_volumes() && may_run_pods && !was_drained {
             self.broken(|| format!("the Node {name} is deleted with its volumes, and it may still run"));
         }

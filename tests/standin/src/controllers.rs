@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
@@ -43,7 +44,11 @@ pub fn start(shared: &Arc<Shared>) {
         let shared = Arc::clone(shared);
         tokio::spawn(from_local_copy(lead(shared, name, seconds, Duration::from_secs(deadline))));
     }
-    tokio::spawn(repeat(Arc::clone(shared), LOOK, |s| async move { own_node(&s).await }));
+    let is_labelled = Arc::new(AtomicBool::new(false));
+    tokio::spawn(repeat(Arc::clone(shared), LOOK, move |s| {
+        let is_labelled = Arc::clone(&is_labelled);
+        async move { own_node(&s, &is_labelled).await }
+    }));
     tokio::spawn(repeat(Arc::clone(shared), Duration::from_secs(10), |s| async move { endpoints(&s).await }));
     if !shared.has_etcd() && shared.is_shared() {
         // An emptied database becomes a new cluster, which needs new namespaces.
@@ -354,8 +359,8 @@ async fn out_of_service(store: &Store, nodes: &[Value]) -> Result<(), String> {
     Ok(())
 }
 
-/// Labels and annotations of this server's own Node.
-async fn own_node(shared: &Shared) -> Result<(), String> {
+/// Labels and annotations of this server's own Node. k3s sets the label `control-plane` only once.
+async fn own_node(shared: &Shared, is_labelled: &AtomicBool) -> Result<(), String> {
     let Some(store) = shared.store() else { return Ok(()) };
     let name = &shared.settings.agent.node_name;
     if shared.settings.disable_agent {
@@ -372,7 +377,9 @@ async fn own_node(shared: &Shared) -> Result<(), String> {
             node["metadata"]["annotations"][crate::encryption::ANNOTATION] = json!(state);
         }
         let labels = &mut node["metadata"]["labels"];
-        labels["node-role.kubernetes.io/control-plane"] = json!("true");
+        if !is_labelled.load(Ordering::Relaxed) {
+            labels["node-role.kubernetes.io/control-plane"] = json!("true");
+        }
         if settings::has_master_role() {
             labels["node-role.kubernetes.io/master"] = json!("true");
         }
@@ -390,7 +397,9 @@ async fn own_node(shared: &Shared) -> Result<(), String> {
         }
         Ok(node)
     });
-    changed.await.map(drop).map_err(|e| e.message)
+    changed.await.map_err(|e| e.message)?;
+    is_labelled.store(true, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Registers this API server for 15 s and rewrites the list of all of them.

@@ -292,9 +292,9 @@ pub(super) fn place_kept(
     Some(Why::new(Rule::PlaceKept, detail, next))
 }
 
-/// Turns a server into an agent if its Node was removed while enough others serve, because another machine
-/// has taken its place. Otherwise its k3s would register the Node again at its next start, and there would
-/// again be one server too many.
+/// Turns a server into an agent if it was removed while enough others serve, because another machine has taken
+/// its place. Otherwise its k3s would label its Node again at its next start, and there would again be one
+/// server too many.
 pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, certificate, .. } = *case;
     let since =
@@ -307,7 +307,7 @@ pub(super) fn was_replaced(case: &Case<'_>) -> Option<RuleResult> {
     if others.len() < settings.servers || seen.age(since) < VACANCY_DELAY {
         return None;
     }
-    let reason = format!("its Node was removed, and there are {} servers without it", others.len());
+    let reason = format!("this server was removed, and there are {} servers without it", others.len());
     RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 

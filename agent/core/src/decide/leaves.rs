@@ -272,7 +272,7 @@ fn is_removed(case: &Case<'_>) -> Option<RuleResult> {
     let why = Why::new(Rule::Leaving, detail, next);
     let mine = seen.heal.node(&seen.node.name);
     let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
-    let remedy = Remedy::Demote { name: seen.node.name.clone(), uid: String::new(), stuck };
+    let remedy = Remedy::Leave { name: seen.node.name.clone(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
     let steps = after_its_drain(case, remedy, &why).into_iter().chain(ask);
     // Not `serving`: the others must see what its cordon is for.

@@ -43,7 +43,7 @@ pub enum DrainFor {
 pub trait ClusterOps {
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
     async fn members(&mut self) -> Known<Vec<EtcdMember>>;
-    /// Removes a member from etcd.
+    /// Removes a member from etcd. With an external database, it takes the servers' label from its Node.
     async fn remove(&mut self, member: &EtcdMember) -> Outcome;
     /// Deletes a Node, unless it has been replaced.
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
@@ -76,7 +76,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     let Some(node) = node else {
         return match remedy {
             // Its Node was deleted, but lacked k3s's label, so the member remained.
-            Remedy::Demote { .. } | Remedy::Resign { .. } => remove_member(ops, name, None).await,
+            Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => {
+                remove_member(ops, name, None).await
+            }
             _ => Outcome::AlreadySo,
         };
     };
@@ -92,13 +94,16 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
     let drained = ops.is_drained(name);
     match remedy {
-        Remedy::Demote { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
-        Remedy::Remove { .. } | Remedy::Demote { .. } if node.deleting => Outcome::AlreadySo,
+        Remedy::Leave { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
+        Remedy::Remove { .. } | Remedy::Demote { .. } | Remedy::Leave { .. } if node.deleting => {
+            Outcome::AlreadySo
+        }
         Remedy::Remove { .. } | Remedy::Forget { .. } if !node.is_safe_to_delete() => {
             Outcome::Refused(format!("node {name} has volumes, or its kubelet reports again"))
         }
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
-        Remedy::Demote { .. } if drained => ops.delete_node(&node).await,
+        Remedy::Demote { .. } if drained => remove_member(ops, name, None).await,
+        Remedy::Leave { .. } if drained => ops.delete_node(&node).await,
         Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
         Remedy::Appoint { .. } => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
         Remedy::Resign { .. } => remove_member(ops, name, None).await,
@@ -107,7 +112,7 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
             ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
-        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
+        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
             ops.drain(&node, DrainFor::Change).await
         }
         Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
@@ -249,8 +254,9 @@ mod tests {
             evidence: Vec::new(),
         };
         let member_of = |n| removal(n, None, false);
-        let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into(), stuck: false };
-        let stuck = || Remedy::Demote { name: name(), uid: String::new(), stuck: true };
+        let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into() };
+        let leave = || Remedy::Leave { name: name(), stuck: false };
+        let stuck = || Remedy::Leave { name: name(), stuck: true };
         let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
         let free = |uid: &str| Remedy::Free {
             name: name(),
@@ -293,7 +299,11 @@ mod tests {
             (member_of(4), Known::Absent, false, &[]),
             (member_of(3), unread(), false, &[]),
             (demote("u1"), node(true, false), false, &["drain"]),
-            (demote("u1"), node(true, false), true, &["delete u1"]),
+            (demote("u1"), node(true, false), true, &["remove 33"]),
+            (leave(), node(true, false), false, &["drain"]),
+            (leave(), node(true, false), true, &["delete u1"]),
+            (leave(), node(true, true), true, &[]),
+            (leave(), Known::Absent, false, &["remove 33"]),
             (demote("u0"), node(true, false), true, &[]),
             (demote(""), Known::Absent, false, &["remove 33"]),
             (demote(""), node(true, true), true, &[]),
@@ -332,7 +342,7 @@ mod tests {
 
     #[test]
     fn a_member_that_cannot_be_told_from_another_stays() {
-        let demote = Remedy::Demote { name: "c".into(), uid: String::new(), stuck: false };
+        let demote = Remedy::Demote { name: "c".into(), uid: String::new() };
         let twins = Known::Yes(vec![member(33, "c", 3), member(34, "c", 4)]);
         for (members, wanted) in [
             (twins, Outcome::Refused("etcd does not list exactly one member named c".into())),

@@ -341,7 +341,7 @@ impl Probe {
 
 /// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
 async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
-    match api.nodes("node-role.kubernetes.io/control-plane=true").await {
+    match api.nodes(&format!("{}=true", super::kube::CONTROL_PLANE)).await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
     }

@@ -3,13 +3,13 @@
 
 use serde_json::{Value, json};
 
-use super::{ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
+use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
 use crate::config::K3sSettings;
 use crate::types::NodeId;
 use crate::types::labels::{IDENTITY, SCALE_DOWN_DISABLED, WantedLabels};
 
 /// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node.
-const FORMER_SERVER: &str = "muster.internal/former-server";
+pub const FORMER_SERVER: &str = "muster.internal/former-server";
 
 pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
     let mut identities = [IDENTITY, FORMER_SERVER].into_iter().filter_map(|key| node.annotations.get(key));
@@ -31,7 +31,7 @@ pub fn for_an_agent(node: &Value, machine: &NodeId, k3s: &K3sSettings, labels: &
         IDENTITY: null,
         SCALE_DOWN_DISABLED: null,
         ETCD_NAME: null,
-        "etcd.k3s.cattle.io/node-address": null,
+        ETCD_ADDRESS: null,
     });
     patch
 }

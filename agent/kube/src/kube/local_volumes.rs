@@ -18,7 +18,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
 /// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
 /// deletion of the old claim and the creation of the new one.
-const REPLACEMENT: &str = "muster.internal/replacement";
+pub const REPLACEMENT: &str = "muster.internal/replacement";
 
 /// The claims that a Node names as those that would be lost with its machine.
 pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {

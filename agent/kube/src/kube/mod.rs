@@ -46,12 +46,15 @@ const MAX_PAGES: usize = 100;
 
 /// Annotation with the etcd member name of a server.
 pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
+pub const ETCD_ADDRESS: &str = "etcd.k3s.cattle.io/node-address";
 /// Annotations with the flags and the variables of a node's k3s, as JSON.
 pub const NODE_ARGUMENTS: &str = "k3s.io/node-args";
 pub const NODE_ENVIRONMENT: &str = "k3s.io/node-env";
 /// Annotations with the addresses between which flannel carries pods' packets.
 pub const FLANNEL_ADDRESSES: [&str; 2] =
     ["flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/public-ipv6"];
+/// k3s gives this label to a server's Node, once after each start.
+pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Label prefix of roles.
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 

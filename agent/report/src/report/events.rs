@@ -28,7 +28,9 @@ pub struct Event {
 fn reason(remedy: &Remedy) -> Option<&'static str> {
     Some(match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } => "ServerRemoved",
-        Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. } => "Leaving",
+        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. } => {
+            "Leaving"
+        }
         Remedy::Promote { .. } | Remedy::Appoint { .. } => "Promoting",
         Remedy::Reboot { .. } => "Rebooting",
         Remedy::Withdraw { .. } => "OrderWithdrawn",

@@ -18,10 +18,10 @@ use crate::k3s::K3sRole;
 use crate::k3s::config::own;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::{former_server, taints};
+use crate::k3s::kube::{CONTROL_PLANE, former_server, taints};
 use crate::ledger::Data;
 use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
-use crate::types::{Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
+use crate::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
 
 impl Real {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -116,6 +116,9 @@ impl Real {
             let has_taints = node["metadata"]["annotations"][IDENTITY] == self.node.id.as_str();
             let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
+            if self.database.is_used() {
+                patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
+            }
             if node["metadata"]["annotations"][SCALE_DOWN_DISABLED].is_null() {
                 patch["metadata"]["annotations"][SCALE_DOWN_DISABLED] = json!("true");
             }
@@ -206,6 +209,18 @@ impl ClusterOps for Real {
             self.pass_leadership_on().await;
             self.floating.stop().await;
         }
+        if member.seen.datastore == Datastore::Database {
+            let patch = json!({ "metadata": { "labels": { CONTROL_PLANE: null } } });
+            let client = self.surveyor();
+            let unlabel = async {
+                client.kube().required(NO_ADMIN)?.merge_node(&member.seen.node, patch, None).await?;
+                Ok(true)
+            };
+            let removed = unlabel.await;
+            self.k3s.forget();
+            return done(removed);
+        }
+
         let etcd =
             EtcdApi::local(&self.http, &self.k3s.paths).required("this server has no certificates for etcd");
         let removed = async { etcd?.remove_member(member.id).await }.await;

@@ -77,12 +77,10 @@ fn was_its_node(seen: &Observed, name: &str, machine: &NodeId) -> bool {
 }
 
 pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
-    let is_leaving = seen.heal.requests.leave.is_some();
     match remedy {
         // A machine that ends moves its pods while it waits. It remains a member.
         Remedy::DrainSelf { .. } if is_unattended(seen) => Operation::Repair,
-        Remedy::DrainSelf { .. } | Remedy::Resign { .. } => leave_operation(seen),
-        Remedy::Demote { name, .. } if is_leaving && *name == seen.node.name => leave_operation(seen),
+        Remedy::DrainSelf { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => leave_operation(seen),
         // etcd admits no successor while a dead member is listed.
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Appoint { .. } => {
             replacement_operation(seen)

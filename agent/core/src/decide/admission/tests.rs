@@ -60,7 +60,7 @@ fn claim_of(seen: &mut Observed, number: u8) -> &mut Claim {
 fn stays(seen: &Observed) -> Option<String> {
     let plan = decide(seen, &settings(&[]));
     let leaves =
-        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Demote { name, .. }, .. } if name == "node1");
+        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Leave { name, .. }, .. } if name == "node1");
     let why = plan.why.iter().find(|why| why.is_any(&[Rule::LeaveRefused, Rule::LeavingWaits]));
     assert_eq!(plan.acts.iter().any(leaves), why.is_none(), "{plan:?}");
     why.map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))

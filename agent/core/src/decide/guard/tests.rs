@@ -164,7 +164,7 @@ fn a_cluster_is_founded_only_for_a_provisional_one_and_beside_no_certificate() {
 #[test]
 fn without_an_answer_nothing_is_done_that_asks() {
     let why = || Why::named("dead", "", "");
-    let remedy = Remedy::Demote { name: "node3".into(), uid: String::new(), stuck: false };
+    let remedy = Remedy::Demote { name: "node3".into(), uid: String::new() };
     let removes = Act::RemoveNode {
         name: "node3".into(),
         address: OTHER.into(),

@@ -125,7 +125,7 @@ fn a_server_leaves_when_its_successor_serves() {
     let born = cluster.seen.record.certificate.clone().unwrap();
     *cluster.peer(4) = Claim { hands_over: true, ..server(4, &born, &cluster.settings) };
 
-    assert!(matches!(cluster.plan_after(1)[..], [Remedy::Demote { .. }]));
+    assert!(matches!(cluster.plan_after(1)[..], [Remedy::Leave { .. }]));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_server_does_not_wait_for_a_successor_that_cannot_come() {
         let mut cluster = Cluster::leaving(LeaveRequest::new("workshop")).with_spare();
         obstacle(&mut cluster);
 
-        assert!(matches!(cluster.plan_after(0)[..], [Remedy::Demote { .. }]), "obstacle {number}");
+        assert!(matches!(cluster.plan_after(0)[..], [Remedy::Leave { .. }]), "obstacle {number}");
     }
 }
 
@@ -234,7 +234,7 @@ fn a_pause_holds_no_successor_of_a_server_that_ends() {
     assert_eq!(plan_in_pause(healer), [appoint]);
 
     let by_person = plan_in_pause(Cluster::leaving(LeaveRequest::new("workshop")).with_spare());
-    assert!(matches!(by_person[..], [Remedy::Demote { .. }]), "{by_person:?}");
+    assert!(matches!(by_person[..], [Remedy::Leave { .. }]), "{by_person:?}");
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn a_hook_keeps_a_server_whose_successor_has_failed() {
 
     let mut with_worker = Cluster::under_hook().with_spare();
     with_worker.peer(4).wants = WantedRole::Agent;
-    assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Demote { .. }]));
+    assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Leave { .. }]));
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn a_hook_keeps_a_server_while_the_group_replaces_its_failed_successor() {
 
     view(&mut cluster.seen).peers.remove(&id(4));
     assert_eq!(cluster.plan_after(600), []);
-    assert!(matches!(cluster.plan_after(400)[..], [Remedy::Demote { .. }]));
+    assert!(matches!(cluster.plan_after(400)[..], [Remedy::Leave { .. }]));
 }
 
 #[test]
@@ -345,8 +345,8 @@ fn a_server_that_is_switched_off_keeps_its_node_if_a_cloud_can_confirm_its_end()
     };
 
     assert_eq!(plan_after_drain(Cluster::powering_off(), true), [resign()]);
-    assert!(matches!(plan_after_drain(Cluster::powering_off(), false)[..], [Remedy::Demote { .. }]));
-    assert!(matches!(plan_after_drain(Cluster::under_hook(), true)[..], [Remedy::Demote { .. }]));
+    assert!(matches!(plan_after_drain(Cluster::powering_off(), false)[..], [Remedy::Leave { .. }]));
+    assert!(matches!(plan_after_drain(Cluster::under_hook(), true)[..], [Remedy::Leave { .. }]));
 }
 
 #[test]

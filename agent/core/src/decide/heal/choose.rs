@@ -18,7 +18,7 @@ use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
 use crate::gossip::{Ask, Claim, Departure, Role};
-use crate::types::{Datastore, Known, Rule, Why};
+use crate::types::{Known, Phase, Rule, Why};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
@@ -94,6 +94,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         Remedy::Promote { .. } | Remedy::Appoint { .. } => Rule::ServersMissing,
         Remedy::Reboot { .. } => Rule::RebootDue,
         Remedy::DrainSelf { .. }
+        | Remedy::Leave { .. }
         | Remedy::Resign { .. }
         | Remedy::Withdraw { .. }
         | Remedy::Label { .. }
@@ -108,7 +109,15 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
 }
 
 fn must_stay_empty(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    is_ending(healer, node) || has_just_left(healer, node)
+    is_ending(healer, node) || has_just_left(healer, node) || is_changing_role(healer, node)
+}
+
+/// A demoted server keeps its Node, which must get no pods until the machine runs as an agent.
+fn is_changing_role(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    let is_removed =
+        |claim: &Claim| claim.role == Role::Server && !quorum::lists(healer.members, &claim.name);
+
+    healer.live().any(|claim| claim.name == node.name && (is_removed(claim) || claim.phase == Phase::Joining))
 }
 
 /// A Node stays Ready for most of a minute after its k3s has stopped, and the scheduler prefers empty Nodes.
@@ -351,7 +360,7 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
         Some(node) if node.deleting => {
             (Rule::MemberWithoutNode, "the deletion of its Node is stuck: etcd is told to remove the member")
         }
-        Some(_) => (Rule::ServerRemoved, "etcd removes its member; its Node stays"),
+        Some(_) => (Rule::ServerRemoved, "it is no longer a server; its Node stays"),
     };
     let has_given_up = |node: &NodeSeen| {
         healer.live().any(|claim| node.is_kept_for(claim) && node.addresses.contains(&claim.address))
@@ -366,16 +375,15 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
     Ok(Advice::act(Why::new(rule, diagnosis, next), remedy))
 }
 
-/// With an external database, the Node is the membership. And another machine that waits for the name would
-/// take over the Node as soon as the member is removed, and start its pods.
+/// Another machine that waits for the name would take over the Node as soon as the member is removed, and start
+/// its pods.
 fn is_node_in_the_way(healer: &Healer<'_>, one: &Judged, node: &NodeSeen) -> bool {
     let wants_its_name = |claim: &Claim| {
-        claim.name == node.name && claim.asks() == Some(Ask::Name) && !node.belongs_to(&claim.owner)
+        let is_its_own = node.belongs_to(&claim.owner) || node.is_kept_for(claim);
+        claim.name == node.name && claim.asks() == Some(Ask::Name) && !is_its_own
     };
 
-    Datastore::of(healer.members) == Datastore::Database
-        || one.address.is_none()
-        || healer.live().any(wants_its_name)
+    one.address.is_none() || healer.live().any(wants_its_name)
 }
 
 fn removal_with_node(

@@ -71,7 +71,9 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         Remedy::Free { name, address, .. } => {
             address.map(Question::Reach).into_iter().chain([Question::Node(name.clone())]).collect()
         }
-        Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::Forget { .. } => vec![Question::Quorum],
+        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::Forget { .. } => {
+            vec![Question::Quorum]
+        }
         Remedy::Promote { .. }
         | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
@@ -94,7 +96,7 @@ pub fn holds(
     node: &Known<NodeSeen>,
 ) -> Result<(), Refusal> {
     // A leaving machine handles itself. Everything else needs the healer's Lease.
-    let leaves = matches!(remedy, Remedy::Demote { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
+    let leaves = matches!(remedy, Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. })
         && remedy.subject().0 == own;
     if !leaves && !heals {
         return Err(Refusal::no("another server holds the Lease, or nobody does"));
@@ -115,7 +117,7 @@ pub fn holds(
             silent(name)?;
             needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
         }
-        Remedy::Demote { name, .. } | Remedy::Resign { name } => {
+        Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
             needed(quorum, members)?.allows(&MemberChange::RemoveLiving(name))
         }
         Remedy::Forget { name, .. } => {
@@ -175,7 +177,8 @@ mod tests {
     #[test]
     fn a_remedy_is_refused_unless_everything_that_it_rests_on_is_still_so() {
         let unread = || Known::unknown("the members of etcd", "no answer");
-        let demotes = |name: &str| Remedy::Demote { name: name.into(), uid: String::new(), stuck: false };
+        let demotes = |name: &str| Remedy::Demote { name: name.into(), uid: String::new() };
+        let leaves = |name: &str| Remedy::Leave { name: name.into(), stuck: false };
         let member = Remedy::RemoveMember {
             name: "c".into(),
             address: [10, 0, 0, 3].into(),
@@ -202,8 +205,9 @@ mod tests {
             ("one that answers", member, true, two, Known::Yes(Reach::Answers), false),
             ("a surplus server", demotes("c"), true, all.clone(), Known::Absent, true),
             ("the last one", demotes("c"), true, quorum(&["c"], &["c"]), Known::Absent, false),
-            ("this machine leaves, without the Lease", demotes("a"), false, all.clone(), Known::Absent, true),
-            ("another one, without the Lease", demotes("b"), false, all, Known::Absent, false),
+            ("this machine leaves, without the Lease", leaves("a"), false, all.clone(), Known::Absent, true),
+            ("it demotes itself, without the Lease", demotes("a"), false, all.clone(), Known::Absent, false),
+            ("another one, without the Lease", leaves("b"), false, all, Known::Absent, false),
             ("drains itself", Remedy::DrainSelf { name: "a".into() }, false, unread(), Known::Absent, true),
             ("promotes", Remedy::Promote { name: "d".into() }, true, unread(), Known::Absent, true),
             ("promotes, no Lease", Remedy::Promote { name: "d".into() }, false, unread(), silent(), false),

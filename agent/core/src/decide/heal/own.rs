@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::choose::SETTLE_PERIOD;
 use super::quorum::{lists, voters};
 use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, gone, volumes};
@@ -133,10 +134,11 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 
-/// Writes this server's identity on its Node, unless it is already there.
+/// Writes this server's identity on its Node, unless it is already there. With an external database that also
+/// makes it a member again, if nobody has taken its place.
 pub(in crate::decide) fn marks(seen: &Observed) -> Option<Act> {
     let due = match &seen.heal.own.marked {
-        Known::Yes(id) => *id != seen.node.id,
+        Known::Yes(id) => *id != seen.node.id || seen.age(seen.heal.since.nodeless) >= SETTLE_PERIOD,
         Known::Absent => seen.k3s.serves(),
         Known::Unknown(_) => false,
     };

@@ -29,12 +29,15 @@ pub enum Remedy {
         is_given_up: bool,
         evidence: Vec<String>,
     },
-    /// Drain a surplus server and delete its Node, or remove its member where it has none; the machine then
-    /// joins again as an agent.
+    /// Drain a surplus server and remove its member. Its Node stays, and the machine joins again as an agent.
     Demote {
         name: String,
         /// The UID of the judged Node; empty if there is none.
         uid: String,
+    },
+    /// Drain this server and delete its Node, or remove its member where it has none.
+    Leave {
+        name: String,
         /// Its Node is stuck in deletion, so the member is removed directly in etcd.
         stuck: bool,
     },
@@ -81,7 +84,9 @@ impl Remedy {
         match self {
             Remedy::Remove { name, .. } => (name, "remove-server"),
             Remedy::RemoveMember { name, .. } => (name, "remove-member"),
-            Remedy::Demote { name, .. } | Remedy::Resign { name } => (name, "demote-server"),
+            Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
+                (name, "demote-server")
+            }
             Remedy::Promote { name } | Remedy::Appoint { name } => (name, "promote-agent"),
             Remedy::Reboot { name, .. } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),

@@ -12,6 +12,7 @@ use crate::decide::adoption::AdoptionSeen;
 use crate::decide::pause::PauseSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
+use crate::gossip::{Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
 use crate::types::receipt::{OrderId, OrderKind};
@@ -122,12 +123,19 @@ impl NodeSeen {
         self.identity.as_deref() == Some(machine.as_str())
     }
 
-    /// Whether its own machine has given up its data, and joins again. The Node then stays, with its labels,
-    /// taints and pods, and only its member of etcd is removed.
-    pub fn is_kept_for(&self, claim: &crate::gossip::Claim) -> bool {
-        self.belongs_to(&claim.owner)
-            && self.name == claim.name
-            && claim.role == crate::gossip::Role::Undecided
+    /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or a
+    /// promoted agent. The Node then stays, with its labels, taints and pods.
+    pub fn is_kept_for(&self, claim: &Claim) -> bool {
+        let has_given_up = self.belongs_to(&claim.owner) && claim.role == Role::Undecided;
+        let is_promoted =
+            self.is_an_agents() && claim.role == Role::Server && self.addresses.contains(&claim.address);
+
+        self.name == claim.name && (has_given_up || is_promoted)
+    }
+
+    /// Whether no server has ever run under it. A member of its name then belongs to an earlier machine.
+    pub fn is_an_agents(&self) -> bool {
+        !self.server && self.identity.is_none()
     }
 }
 

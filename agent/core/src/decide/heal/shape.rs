@@ -55,7 +55,7 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
             return Advice::wait(Why::new(Rule::RemovalRefused, format!("{detail}; {refusal}"), "waits"));
         }
         let why = Why::new(Rule::SurplusDemoted, format!("{detail}: {}", claim.name), "it becomes an agent");
-        return Advice::act(why, Remedy::Demote { name: claim.name.clone(), uid, stuck: false });
+        return Advice::act(why, Remedy::Demote { name: claim.name.clone(), uid });
     }
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }

@@ -251,7 +251,7 @@ fn of_member(
     // If no Node has an identity mark, every live machine with that name and address must report it.
     let living = || of_it.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let nobodys = matches!(seen.nodes, Known::Yes(_))
-        && node.is_none()
+        && node.is_none_or(NodeSeen::is_an_agents)
         && living().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
     let waits = nobodys && !mine && living().all(|claim| is_none(claim) || joins(claim));

@@ -8,7 +8,7 @@ use crate::decide::change::{
     RebootOrder, expired, is_tried, keys_are_behind, rewrites_secrets, with_other_keys,
 };
 use crate::decide::hand_over::{DepartureTimer, has_survivor};
-use crate::decide::heal::quorum::voters;
+use crate::decide::heal::quorum::{lists, voters};
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, notice, on_their_way, strangers,
 };
@@ -16,7 +16,7 @@ use crate::decide::observed::Observed;
 use crate::gossip::Peer;
 use crate::ledger::Data;
 use crate::types::recovery::number;
-use crate::types::{Known, NodeId};
+use crate::types::{Datastore, Known, NodeId};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Since {
@@ -37,7 +37,7 @@ pub struct Since {
     pub uneven: Option<Duration>,
     /// This machine should leave, and cannot read its own Node.
     pub unheard: Option<Duration>,
-    /// This machine has no Node.
+    /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
     pub nodeless: Option<Duration>,
     /// k3s is not ready with a release that is new on this machine.
     pub tried: Option<Duration>,
@@ -58,6 +58,13 @@ pub struct Since {
     at: Duration,
 }
 
+/// The server's mark comes with the label, so only a removal leaves the mark alone.
+fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
+    seen.datastore() == Datastore::Database
+        && heal.own.marked.yes() == Some(&seen.node.id)
+        && seen.k3s.members.yes().is_some_and(|members| !lists(members, &seen.node.name))
+}
+
 impl Since {
     /// Judges the servers, and writes verdicts and ages into `heal`. The ages stay while the members or the
     /// Nodes cannot be read.
@@ -65,7 +72,7 @@ impl Since {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
-        lasts(&mut self.nodeless, now, heal.own.node.is_absent());
+        lasts(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
         lasts(&mut self.keys_behind, now, keys_are_behind(seen, heal));
         lasts(&mut self.keys_differ, now, with_other_keys(seen, heal).is_some());
         lasts(&mut self.rewriting, now, rewrites_secrets(seen, heal));

@@ -181,9 +181,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         Heal => heals(Remedy::Promote { name: "node6".into() }),
         HandOver => heals(Remedy::Appoint { name: "node6".into() }),
         Repair => heals(Remedy::Settle { name: "node6".into() }),
-        Leave | LeaveAtOnce | LeaveUnattended => {
-            heals(Remedy::Demote { name: "node1".into(), uid: String::new(), stuck: false })
-        }
+        Leave | LeaveAtOnce | LeaveUnattended => heals(Remedy::Leave { name: "node1".into(), stuck: false }),
         ChangeSettings => revision::rollout::admit_change(&seen, false).is_ok(),
         RotateToken => !refused_requests(&seen).contains_key(operation.name()),
         Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),

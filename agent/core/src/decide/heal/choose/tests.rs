@@ -288,28 +288,29 @@ fn a_lost_server_loses_its_member_and_keeps_its_node() {
 
 #[test]
 fn a_node_that_is_in_the_way_is_deleted_only_if_it_has_no_volume_or_its_machine_is_gone() {
-    let on_database = |world: &mut World| {
-        world.members.iter_mut().for_each(|member| member.datastore = Datastore::Database);
-    };
-    let with_namesake = |world: &mut World| {
-        let (phase, why) = (Phase::Joining, "name-held".into());
-        world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
-    };
+    let mut world = world(3, 1);
+    world.dies(3);
+    let (phase, why) = (Phase::Joining, "name-held".into());
+    world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
+    assert!(matches!(world.at(300).remedy, Some((_, Remedy::Remove { .. }))));
 
-    for change in [on_database, with_namesake] {
-        let mut world = world(3, 1);
-        world.dies(3);
-        change(&mut world);
-        assert!(matches!(world.at(300).remedy, Some((_, Remedy::Remove { .. }))));
+    world.node(3).held.volumes = true;
+    assert_eq!(world.advice_after(10_000), waits("server-silent"));
 
-        world.node(3).held.volumes = true;
-        assert_eq!(world.advice_after(10_000), waits("server-silent"));
+    // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
+    world.node(3).held = Held { volumes: true, destroyed: true, freed: true };
+    assert_eq!(world.advice_after(59), waits("volumes-freed"));
+    assert!(matches!(world.at(60).remedy, Some((_, Remedy::Remove { .. }))));
+}
 
-        // Kubernetes keeps the volumes of a deleted Node, so they are freed first. That wait is limited.
-        world.node(3).held = Held { volumes: true, destroyed: true, freed: true };
-        assert_eq!(world.advice_after(59), waits("volumes-freed"));
-        assert!(matches!(world.at(60).remedy, Some((_, Remedy::Remove { .. }))));
-    }
+#[test]
+fn a_silent_server_on_an_external_database_keeps_its_node_too() {
+    let mut world = world(3, 1);
+    world.members.iter_mut().for_each(|member| member.datastore = Datastore::Database);
+    world.dies(3);
+    world.node(3).held.volumes = true;
+
+    assert!(matches!(world.at(300).remedy, Some((_, Remedy::RemoveMember { .. }))));
 }
 
 #[test]
@@ -763,6 +764,32 @@ fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     world.node(3).ready = Known::Yes(NodeReady::Ready);
     world.dies(4);
     assert_eq!(world.advice_after(300), acts("server-removed", 4), "the dead one first, without a spare");
+}
+
+#[test]
+fn a_demoted_server_stays_cordoned_until_it_runs_as_an_agent() {
+    let mut world = world(4, 0);
+    world.members.pop();
+    world.node(4).cordoned = true;
+
+    world.hears(Claim { voter: Some(false), ..claim(4, Role::Server) }, true);
+    assert_eq!(world.advice_after(1).1, None);
+    world.hears(Claim { phase: Phase::Joining, ..claim(4, Role::Agent) }, true);
+    assert_eq!(world.advice_after(1).1, None);
+    world.hears(claim(4, Role::Agent), true);
+    assert_eq!(world.advice_after(1), acts("cordon-left", 4));
+}
+
+#[test]
+fn a_promoted_agent_keeps_its_node_when_a_former_member_has_its_name() {
+    let mut world = world(3, 0);
+    *world.node(3) = NodeSeen { identity: None, ..node(3, false) };
+    world.seen.reach.insert(address(3), Reach::Refuses);
+    let (phase, why) = (Phase::Joining, "name-held".into());
+    world.hears(Claim { phase, why, voter: None, ..claim(3, Role::Server) }, true);
+
+    let remedy = world.at(10).remedy.map(|(_, remedy)| remedy);
+    assert!(matches!(remedy, Some(Remedy::RemoveMember { is_given_up: true, .. })), "{remedy:?}");
 }
 
 #[test]

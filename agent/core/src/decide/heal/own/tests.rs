@@ -294,7 +294,7 @@ fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etc
         decide(seen, &ours)
             .acts
             .iter()
-            .any(|act| matches!(act, Act::Heal { remedy: Remedy::Demote { stuck: true, .. }, .. }))
+            .any(|act| matches!(act, Act::Heal { remedy: Remedy::Leave { stuck: true, .. }, .. }))
     };
     seen.now += heal::REMOVAL_TIMEOUT;
     heal_of(&mut seen).since.going = [("u".to_owned(), seen.now)].into();
@@ -528,9 +528,7 @@ fn leaving_needs_a_quorum_without_this_machine() {
     heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     let plan = decide(&seen, &ours);
     assert_eq!(rule(&plan), "leaving");
-    assert!(
-        matches!(&plan.acts[0], Act::Heal { remedy: Remedy::Demote { name, .. }, .. } if name == "node1")
-    );
+    assert!(matches!(&plan.acts[0], Act::Heal { remedy: Remedy::Leave { name, .. }, .. } if name == "node1"));
     let mut draining = seen.clone();
     heal_of(&mut draining).draining = Some("node1".into());
     let plan = decide(&draining, &ours);
