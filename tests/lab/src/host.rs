@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::Cgroup;
 use crate::disk::Disk;
 use crate::net::{self, Net};
-use crate::paths;
 use crate::process::{self, Process};
 use crate::run::Run;
+use crate::{audit, paths};
 
 /// The script that runs next to each host.
 const POWER_SUPPLY: &str = include_str!("power.sh");
@@ -457,6 +457,7 @@ impl Host {
         if self.need_running().is_ok() {
             self.power_cut()?;
         }
+        audit::archive(self)?;
         self.unmount()?;
         self.disks().iter().try_for_each(Disk::remove)?;
         for sub in DISK {
@@ -530,6 +531,7 @@ impl Host {
         if self.need_running().is_ok() {
             self.power_cut()?;
         }
+        audit::archive(self)?;
         self.unmount()?;
         self.disks().iter().try_for_each(Disk::remove)?;
         self.cgroup().remove()?;

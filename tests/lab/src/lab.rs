@@ -145,6 +145,7 @@ impl Lab {
             enabled: spec.enabled,
             bare_k3s: spec.bare_k3s,
             hurried: spec.hurried,
+            audited: spec.owned,
             images: &spec.images,
         };
         let layer = layer.build(rootfs)?;

@@ -4,6 +4,8 @@
 //! `cargo lab scenario` runs the product's acceptance tests on hosts of their own.
 
 pub mod add_ons;
+pub mod audit;
+pub mod belongings;
 pub mod bench;
 pub mod browser;
 pub mod bucket;

@@ -161,7 +161,7 @@ pub(crate) fn on_switch<T: Send>(net: &Net, act: impl FnOnce() -> Result<T> + Se
     in_namespace(&Path::new("/run/netns").join(net.switch()), act)
 }
 
-fn in_namespace<T: Send>(path: &Path, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn in_namespace<T: Send>(path: &Path, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let enter = move || {
         let namespace = File::open(path).with_context(|| format!("open {}", path.display()))?;
         setns(&namespace, CloneFlags::CLONE_NEWNET).with_context(|| format!("enter {}", path.display()))?;
@@ -181,6 +181,11 @@ pub(crate) fn addresses(net: &Net, index: u8) -> Result<Vec<IpAddr>> {
         };
         Ok(all.filter_map(ip).collect())
     })
+}
+
+/// The lab's HTTP client. Its name keeps its writes apart from Muster's in the audit log.
+pub(crate) fn client() -> Http {
+    Http::named("lab")
 }
 
 /// Fetches a URL from the switch or from within a host. Scenarios do this several times a second, where
@@ -206,7 +211,7 @@ pub(crate) fn get_as(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ask =
             HttpRequest { url, trust: &Trust::Anyone, credentials, deadline: within, most_bytes: 8 << 20 };
-        let answer = runtime.block_on(Http::new().get(&ask))?;
+        let answer = runtime.block_on(client().get(&ask))?;
         ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
         Ok(answer.body)
     })

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use muster::edge::http::{ClientCertificate, Http};
+use muster::edge::http::ClientCertificate;
 use muster::k3s::kube::KubeApi;
 use muster::types::Secret;
 use serde_json::json;
@@ -91,7 +91,7 @@ impl Writer {
         let thread = std::thread::spawn(move || {
             on_switch(&net, || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                let http = Http::new();
+                let http = crate::wire::client();
                 let api = |at| {
                     KubeApi::new(
                         &http,

@@ -35,8 +35,11 @@ pub struct Options<'a> {
     pub certificate: Option<(&'a Path, &'a Path)>,
 }
 
+/// That of k3s's own components.
+pub const USER_AGENT: &str = "k3s";
+
 fn builder() -> reqwest::ClientBuilder {
-    Client::builder().no_proxy().timeout(TIMEOUT).connect_timeout(TIMEOUT)
+    Client::builder().user_agent(USER_AGENT).no_proxy().timeout(TIMEOUT).connect_timeout(TIMEOUT)
 }
 
 /// A client that trusts only this bundle and shows this certificate if it can be read.

@@ -36,6 +36,7 @@ fn open() -> Result<Api, String> {
         .map_err(|e| format!("error: {e}"))?;
     let identity = Identity::from_pem(&identity).map_err(|e| format!("error: {e}"))?;
     let client = Client::builder()
+        .user_agent("kubectl")
         .no_proxy()
         .timeout(Duration::from_secs(30))
         .tls_certs_only(roots)

@@ -6,6 +6,7 @@ mod access;
 mod agent;
 mod api;
 mod args;
+mod audit;
 mod auth;
 mod balancer;
 mod bootstrap;

@@ -260,6 +260,7 @@ async fn api(shared: &Shared, request: &Request) -> Response<Body> {
         body: &request.body,
         user: &user,
     };
+    crate::audit::record(&asked, request.header("user-agent").unwrap_or_default());
     match rest::serve(store, &asked).await {
         Ok((code, value)) => http::json(code, &value),
         Err(failure) => http::failure(&failure),

@@ -17,7 +17,7 @@ use crate::report::events::{Event, EventQueue};
 use crate::report::findings::person_needed;
 use crate::types::{Known, Why, chain};
 
-const CONDITION: &str = "MusterNeedsPerson";
+pub(crate) const CONDITION: &str = "MusterNeedsPerson";
 /// The pause after a request that failed, and between two writes of the condition.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 

@@ -2,7 +2,7 @@
 
 pub(crate) mod console;
 pub(super) mod decisions;
-pub(super) mod events;
+pub(crate) mod events;
 pub(crate) mod metrics;
 mod monitor;
 pub(super) mod page;

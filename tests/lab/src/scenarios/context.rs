@@ -17,8 +17,8 @@ use crate::rules::Complaint;
 use crate::setup::binaries::Binaries;
 use crate::status::{Certificate, Status, Why};
 use crate::view::{self, Row};
-use crate::wait;
 use crate::workloads::Workloads;
+use crate::{audit, belongings, wait};
 
 /// The polling interval for waits that take seconds.
 const EVERY: Duration = Duration::from_millis(250);
@@ -46,6 +46,8 @@ pub struct Context {
     pub workloads: Option<Workloads>,
     /// Whether the hosts' syncs reach this machine's disk. Set it before there is a lab, to measure a disk.
     pub syncs: bool,
+    /// Whether some hosts run a released program, whose requests may have no name.
+    pub runs_released: bool,
     /// Its part of the budget of hosts, if it runs next to other scenarios.
     pub allowance: Option<Allowance>,
 }
@@ -63,6 +65,7 @@ impl Context {
             checker: None,
             workloads: None,
             syncs: false,
+            runs_released: false,
             allowance: None,
         }
     }
@@ -238,7 +241,28 @@ impl Context {
                 }
             }
         });
-        found.with_context(|| format!("not one cluster: {last}"))
+        let rows = found.with_context(|| format!("not one cluster: {last}"))?;
+
+        belongings::verify_and_renew(self.lab.as_ref().unwrap_or(lab), hosts)?;
+        Ok(rows)
+    }
+
+    /// Checks that a person's belongings are still there, and that Muster has written only what it declares.
+    ///
+    /// # Errors
+    /// With everything that is wrong.
+    pub(super) fn verify_footprint(&mut self) -> Result<()> {
+        let Some(lab) = self.lab.clone() else { return Ok(()) };
+
+        let (writes, mut faults) = audit::judge(&audit::read(&lab), !self.runs_released);
+        self.fact("api_writes", writes);
+        match belongings::verify_and_renew(&lab, &lab.hosts) {
+            Ok(found) => self.fact("belongings", found),
+            Err(error) => drop(faults.insert(format!("{error:#}"))),
+        }
+
+        ensure!(faults.is_empty(), "{}", Vec::from_iter(faults).join("; "));
+        Ok(())
     }
 
     /// Waits until a node reports a reason with this rule name.

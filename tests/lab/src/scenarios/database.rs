@@ -20,7 +20,7 @@ use crate::net::GATEWAY;
 use crate::scan::{Needle, Report};
 use crate::setup::layer;
 use crate::status::Why;
-use crate::{cgroup, probe, sweep, view, wire};
+use crate::{belongings, cgroup, probe, sweep, view, wire};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-replace", "a server of a cluster in a PostgreSQL is destroyed, and a new machine takes its place", |ctx| replace(ctx, Kind::Postgres)),
@@ -121,7 +121,10 @@ pub(super) fn whole(
             }
         }
     });
-    found.with_context(|| format!("not one cluster: {last}"))
+    let uid = found.with_context(|| format!("not one cluster: {last}"))?;
+
+    belongings::verify_and_renew(lab, hosts)?;
+    Ok(uid)
 }
 
 /// Configures the database on a host: PostgreSQL by name, MariaDB by address.
@@ -538,8 +541,9 @@ pub(super) fn replace(ctx: &mut Context, kind: Kind) -> Result<()> {
     let rest = without(&lab, &dead);
     ensure!(whole(ctx, &lab, &rest, 3, 180)? == uid, "another cluster than before");
     ctx.fact_seconds("replaced_seconds", began);
-    ctx.until("the destroyed server's Node is gone", 120, || {
-        Ok((!nodes(&rest[0])?.contains_key(&dead.name)).then_some(()))
+    ctx.until("the silent server's Node is no longer a server's", 120, || {
+        let node = rest[0].shell(&format!("kubectl get node {} -o json", dead.name))?;
+        Ok((!node.contains("node-role.kubernetes.io/control-plane")).then_some(()))
     })?;
     ctx.fact_seconds("removed_seconds", began);
 

@@ -13,7 +13,7 @@ use super::{Context, Scenario, by_cluster, durations};
 use crate::budget::{Allowance, Budget};
 use crate::lab::Lab;
 use crate::setup::binaries::{self, Binaries};
-use crate::{sweep, view, wait};
+use crate::{audit, sweep, view, wait};
 
 /// The result of one scenario.
 #[derive(Debug, Clone)]
@@ -86,7 +86,8 @@ pub fn run(
     let alone = Mutex::new(alone.into_iter().map(|one| (one, None)).collect::<Vec<_>>());
     let reports = Mutex::new(Vec::new());
     let fresh = |scenario: Scenario| {
-        Context::new(binaries, rootfs, format!("s{}-{}", std::process::id(), scenario.name), seed)
+        let name = format!("s{}-{}", std::process::id(), scenario.name);
+        Context { runs_released: scenario.released.is_some(), ..Context::new(binaries, rootfs, name, seed) }
     };
     let play_group = |group: &[Scenario], allowance: Allowance| {
         let mut allowance = Some(allowance);
@@ -144,7 +145,7 @@ pub fn play(
     let used = |ctx: &Context| ctx.lab.as_ref().map_or(0.0, Lab::processor_seconds);
     let waited = |ctx: &Context| ctx.allowance.as_ref().map_or(Duration::ZERO, Allowance::waited);
     let (began, used_before, waited_before) = (Instant::now(), used(ctx), waited(ctx));
-    let mut result = run(ctx);
+    let mut result = run(ctx).and_then(|()| ctx.verify_footprint());
     if let Some(checker) = ctx.checker.take() {
         let (looks, violations) = checker.finish();
         ctx.fact("looks", looks);
@@ -210,6 +211,9 @@ fn keep_logs(lab: &Lab, scenario: &str) -> Result<PathBuf> {
         }
         if let Some(text) = host.read("/var/lib/muster/decisions.jsonl") {
             put(format!("{name}.decisions.jsonl"), &text)?;
+        }
+        if let Some(text) = host.read(audit::LOG) {
+            put(format!("{name}.audit.jsonl"), &text)?;
         }
         if let Some(text) = host.k3s_config() {
             put(format!("{name}.config.yaml"), text.as_bytes())?;

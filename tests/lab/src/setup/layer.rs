@@ -11,7 +11,7 @@ use rand::Rng;
 use super::binaries::{self, Binaries};
 use crate::conf::{self, Conf};
 use crate::net;
-use crate::{cgroup, paths};
+use crate::{audit, cgroup, paths};
 
 /// Name prefixes of units that no host needs. systemd reads every unit that it finds at each boot and each
 /// reload.
@@ -41,6 +41,8 @@ pub struct Layer<'a> {
     /// Whether the stand-in checks learners every 2 seconds and its Leases change hands after 25. Otherwise
     /// it uses k3s's 15 and 45.
     pub hurried: bool,
+    /// Whether the API keeps an audit log.
+    pub audited: bool,
     /// The archives with the images of the add-ons that run.
     pub images: &'a [PathBuf],
 }
@@ -95,6 +97,9 @@ impl Layer<'_> {
         } else {
             lighten_boot(&root, rootfs)?;
         }
+        if self.audited {
+            add_audit_log(&root, self.binaries.real)?;
+        }
         put("etc/hosts", 0o644, hosts_file().as_bytes())?;
         // With this directory the journal outlives a power cut.
         fs::create_dir_all(root.join("var/log/journal")).context("make the journal's directory")?;
@@ -104,6 +109,18 @@ impl Layer<'_> {
         }
         Ok(root)
     }
+}
+
+fn add_audit_log(root: &Path, is_real: bool) -> Result<()> {
+    let (log, policy) = (audit::LOG, audit::POLICY_FILE);
+    if !is_real {
+        let text = format!("[Manager]\nDefaultEnvironment=K3S_STANDIN_AUDIT_LOG={log}\n");
+        return put(root, "etc/systemd/system.conf.d/51-audit.conf", 0o644, text.as_bytes());
+    }
+
+    put(root, policy, 0o644, audit::POLICY.as_bytes())?;
+    let flags = format!("kube-apiserver-arg+: [audit-policy-file={policy}, audit-log-path={log}]\n");
+    put(root, "etc/rancher/k3s/config.yaml.d/90-lab-audit.yaml", 0o644, flags.as_bytes())
 }
 
 /// Removes from the boot everything that neither Muster nor the stand-in uses. A whole run boots hundreds of

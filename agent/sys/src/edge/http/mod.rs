@@ -192,12 +192,18 @@ impl HttpError {
 #[derive(Default)]
 pub struct Http {
     kept: Mutex<HashMap<[u8; 32], Client>>,
+    user_agent: Option<&'static str>,
 }
 
 impl Http {
     /// Creates an empty cache. Each client is made by the first request that needs it.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// For a program other than Muster, whose requests must be told from Muster's.
+    pub fn named(user_agent: &'static str) -> Self {
+        Self { user_agent: Some(user_agent), ..Self::default() }
     }
 
     /// Sends a GET.
@@ -279,6 +285,9 @@ impl Http {
         }
         let mut builder =
             plain_builder().no_proxy().redirect(redirect::Policy::none()).pool_max_idle_per_host(2);
+        if let Some(user_agent) = self.user_agent {
+            builder = builder.user_agent(user_agent);
+        }
         builder = match request.trust {
             Trust::Anyone => builder.tls_danger_accept_invalid_certs(true),
             Trust::Named { authorities, name } => {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use muster::edge::http::{ClientCertificate, Credentials, Http, HttpRequest, WriteMode};
+use muster::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
 use muster::types::Secret;
 use serde_json::{Value, json};
 
@@ -82,7 +82,7 @@ impl Api {
     fn write_until(&self, host: &Host, stop: &AtomicBool) -> Result<Vec<Write>> {
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let http = Http::new();
+            let http = wire::client();
             let url = locate(host, "configmaps");
             let credentials = Credentials::Certificate(&self.admin);
             let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 1 << 20) };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use muster::edge::http::{ClientCertificate, Credentials, Http, HttpRequest, HttpResponse, Trust, WriteMode};
+use muster::edge::http::{ClientCertificate, Credentials, HttpRequest, HttpResponse, Trust, WriteMode};
 use muster::types::{Secret, lock};
 use serde_json::{Value, json};
 
@@ -102,7 +102,7 @@ impl Client {
         let url = format!("https://{address}:6443{path}");
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let (http, credentials) = (Http::new(), Credentials::Certificate(&self.certificate));
+            let (http, credentials) = (wire::client(), Credentials::Certificate(&self.certificate));
             let ask = HttpRequest {
                 url: &url,
                 trust: &self.trust,

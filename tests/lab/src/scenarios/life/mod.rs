@@ -153,6 +153,7 @@ impl Life<'_> {
             let played = self.play(step, schedule.next_during(step.kind));
             self.print_visits();
             played?;
+            crate::belongings::verify_and_renew(&self.lab, &self.machines())?;
             self.verify_workloads()?;
             self.say("  all checks pass");
         }

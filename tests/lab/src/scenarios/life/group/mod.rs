@@ -204,6 +204,7 @@ impl Group<'_> {
 
     fn verify(&mut self) -> Result<()> {
         self.await_health()?;
+        crate::belongings::verify_and_renew(&self.fleet.lab, &self.fleet.hosts())?;
         self.verify_workloads()
     }
 }

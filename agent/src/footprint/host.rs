@@ -1,0 +1,137 @@
+//! Muster's changes to a machine, to the datastore and to other services.
+
+use std::path::{Path, PathBuf};
+
+use super::Purpose;
+use crate::k3s::Paths;
+use crate::k3s::config::file_kinds::FileKind;
+use crate::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
+
+const UNINSTALL: &str = "`muster uninstall`";
+const REVERT: &str = "`muster revert`";
+
+fn quote<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> String {
+    let mut quoted: Vec<String> = Vec::new();
+    for path in paths {
+        let path = format!("`{}`", path.as_ref().display());
+        if !quoted.contains(&path) {
+            quoted.push(path);
+        }
+    }
+    quoted.join(", ")
+}
+
+fn row(what: impl Into<String>, [why, stopped_by, undone]: [&'static str; 3]) -> (String, Purpose) {
+    (what.into(), Purpose { why, stopped_by, undone })
+}
+
+pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
+    let paths = Paths::under(Path::new("/"));
+    let has_own_place = |kind: &FileKind| !matches!(kind, FileKind::File | FileKind::ServerFile);
+    let places: Vec<PathBuf> = FileKind::all().filter(has_own_place).map(|kind| kind.place(&paths)).collect();
+    let prepared = quote([MODULES_FILE, SYSCTL_FILE, NETWORK_MANAGER_FILE, LOGIND_FILE]);
+
+    vec![
+        row(
+            format!("Swap, kernel modules and sysctls; `/etc/fstab`, {prepared}"),
+            ["[The host](host.md) is prepared. `muster plan` shows each change first", "`host.skip`", REVERT],
+        ),
+        row(
+            "Packages, and rules of ufw or firewalld",
+            ["k3s or your volumes need them", "Off without `host.packages` and `host.firewall`", REVERT],
+        ),
+        row(
+            format!(
+                "{}, its links `kubectl`, `crictl` and `ctr`, and the services `k3s` and `k3s-agent`",
+                quote([&paths.binary])
+            ),
+            ["k3s is installed. Another installer's k3s stays as it is until you adopt it", "", UNINSTALL],
+        ),
+        row(
+            format!("{}, and the files `muster-*` next to it", quote([paths.config()])),
+            [
+                "They hold k3s's role, flags and tokens. Your own `config.yaml` is kept as `config.user.yaml`",
+                "",
+                UNINSTALL,
+            ],
+        ),
+        row(
+            format!("Files `*muster*` in {}", quote([paths.data_dir.join("agent/etc")])),
+            ["They configure the kubelet and containerd", "Your own flags win", UNINSTALL],
+        ),
+        row(
+            format!("Archives in {}", quote([paths.data_dir.join("agent/images")])),
+            ["They have the images of the k3s release", "Off unless a source has such an archive", UNINSTALL],
+        ),
+        row(
+            format!("{}, and files that a setting names", quote(places)),
+            [
+                "`muster config put` carries your files to every machine",
+                "Only that command writes them",
+                "`muster config undo`",
+            ],
+        ),
+        row(
+            format!(
+                "k3s's own files in {}, {}, and what its pods leave behind",
+                quote([&paths.data_dir]),
+                quote([paths.node_password()])
+            ),
+            [
+                "Damaged or outdated data is moved aside to `discarded-N`, and a backup is restored. Your files and volumes stay",
+                "`muster pause` holds repairs",
+                "Muster deletes it later, if the cluster has the same data",
+            ],
+        ),
+        row(
+            format!("{} and its services", quote([&paths.muster])),
+            [
+                "`muster up` installs the program, and an upgrade replaces it",
+                "Only those commands write it",
+                UNINSTALL,
+            ],
+        ),
+        row(
+            "An address on the machine's network card",
+            ["It is the floating address", "Off without `api.floating-address`", "Remove that setting"],
+        ),
+        row(
+            "`/etc/haproxy/haproxy.cfg`, `/etc/keepalived/keepalived.conf`",
+            ["A balancer uses these programs", "Off without `balancer.engine`", "Delete them"],
+        ),
+    ]
+}
+
+pub(super) fn list_other_changes() -> Vec<(String, Purpose)> {
+    vec![
+        row(
+            "etcd's members",
+            [
+                "Dead and surplus servers are removed",
+                "`healing.mode = \"off\"`",
+                "A machine that returns joins again",
+            ],
+        ),
+        row("etcd's history and free space", ["A full database accepts no writes", "", ""]),
+        row(
+            "k3s's encrypted keys in the datastore",
+            ["The token or the key for Secrets changes", "Only your commands change them", ""],
+        ),
+        row(
+            "Muster's own rows in an external database, and its revision after a restore",
+            ["One machine creates the cluster there", "", "Drop the database"],
+        ),
+        row(
+            "Objects in the folder of `backup.bucket`",
+            [
+                "They are the backups and the cluster's heartbeat",
+                "Off without that setting",
+                "Delete the folder",
+            ],
+        ),
+        row(
+            "Answers to the lifecycle hooks of an AWS group",
+            ["The group waits until a machine has arrived or left", "A group without Muster's hooks", ""],
+        ),
+    ]
+}

@@ -1,0 +1,69 @@
+//! Checks `docs/footprint.md` against the tables, and the tables against the code.
+
+use std::fmt::Write as _;
+
+use super::api::{Field, Request, WRITES};
+use super::{Purpose, host};
+use crate::edge::fs;
+use crate::manual::{sources, stands};
+
+fn render_table(rows: Vec<(String, Purpose)>) -> String {
+    let mut text = String::from("| what | why | stopped by | undone |\n|---|---|---|---|\n");
+    for (what, Purpose { why, stopped_by, undone }) in rows {
+        writeln!(text, "| {what} | {why} | {stopped_by} | {undone} |").unwrap();
+    }
+    text
+}
+
+fn describe_field(field: &Field<'_>) -> String {
+    match field {
+        Field::Label(key) => format!("label `{key}`"),
+        Field::ConfiguredLabels => "the labels of `labels.on-servers` and `labels.on-agents`".to_owned(),
+        Field::Annotation(key) => format!("annotation `{key}`"),
+        Field::Spec(key) => format!("`spec.{key}`"),
+        Field::Condition(kind) => format!("condition `{kind}`"),
+    }
+}
+
+fn describe_request(request: &Request) -> String {
+    let verbs = Vec::from_iter(request.verbs.iter().map(|verb| verb.word())).join(", ");
+    let mut text = format!("{verbs} `{}`", request.resource);
+
+    if !matches!(request.object, "*" | "*/*") {
+        write!(text, " `{}`", request.object).unwrap();
+    }
+    if !request.fields.is_empty() {
+        write!(text, ": {}", Vec::from_iter(request.fields.iter().map(describe_field)).join(", ")).unwrap();
+    }
+    text
+}
+
+fn render_api_table() -> String {
+    let describe = |requests: &[Request]| Vec::from_iter(requests.iter().map(describe_request)).join("<br>");
+
+    render_table(WRITES.iter().map(|write| (describe(write.requests), write.purpose)).collect())
+}
+
+#[test]
+fn the_page_holds_the_generated_tables() {
+    stands("footprint.md", "api", &render_api_table());
+    stands("footprint.md", "machine", &render_table(host::list_changes_of_a_machine()));
+    stands("footprint.md", "elsewhere", &render_table(host::list_other_changes()));
+}
+
+/// The lab sees only the writes that a scenario causes.
+#[test]
+fn the_page_names_every_label_and_annotation_of_the_code() {
+    const PREFIX: &str = "= \"muster.internal/";
+    let code: String = sources().iter().filter_map(|file| fs::read_text(file).unwrap()).collect();
+    let table = render_api_table();
+
+    let names: Vec<&str> = code.split(PREFIX).skip(1).filter_map(|rest| rest.split('"').next()).collect();
+    assert!(names.contains(&"identity"), "the search finds nothing");
+    for name in names {
+        assert!(
+            table.contains(&format!("`muster.internal/{name}`")),
+            "the page lacks muster.internal/{name}"
+        );
+    }
+}
