@@ -119,14 +119,14 @@ pub(super) fn list_other_changes() -> Vec<(String, Purpose)> {
         ),
         row(
             "Muster's own rows in an external database, and its revision after a restore",
-            ["One machine creates the cluster there", "", "Drop the database"],
+            ["One machine creates the cluster there", "", "They go with the database"],
         ),
         row(
             "Objects in the folder of `backup.bucket`",
             [
                 "They are the backups and the cluster's heartbeat",
                 "Off without that setting",
-                "Delete the folder",
+                "Muster deletes expired backups",
             ],
         ),
         row(
