@@ -268,7 +268,9 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
     let heals = case.settings.healing.mode != HealingMode::Off && seen.datastore() == Datastore::Etcd;
-    if heals && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
+    let is_agent = newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name);
+    // The healer removes only the member. An agent then still needs its old password deleted.
+    if heals && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
         return None;
     }
     // One change at a time: a leaving member counts as live until it is gone.
@@ -282,7 +284,7 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
         address: newcomer.address,
         by: newcomer.owner.clone(),
         seen_dead,
-        is_agent: newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name),
+        is_agent,
     };
     admit_act(seen, &removal).is_ok().then_some(removal)
 }

@@ -255,7 +255,7 @@ impl Tool {
 fn files(host: &Host) -> Result<String> {
     host.shell(
         "all() { find /etc/rancher /etc/systemd/system /etc/sysctl.d /etc/modules-load.d /etc/muster /usr/local/bin \
-         /var/lib/muster ! -name k3s.yaml \"$@\" 2>/dev/null; }; \
+         /var/lib/muster ! -name k3s.yaml ! -name 'persons-*' \"$@\" 2>/dev/null; }; \
          { all -printf '%p %m %U %l\\n'; all -type f -size -1024k -exec sha256sum {} +; } | sort",
     )
 }

@@ -126,7 +126,8 @@ impl NodeSeen {
     /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or a
     /// promoted agent. The Node then stays, with its labels, taints and pods.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
-        let has_given_up = self.belongs_to(&claim.owner) && claim.role == Role::Undecided;
+        let has_given_up =
+            self.belongs_to(&claim.owner) && matches!(claim.role, Role::Undecided | Role::Agent);
         let is_promoted =
             self.is_an_agents() && claim.role == Role::Server && self.addresses.contains(&claim.address);
 
