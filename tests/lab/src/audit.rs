@@ -16,7 +16,7 @@ use crate::paths;
 
 /// Next to the journal, which outlasts a power cut.
 pub const LOG: &str = "/var/log/journal/k3s-audit.log";
-pub const POLICY_FILE: &str = "/etc/rancher/k3s/lab-audit.yaml";
+pub const POLICY_FILE: &str = "/etc/kubernetes/lab-audit.yaml";
 /// Leaves out reads and the control plane's own writes, and has the body of each patch but a Secret's.
 pub const POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
@@ -31,6 +31,10 @@ rules:
 - {level: Request, verbs: [patch]}
 - {level: Metadata}
 ";
+
+pub fn list_apiserver_args() -> Vec<String> {
+    vec![format!("audit-policy-file={POLICY_FILE}"), format!("audit-log-path={LOG}")]
+}
 
 /// An event of `audit.k8s.io/v1`.
 #[derive(Debug, Default, Deserialize)]

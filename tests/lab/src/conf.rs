@@ -21,6 +21,7 @@ pub struct Conf {
     pub disable: Vec<String>,
     /// Arguments for the kubelet.
     pub kubelet_args: Vec<String>,
+    pub apiserver_args: Vec<String>,
 }
 
 /// Where the token is in every host.
@@ -57,10 +58,25 @@ impl Conf {
         if !self.disable.is_empty() {
             line(&mut text, "disable", &list(&self.disable));
         }
+        let server_flags = self.render_server_flags();
+        if !server_flags.is_empty() {
+            write!(text, "\n[k3s.server-config]\n{server_flags}").unwrap_or_default();
+        }
         if !self.kubelet_args.is_empty() {
-            for table in ["server-config", "agent-config"] {
-                writeln!(text, "\n[k3s.{table}]").unwrap_or_default();
-                line(&mut text, "kubelet-arg", &list(&self.kubelet_args));
+            text.push_str("\n[k3s.agent-config]\n");
+            line(&mut text, "kubelet-arg", &list(&self.kubelet_args));
+        }
+        text
+    }
+
+    /// The lab's own lines of `[k3s.server-config]`.
+    pub fn render_server_flags(&self) -> String {
+        let mut text = String::new();
+        for (flag, values) in
+            [("kubelet-arg", &self.kubelet_args), ("kube-apiserver-arg", &self.apiserver_args)]
+        {
+            if !values.is_empty() {
+                line(&mut text, flag, &list(values));
             }
         }
         text
@@ -112,6 +128,7 @@ mod tests {
             version: "v1.33.1+k3s1".into(),
             disable: Vec::new(),
             kubelet_args: Vec::new(),
+            apiserver_args: Vec::new(),
         };
         let small = "# The same file on every host of the lab.\n\
                      cluster = \"lab\"\n\

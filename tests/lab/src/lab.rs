@@ -17,7 +17,7 @@ use crate::run::Run;
 use crate::setup::binaries::Binaries;
 use crate::setup::layer::Layer;
 use crate::setup::libc;
-use crate::{add_ons, cgroup, paths, sweep};
+use crate::{add_ons, audit, cgroup, paths, sweep};
 
 /// The parameters of a lab.
 #[derive(Debug, Clone)]
@@ -70,8 +70,10 @@ impl Spec {
             version: binaries.version.clone(),
             disable: Vec::new(),
             kubelet_args: Vec::new(),
+            apiserver_args: Vec::new(),
         };
         if binaries.real {
+            conf.apiserver_args = audit::list_apiserver_args();
             // No image can be pulled in the lab; nodes are Ready without these.
             conf.disable =
                 add_ons::WITH_IMAGES.into_iter().chain(add_ons::INGRESS).map(str::to_owned).collect();
@@ -145,7 +147,6 @@ impl Lab {
             enabled: spec.enabled,
             bare_k3s: spec.bare_k3s,
             hurried: spec.hurried,
-            audited: spec.owned,
             images: &spec.images,
         };
         let layer = layer.build(rootfs)?;

@@ -155,7 +155,7 @@ impl HealingBench<'_> {
         let lab = Lab::create(&spec, self.binaries, self.rootfs)?;
         let result = (|| {
             for host in &lab.hosts {
-                host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
+                host.write(conf::DROP_IN, quick(&spec.conf))?;
             }
             lab.start(&lab.hosts)?;
             wait::until("one cluster", self.limit(180), Duration::from_millis(500), || {
@@ -195,7 +195,7 @@ impl HealingBench<'_> {
         }
         std::thread::sleep(Duration::from_secs(3));
         let (began, wall) = (Instant::now(), SystemTime::now());
-        let settings = quick(&Spec::new(&lab.name, 1, 1, self.binaries).conf.kubelet_args);
+        let settings = quick(&Spec::new(&lab.name, 1, 1, self.binaries).conf);
         befall(fault, &dead, agents, &settings)?;
         let mut run = Run::default();
         if agents {

@@ -206,7 +206,7 @@ pub(super) fn tells(ctx: &Context, host: &Host, bucket: &Bucket, restore: &str) 
     );
     host.write("/etc/muster/conf.d/70-store.toml", text)?;
     // The text ends in `[k3s.server-config]`.
-    let quick = quick(&ctx.conf().kubelet_args);
+    let quick = quick(&ctx.conf());
     host.write(conf::DROP_IN, format!("{quick}etcd-s3 = true\netcd-s3-config-secret = \"store-of-k3s\"\n"))
 }
 

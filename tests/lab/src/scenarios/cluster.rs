@@ -130,7 +130,7 @@ impl<'a> Cluster<'a> {
         ctx.lab = Some(lab.clone());
         for host in &lab.hosts {
             if self.quick {
-                host.write(conf::DROP_IN, quick(&spec.conf.kubelet_args))?;
+                host.write(conf::DROP_IN, quick(&spec.conf))?;
             }
             self.changes.iter().try_for_each(|change| change(host))?;
         }

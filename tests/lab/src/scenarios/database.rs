@@ -139,7 +139,7 @@ fn tell(ctx: &Context, database: &Database, host: &Host) -> Result<()> {
         "\n[k3s.datastore]\nkind = \"{kind}\"\nhost = \"{place}\"\ndatabase = \"{DATABASE}\"\nuser = \"{USER}\"\n\
          password-file = \"{PASSWORD_FILE}\"\nca-file = \"{AUTHORITY_FILE}\"\n"
     );
-    let quick = quick(&ctx.conf().kubelet_args);
+    let quick = quick(&ctx.conf());
     host.write(conf::DROP_IN, format!("{quick}{settings}"))
 }
 

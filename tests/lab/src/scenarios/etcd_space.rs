@@ -25,7 +25,7 @@ const ETCDCTL: &str = "cd /var/lib/rancher/k3s/server/tls/etcd; ctl() { ETCDCTL_
     --endpoints https://127.0.0.1:2379 --cacert server-ca.crt --cert client.crt --key client.key \"$@\"; }";
 
 fn settings_with_quota(ctx: &Context, bytes: u64) -> String {
-    format!("{}etcd-arg = [\"quota-backend-bytes={bytes}\"]\n", quick(&ctx.conf().kubelet_args))
+    format!("{}etcd-arg = [\"quota-backend-bytes={bytes}\"]\n", quick(&ctx.conf()))
 }
 
 fn start_cluster(ctx: &mut Context, servers: u8) -> Result<Lab> {

@@ -86,7 +86,8 @@ fn write_user_data(ctx: &Context, host: &Host, store: StoreSettings<'_>) -> Resu
 }
 
 fn write_arguments(ctx: &Context, host: &Host, arguments: &str) -> Result<()> {
-    let (flags, list) = (quick(&ctx.conf().kubelet_args), Vec::from_iter(arguments.split(',')));
+    let own = conf::Conf { apiserver_args: Vec::new(), ..ctx.conf() };
+    let (flags, list) = (quick(&own), Vec::from_iter(arguments.split(',')));
     host.write(conf::DROP_IN, format!("{flags}kube-apiserver-arg = {list:?}\n"))
 }
 

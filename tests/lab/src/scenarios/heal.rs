@@ -60,16 +60,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// Short waits, so that the scenarios measure the remedy and not the waiting: the shortest allowed grace, and
 /// a silent Node that is not Ready after 20 s instead of 50.
-pub(crate) fn quick(kubelet_args: &[String]) -> String {
+pub(crate) fn quick(conf: &conf::Conf) -> String {
     let list = |values: &[String]| serde_json::json!(values).to_string();
     let mut text = format!(
         "[healing]\ngrace-s = 5\ndrain-s = 10\n\n[k3s.server-config]\nkube-controller-manager-arg = {}\n",
         list(&["node-monitor-grace-period=20s".to_owned()])
     );
     // A later table replaces the earlier one completely.
-    if !kubelet_args.is_empty() {
-        text.push_str(&format!("kubelet-arg = {}\n", list(kubelet_args)));
-    }
+    text.push_str(&conf.render_server_flags());
     text
 }
 
@@ -82,7 +80,7 @@ pub(super) const FILLED: u64 = 60;
 /// A further machine with the same configuration, powered off.
 pub(super) fn add(ctx: &mut Context, lab: &mut Lab, index: u8) -> Result<Host> {
     let fresh = ctx.add_host(lab, index, &format!("node{index}"))?;
-    fresh.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
+    fresh.write(conf::DROP_IN, quick(&ctx.conf()))?;
     Ok(fresh)
 }
 

@@ -166,7 +166,7 @@ pub(super) fn imaged_anew(ctx: &mut Context) -> Result<()> {
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[1].clone();
     one.wipe()?;
-    one.write(crate::conf::DROP_IN, super::heal::quick(&ctx.conf().kubelet_args))?;
+    one.write(crate::conf::DROP_IN, super::heal::quick(&ctx.conf()))?;
     let began = Instant::now();
     one.start()?;
     ctx.formed(&lab, &lab.hosts, 3, 150)?;

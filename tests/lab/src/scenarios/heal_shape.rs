@@ -28,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// Adds a scenario's settings to a host's configuration, next to those common to all healing scenarios.
 fn reconfigure(ctx: &Context, host: &Host, more: &str) -> Result<()> {
     // Top-level keys must come before every table.
-    host.write(conf::DROP_IN, format!("{more}\n{}", quick(&ctx.conf().kubelet_args)))
+    host.write(conf::DROP_IN, format!("{more}\n{}", quick(&ctx.conf())))
 }
 
 fn agents(lab: &Lab, verb: &str) -> Result<()> {
@@ -108,7 +108,7 @@ pub(super) fn certificates(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).default_waits().off()?;
     const SHORT: &str = "/etc/systemd/system/k3s.service.d/50-scenario.conf";
     for host in &lab.hosts {
-        host.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
+        host.write(conf::DROP_IN, quick(&ctx.conf()))?;
         host.write(SHORT, "[Service]\nEnvironment=CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS=20\n")?;
         let balancer = format!("addresses = [\"https://{GATEWAY}:6443\"]\n");
         host.write(address::SETTINGS.0, format!("{}{balancer}", address::SETTINGS.1))?;

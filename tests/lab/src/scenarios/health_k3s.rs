@@ -73,7 +73,7 @@ pub(super) fn certificate(ctx: &mut Context) -> Result<()> {
 /// also has no machine.
 pub(super) fn kubernetes(ctx: &mut Context) -> Result<()> {
     let lease = "kube-scheduler-arg = [\"leader-elect-lease-duration=3600s\"]\n";
-    let settings = format!("{}{lease}", quick(&ctx.conf().kubelet_args));
+    let settings = format!("{}{lease}", quick(&ctx.conf()));
     let lab = ctx.cluster().servers(1).file(SETTINGS, &settings).up()?;
     let one = &lab.hosts[0];
     let labels = json!({"app": "addon"});

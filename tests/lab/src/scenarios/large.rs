@@ -47,7 +47,7 @@ fn group(ctx: &mut Context, hosts: u8, workers: usize) -> Result<Lab> {
         host.write_mode(conf::TOKEN_FILE, format!("{}\n", keys.worker_token.expose()), 0o600)?;
         host.write(conf::DROP_IN, "role = \"agent\"\n")?;
     }
-    all(&lab.hosts, |host| host.write(QUICK, quick(&ctx.conf().kubelet_args)))?;
+    all(&lab.hosts, |host| host.write(QUICK, quick(&ctx.conf())))?;
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     Ok(lab)

@@ -29,7 +29,7 @@ pub(crate) fn measure(ctx: &mut Context, megabytes: u64, servers: u8) -> Result<
     if ctx.binaries.real {
         flags.extend(FLAGS_FOR_LARGE_OBJECTS);
     }
-    let settings = format!("{}etcd-arg = {}\n", quick(&ctx.conf().kubelet_args), json!(flags));
+    let settings = format!("{}etcd-arg = {}\n", quick(&ctx.conf()), json!(flags));
     let plan = ctx.cluster().servers(servers).agents((servers > 1).into()).file(conf::DROP_IN, settings);
     let lab = plan.file("/etc/muster/conf.d/99-grace.toml", GRACE).up()?;
     let voting: Vec<&Host> = lab.hosts.iter().filter(|host| role(host) == "server").collect();

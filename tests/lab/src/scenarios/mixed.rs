@@ -127,7 +127,7 @@ fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
     ctx.fact("founder", if by.index % 2 == 0 { "released" } else { "this one" });
     for index in [5, 6] {
         let fresh = ctx.add_host(&mut lab, index, &format!("node{index}"))?;
-        fresh.write(conf::DROP_IN, quick(&ctx.conf().kubelet_args))?;
+        fresh.write(conf::DROP_IN, quick(&ctx.conf()))?;
         if index % 2 == 0 {
             old.put(&fresh)?;
         }

@@ -160,7 +160,7 @@ fn lives_with(ctx: &mut Context, around: &Around, prepare: impl Fn(&Host) -> Res
         })
         .off()?;
     for host in &lab.hosts {
-        host.write(conf::DROP_IN, format!("{}{}", around.settings, quick(&ctx.conf().kubelet_args)))?;
+        host.write(conf::DROP_IN, format!("{}{}", around.settings, quick(&ctx.conf())))?;
         for (path, text) in around.files {
             host.write(path, text)?;
         }

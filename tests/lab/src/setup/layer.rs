@@ -41,8 +41,6 @@ pub struct Layer<'a> {
     /// Whether the stand-in checks learners every 2 seconds and its Leases change hands after 25. Otherwise
     /// it uses k3s's 15 and 45.
     pub hurried: bool,
-    /// Whether the API keeps an audit log.
-    pub audited: bool,
     /// The archives with the images of the add-ons that run.
     pub images: &'a [PathBuf],
 }
@@ -94,11 +92,11 @@ impl Layer<'_> {
         }
         if self.binaries.real {
             super::images::add_to_layer(&root, rootfs, self.images)?;
+            put(audit::POLICY_FILE, 0o644, audit::POLICY.as_bytes())?;
         } else {
+            let text = format!("[Manager]\nDefaultEnvironment=K3S_STANDIN_AUDIT_LOG={}\n", audit::LOG);
+            put("etc/systemd/system.conf.d/51-audit.conf", 0o644, text.as_bytes())?;
             lighten_boot(&root, rootfs)?;
-        }
-        if self.audited {
-            add_audit_log(&root, self.binaries.real)?;
         }
         put("etc/hosts", 0o644, hosts_file().as_bytes())?;
         // With this directory the journal outlives a power cut.
@@ -109,18 +107,6 @@ impl Layer<'_> {
         }
         Ok(root)
     }
-}
-
-fn add_audit_log(root: &Path, is_real: bool) -> Result<()> {
-    let (log, policy) = (audit::LOG, audit::POLICY_FILE);
-    if !is_real {
-        let text = format!("[Manager]\nDefaultEnvironment=K3S_STANDIN_AUDIT_LOG={log}\n");
-        return put(root, "etc/systemd/system.conf.d/51-audit.conf", 0o644, text.as_bytes());
-    }
-
-    put(root, policy, 0o644, audit::POLICY.as_bytes())?;
-    let flags = format!("kube-apiserver-arg+: [audit-policy-file={policy}, audit-log-path={log}]\n");
-    put(root, "etc/rancher/k3s/config.yaml.d/90-lab-audit.yaml", 0o644, flags.as_bytes())
 }
 
 /// Removes from the boot everything that neither Muster nor the stand-in uses. A whole run boots hundreds of

@@ -63,12 +63,13 @@ impl Image {
         let own =
             [format!("max-pods={}", self.max_pods), "eviction-pressure-transition-period=10s".to_owned()];
         let kubelet = json!([self.kubelet_args.as_slice(), &own].concat());
+        let apiserver = json!(crate::audit::list_apiserver_args());
         let seeds = json!(Vec::from_iter(machines.iter().map(Host::address)));
         let text = format!(
             "seeds = {seeds}\n[api]\nfloating-address = \"{ADDRESS}\"\n\
              [healing]\ngrace-s = {GRACE_SECONDS}\ndrain-s = {DRAIN_SECONDS}\n[host]\nreboots = \"in-turn\"\n\
              [k3s]\nsources = [\"{K3S_SOURCE}\", \"{NEXT_K3S_SOURCE}\"]\n\
-             [k3s.server-config]\nsecrets-encryption = true\nkubelet-arg = {kubelet}\n\
+             [k3s.server-config]\nsecrets-encryption = true\nkubelet-arg = {kubelet}\nkube-apiserver-arg = {apiserver}\n\
              [k3s.agent-config]\nkubelet-arg = {kubelet}\n"
         );
         host.write(conf::DROP_IN, text)

@@ -207,8 +207,7 @@ impl Fleet {
 
     /// Writes what the image and the user-data bring, before the first boot.
     fn install(&self, ctx: &Context, host: &Host, image: Image) -> Result<()> {
-        let waits =
-            if host.real { "[healing]\ngrace-s = 30\n".to_owned() } else { quick(&ctx.conf().kubelet_args) };
+        let waits = if host.real { "[healing]\ngrace-s = 30\n".to_owned() } else { quick(&ctx.conf()) };
         host.write(conf::DROP_IN, waits)?;
 
         let key = format!("aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n");

@@ -70,7 +70,9 @@ impl Template {
             json!(kubelet)
         );
         let flag = if self.has_bad_flag { BAD_FLAG } else { "event-ttl" };
-        text += &format!("kube-apiserver-arg = [\"{flag}={}h\"]\n", self.changes + 1);
+        let mut apiserver = ctx.conf().apiserver_args;
+        apiserver.push(format!("{flag}={}h", self.changes + 1));
+        text += &format!("kube-apiserver-arg = {}\n", json!(apiserver));
 
         // This table replaces the one with the stand-in's short waits.
         if !ctx.binaries.real {
