@@ -249,7 +249,8 @@ impl World {
         self.start(number);
     }
 
-    /// Follows the advice for a Node with volumes whose name another machine wants, if its own is destroyed.
+    /// Follows the advice for a Node with volumes whose name another machine wants, if its own is destroyed or
+    /// reimaged.
     pub fn free_names_as_advised(&mut self) {
         for cluster in 0..self.etcds.len() {
             let is_advised = |name: &str| {
@@ -260,9 +261,7 @@ impl World {
                 said.any(|why| why.next.ends_with(&advice) || why.detail.ends_with(&advice))
             };
             let held = self.etcds[cluster].kube.nodes.iter().find(|(name, node)| {
-                self.machines[usize::from(node.number) - 1].gone
-                    && node.deleting.is_none()
-                    && is_advised(name)
+                !self.may_run_pods_of(node) && node.deleting.is_none() && is_advised(name)
             });
             let Some((name, member)) = held.map(|(name, node)| (name.clone(), node.member)) else { continue };
 

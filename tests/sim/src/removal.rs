@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::k3s::Member;
+use crate::kube::Node;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
@@ -129,6 +130,11 @@ impl World {
         Some(format!("node{} and node{} both act as the holder of the Lease", first.number, second.number))
     }
 
+    pub fn may_run_pods_of(&self, node: &Node) -> bool {
+        let machine = &self.machines[usize::from(node.number) - 1];
+        !machine.gone && machine.disk.data != Data::Empty && machine.disk.password == Some(node.kubelet)
+    }
+
     /// Checks the invariants before a Node is deleted.
     pub fn check_removal(&mut self, by: u8, cluster: usize, name: &str, kind: Removal) {
         let Some(node) = self.etcds[cluster].kube.nodes.get(name).cloned() else { return };
@@ -137,8 +143,7 @@ impl World {
         }
         let machine = &self.machines[usize::from(node.number) - 1];
         let identity = &self.identities[usize::from(machine.disk.identity)];
-        let may_run_pods =
-            !machine.gone && machine.disk.data != Data::Empty && machine.disk.password == Some(node.kubelet);
+        let may_run_pods = self.may_run_pods_of(&node);
         let was_drained = kind == Removal::Leaves;
         let is_its_own = !machine.gone && node.identity.as_deref() == Some(identity.as_str());
         if kind == Removal::Surplus || kind == Removal::Newcomer && is_its_own {

@@ -82,6 +82,7 @@ const HEALING: Suite = Suite {
     name: "healings",
     command: "cargo sim --healing",
     failed_once: &[
+        575,
         1_898,
         555_000_999,
         600_004_689,
