@@ -117,10 +117,22 @@ impl World {
         machine.words.recover(now, request);
 
         let has_recovered = |machine: &Machine| machine.record.recovery.is_some();
-        self.await_state("the cluster has gone back", |world| {
-            world.is_whole() && world.machines.iter().any(has_recovered)
-        });
+        let has_gone_back = |world: &World| world.is_whole() && world.machines.iter().any(has_recovered);
+        if until(self, STEP_TIMEOUT, World::come_back, has_gone_back).is_none() {
+            self.switch_off_as_advised(server);
+            self.await_state("the cluster has gone back", has_gone_back);
+        }
         self.give_up_backups_after(&backup);
+    }
+
+    /// A server that loses power right after the command may be replaced before the others hear of it. They then
+    /// keep their data, and it waits until they are switched off.
+    fn switch_off_as_advised(&mut self, server: u8) {
+        if self.machine(server).why.iter().any(|why| why.next.ends_with("when it is switched off")) {
+            let mut others = self.list_running();
+            others.retain(|number| *number != server);
+            self.terminate(&others);
+        }
     }
 
     fn choose_older(&mut self) {

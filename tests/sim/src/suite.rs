@@ -25,7 +25,7 @@ impl Suite {
             Kind::Losses => Self {
                 name: "losses",
                 command: "cargo sim --losses",
-                failed_once: &[28, 69, 2_228_065_995, 432_188_918_951, 708_200_895_385],
+                failed_once: &[28, 69, 2_228_065_995, 432_188_918_951, 606_333_697_777, 708_200_895_385],
                 ..UPGRADING
             },
             Kind::Upgrading => UPGRADING,
