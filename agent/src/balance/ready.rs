@@ -34,7 +34,8 @@ struct ReadyState {
     leaves: Option<Duration>,
     asked_by_muster: Option<Duration>,
     asked_by_others: Option<Duration>,
-    web: WebTraffic,
+    /// None until this agent has judged. The ports alone decide until then.
+    web: Option<WebTraffic>,
     /// Since when `web` has had its value.
     web_since: Duration,
     asked_for_web: Option<Duration>,
@@ -58,14 +59,14 @@ impl ReadyState {
 
     fn takes_web_traffic(&self, now: Duration) -> bool {
         match self.web {
-            WebTraffic::Refused => false,
-            WebTraffic::Accepted => self.announced_stop(now).is_none(),
-            WebTraffic::Needed => true,
+            Some(WebTraffic::Refused) => false,
+            Some(WebTraffic::Accepted) => self.announced_stop(now).is_none(),
+            Some(WebTraffic::Needed) | None => true,
         }
     }
 
     fn set_web(&mut self, web: WebTraffic, now: Duration) {
-        if std::mem::replace(&mut self.web, web) != web {
+        if self.web.replace(web) != Some(web) {
             self.web_since = now;
         }
     }
@@ -100,7 +101,7 @@ impl ReadyState {
     }
 
     fn web_drain(&self, now: Duration) -> Option<Drain> {
-        let began = match self.web {
+        let began = match self.web? {
             WebTraffic::Refused => Some(self.web_since),
             WebTraffic::Accepted => None,
             WebTraffic::Needed => return None,
@@ -148,7 +149,7 @@ impl Ready {
     pub fn stopped(&self) {
         let mut state = self.state();
         (state.serves, state.leaves) = (Some(false), None);
-        if state.web == WebTraffic::Accepted {
+        if state.web == Some(WebTraffic::Accepted) {
             state.set_web(WebTraffic::Refused, clock::since_boot());
         }
     }
@@ -259,7 +260,7 @@ mod tests {
     fn an_agent_waits_for_the_balancer_of_its_web_ports_unless_it_is_needed() {
         let agent = |web, since| ReadyState {
             serves: Some(false),
-            web,
+            web: Some(web),
             web_since: at(since),
             asked_for_web: Some(at(99)),
             ..ReadyState::default()
@@ -283,6 +284,9 @@ mod tests {
         let port = ingress.local_addr().unwrap();
         let ready = Ready::default();
         let ask = async || ready.check_web_port(port).await.status();
+        assert_eq!(ask().await, StatusCode::OK, "a restart of Muster sends nobody away");
+
+        ready.set_web(WebTraffic::Refused);
         assert_eq!(ask().await, StatusCode::SERVICE_UNAVAILABLE, "it is no member");
 
         ready.set_web(WebTraffic::Accepted);

@@ -1,8 +1,7 @@
-//! `muster address config`: prints the configuration of a load balancer for the API, with the current
-//! servers.
+//! The commands for load balancers and the floating address.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -12,6 +11,7 @@ use super::{DONE, Invocation, runtime};
 use crate::balance::config::haproxy;
 use crate::edge::http::{Http, HttpRequest};
 use crate::engine::address::programs::is_elsewhere;
+use crate::engine::address::{fallback, leftover};
 use crate::gossip::Role;
 use crate::report::Status;
 
@@ -55,6 +55,15 @@ pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Res
     println!("# The Kubernetes API of the cluster {cluster}, by: muster address config haproxy");
     print!("{}", haproxy(&servers, ":::6443 v4v6", port));
     Ok(DONE)
+}
+
+pub(super) fn keep(ctx: &Invocation) -> anyhow::Result<u8> {
+    leftover::keep(&ctx.run_dir()).map(|()| DONE)
+}
+
+pub(super) async fn answer_checks(own: SocketAddr) -> anyhow::Result<u8> {
+    let _server = fallback::answer_checks(own);
+    std::future::pending().await
 }
 
 /// The servers by name. A server that is silent for a while stays in the list, because the balancer detects

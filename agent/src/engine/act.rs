@@ -24,7 +24,7 @@ impl Real {
                     Outcome::AlreadySo
                 }
             }
-            Act::HoldAddress { may } => self.hold_address(may && !self.is_rebooting()),
+            Act::HoldAddress { may } => self.hold_address(may),
             Act::FetchK3s => {
                 self.k3s.fetch();
                 Outcome::Begun
@@ -67,7 +67,7 @@ impl Real {
                 Some(K3sRole::Agent) if !self.has_traffic_left() => Outcome::Begun,
                 Some(role) => {
                     self.ready.stopped();
-                    self.floating.stop().await;
+                    self.floating.step_aside().await;
                     self.k3s.retire(role).await
                 }
                 None => Outcome::AlreadySo,
@@ -78,7 +78,7 @@ impl Real {
             },
             Act::Repair { role, cause, .. } => match K3sRole::of(role) {
                 Some(role) => {
-                    self.floating.stop().await;
+                    self.floating.step_aside().await;
                     self.k3s.repair(role, cause).await?
                 }
                 None => undecided(),
@@ -134,7 +134,7 @@ impl Real {
             Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,
             Act::Discard { number } => {
                 self.k3s.disarm()?;
-                self.floating.stop().await;
+                self.floating.step_aside().await;
                 self.k3s.discard(number).await
             }
             Act::RestartStrandedPods => {
@@ -216,7 +216,7 @@ impl Real {
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
-        self.floating.stop().await;
+        self.floating.step_aside().await;
         let is_given_up = lock(&self.ledger).record().goes_back_to_a_backup();
         if is_given_up { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
     }

@@ -5,7 +5,7 @@
 //! GET /ready/80    whether a web port takes traffic     balance::Ready
 //! GET /arrived     whether this machine has arrived     group
 //! GET /status      this machine's status, sealed        report::status_endpoint
-//! GET /address     the Lease of the floating address    desk
+//! GET /address     the servers, for a balancer          address::server_list
 //! GET /token       the token that followed another one  handover
 //! GET /revisions   the cluster's settings               revisions::exchange
 //! GET /programs/X  a new Muster                         self_upgrade
@@ -16,7 +16,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::address::lease_relay::LeaseRelay;
+use super::address::server_list::ServerListEndpoint;
 use super::group::ArrivalProbe;
 use super::report::status_endpoint::StatusEndpoint;
 use super::token::handover::Handover;
@@ -36,7 +36,7 @@ pub(super) fn begin(
     own: IpAddr,
     ready: &Arc<Ready>,
     arrival: ArrivalProbe,
-    relay: &Arc<LeaseRelay>,
+    servers: &Arc<ServerListEndpoint>,
     tokens: &Arc<Handover>,
     share: Arc<Share>,
     status: Arc<StatusEndpoint>,
@@ -46,12 +46,11 @@ pub(super) fn begin(
     if HELD_BY_K3S.contains(&port) {
         return HttpServer::failed(format!("gossip-port is {port}, and k3s needs TCP port {port} itself"));
     }
-    let any: IpAddr = if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
-    let (ready, relay, tokens) = (Arc::clone(ready), Arc::clone(relay), Arc::clone(tokens));
+    let (ready, servers, tokens) = (Arc::clone(ready), Arc::clone(servers), Arc::clone(tokens));
     let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
     let (state_dir, revisions) = (settings.state_dir.clone(), Exchange::new(settings));
     let answers: Handler = Arc::new(move |request| {
-        let other = relay.answer(request).or_else(|| ready.answer(request).map(now));
+        let other = servers.answer(request).or_else(|| ready.answer(request)).map(now);
         let other = other.or_else(|| ready.answer_for_web(request, own));
         let other = other.or_else(|| arrival.answer(request).map(now));
         let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
@@ -60,5 +59,9 @@ pub(super) fn begin(
         let other = other.or_else(|| share.answer(request).map(now));
         other.unwrap_or_else(|| backups(request))
     });
-    HttpServer::start(SocketAddr::new(any, port), answers, AT_MOST)
+    HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST)
+}
+
+pub(super) fn any_address(own: IpAddr) -> IpAddr {
+    if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }
 }

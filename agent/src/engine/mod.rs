@@ -35,6 +35,7 @@ mod token;
 pub(crate) mod upgrade;
 mod upkeep;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -94,6 +95,7 @@ pub struct Real {
     reset: recover::Reset,
     backups: backup::Backups,
     floating: address::floating::Floating,
+    fallback_duties: BTreeSet<address::fallback::Duty>,
     ready: Arc<Ready>,
     web_ports: tasks::Probe<address::traffic::WebPortCheck>,
     vitals: tasks::Probe<report::vitals::Vitals>,
@@ -113,8 +115,9 @@ impl Real {
         self.end_move().await;
         self.k3s.last_run.stop_watching();
         self.end_drill().await;
+        let is_rebooting = self.is_rebooting();
         drop(self.discovery);
-        self.floating.stop().await;
+        self.floating.shut_down(is_rebooting).await;
         self.backups.stop();
         self.survey.stop();
         self.vitals.stop();

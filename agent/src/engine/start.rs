@@ -9,7 +9,7 @@ use ring::signature::Ed25519KeyPair;
 use tokio::sync::Notify;
 
 use super::address::floating::Floating;
-use super::address::lease_relay::{LeaseRelay, RelayClient};
+use super::address::server_list::{ServerListClient, ServerListEndpoint};
 use super::backup::Backups;
 use super::database::Database;
 use super::heal::survey::Survey;
@@ -65,6 +65,12 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         hides_name(&Paths::of(settings), is_member).map_err(|unread| Trouble::Unreadable(unread).why())?;
     }
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
+    // It could be mistaken for the node's address.
+    if let Err(error) =
+        super::address::leftover::remove_unwanted(&settings.run_dir, settings.floating_address)
+    {
+        tracing::warn!("the former floating address stays until a reboot: {error:#}");
+    }
     // Names may take seconds to resolve.
     let copy = settings.clone();
     let peers = tokio::task::spawn_blocking(move || peers_at(&copy)).await;
@@ -80,7 +86,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     };
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
-    let (gossip_signer, relay_signer, token_signer) = (signer(&ledger)?, signer(&ledger)?, signer(&ledger)?);
+    let (gossip_signer, list_signer, token_signer) = (signer(&ledger)?, signer(&ledger)?, signer(&ledger)?);
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
@@ -98,17 +104,18 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let host = host::Host::new(view.clone(), &wake);
     let group = super::group::Group::new(settings, &id, &wake);
     let ready = Arc::default();
-    let relay = Arc::new(LeaseRelay::new(settings));
-    let relay_client = RelayClient::new(settings, &http, relay_signer);
+    let servers = Arc::new(ServerListEndpoint::new(settings));
+    let server_list = ServerListClient::new(settings, &http, list_signer);
     let rotation = Rotation::new(settings, &http, token_signer);
     let share = Arc::clone(&k3s.share);
     let status_endpoint = StatusEndpoint::new(settings);
     let (arrival, status) = (group.probe.clone(), Arc::clone(&status_endpoint));
-    let served = listen::begin(settings, address, &ready, arrival, &relay, &rotation.handover, share, status);
+    let served =
+        listen::begin(settings, address, &ready, arrival, &servers, &rotation.handover, share, status);
     let backups = Backups::new(settings, &name, &http, &init, &wake, served);
     let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
     super::address::programs::stop_unwanted(settings, &init).await;
-    let floating = Floating::new(settings, &init, relay, relay_client);
+    let floating = Floating::new(settings, &init, servers, server_list);
     Ok(Real {
         settings: settings.clone(),
         shared: Arc::new(settings.parameters().into()),
@@ -138,6 +145,7 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         reset: Reset::default(),
         backups,
         floating,
+        fallback_duties: Default::default(),
         ready,
         web_ports: Probe::new(&wake),
         vitals: Probe::new(&wake),

@@ -58,7 +58,7 @@ impl Real {
             pod_networks: self.settings.k3s.cluster_cidr.clone(),
             turn_wanted: wants_turn(seen),
         };
-        self.steer_address(seen, Some(&surveyor).filter(|_| surveys), &questions.ask);
+        self.steer_address(seen, surveys, &questions.ask);
         self.steer_traffic(seen);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
         self.etcd_space.steer_probe(seen, &surveyor);

@@ -42,5 +42,7 @@ while ip -n "$SWITCH_NAMESPACE" link set "$PORT" up; do
   { [ -z "$BOOT_CGROUP" ] || renew_cgroup; } && boot "$@"
   code=$?
   ip -n "$SWITCH_NAMESPACE" link set "$PORT" down
+  # The floating address would stay on the card until its lifetime ends.
+  ip -n "$HOST_NAMESPACE" address flush dev host0 dynamic deprecated
   if [ "$code" != "$REBOOT" ] || [ -e "$STAYS_OFF_FILE" ]; then exit "$code"; fi
 done

@@ -1,93 +1,171 @@
-//! The floating address: the task that competes for its Lease, and the interface that holds it. Mirrors
-//! `engine/address/floating.rs`.
+//! The floating address: the real election, on a LAN that delivers at once and loses the frames of a cut. Mirrors
+//! `engine/address/candidate.rs`.
 
 use std::time::Duration;
 
-use muster_core::decide::{AddressSeen, address};
-use muster_core::k3s::lease::{FLOATS, LeaseTracker};
-use muster_core::types::Known;
+use muster_core::decide::address::election::{
+    Election, Fitness, HEARTBEAT_INTERVAL, Hardware, Heard, LIFETIME, Output,
+};
+use muster_core::decide::traffic::TrafficSeen;
+use muster_core::decide::{AddressSeen, Observed, address};
 
 use crate::control::Control;
 use crate::machine::Machine;
 use crate::world::World;
 
-const LEASE_INTERVAL: Duration = Duration::from_millis(500);
+/// Two holders settle with the first heartbeat after a lost frame. A machine that has woken may have lost its last
+/// frame a heartbeat earlier.
+const SETTLING_TIME: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
+/// How long a machine in the election may see the address without any holder.
+const MAX_VACANCY: Duration = Duration::from_secs(3);
 
 /// The state of the floating address on one machine.
 #[derive(Debug, Default)]
 pub struct Floating {
-    /// The Lease as the agent last read it, while the agent competes for the address.
-    works: Option<LeaseTracker>,
-    /// The time of the next Lease check.
+    election: Option<Election>,
+    fitness: Option<Fitness>,
+    is_alone: bool,
+    inbox: Vec<Heard>,
+    /// The time of the next round.
     pub next: Option<Duration>,
-    /// When the address really expires on the interface. The kernel keeps it there even if the agent dies.
+    /// When the address expires on the card. The kernel keeps it there even if the agent dies.
     held: Duration,
-    /// The cluster whose Lease granted the address.
-    cluster: Option<usize>,
-    /// When the local API last answered.
-    reached: Duration,
+    /// When the last frame for this machine was lost.
+    missed: Duration,
+    last_round: Duration,
+    /// Since when this machine's rounds have found no holder anywhere.
+    vacant_since: Option<Duration>,
 }
 
 impl Floating {
     /// Returns the state after a restart of the agent.
     pub fn restart(self) -> Self {
-        Self { works: None, next: None, ..self }
+        Self { held: self.held, missed: self.missed, ..Self::default() }
     }
 }
 
+fn card(number: u8) -> Hardware {
+    [2, 0, 0, 0, 0, number]
+}
+
 impl World {
+    fn floating(&mut self, number: u8) -> &mut Floating {
+        &mut self.machine(number).healer.floating
+    }
+
     /// The address as a machine's agent sees it; `None` without a floating address.
     pub fn address_seen(&self, number: u8) -> Option<AddressSeen> {
         let at = usize::from(number) - 1;
         self.settings[at].floating_address?;
-        Some(AddressSeen { works: self.machines[at].healer.floating.works.is_some(), balancers: false })
+        let floating = &self.machines[at].healer.floating;
+        let takes_part = floating.election.is_some();
+
+        Some(AddressSeen {
+            works: takes_part || floating.held > self.now,
+            card: takes_part.then(|| card(number)),
+        })
     }
 
-    /// Competes for the address, or releases it: first on the interface, then the Lease.
+    /// With a floating address, the web ports of all machines but every third one are open.
+    pub fn traffic_seen(&self, number: u8) -> TrafficSeen {
+        let floats = self.settings[usize::from(number) - 1].floating_address.is_some();
+        TrafficSeen { is_web_open: floats.then_some(!number.is_multiple_of(3)), ..TrafficSeen::default() }
+    }
+
+    pub fn steer_address(&mut self, number: u8, seen: &Observed) {
+        let Some(address) = seen.address else { return };
+        let fitness = address::judge_fitness(seen, &self.settings[usize::from(number) - 1]);
+        self.floating(number).is_alone = address::is_alone(seen);
+
+        if address.works {
+            self.hold_address(number, true);
+        }
+        if std::mem::replace(&mut self.floating(number).fitness, fitness) != fitness {
+            self.wake_election(number);
+        }
+    }
+
+    /// Takes part in the election, or releases the address.
     pub fn hold_address(&mut self, number: u8, may: bool) {
-        let (now, me) = (self.now, self.identity_of(number));
-        let floating = &mut self.machine(number).healer.floating;
-        if may {
-            (floating.works, floating.next) = (Some(LeaseTracker::of(FLOATS)), Some(now));
-            return;
-        }
-        if floating.works.take().is_none() {
-            return;
-        }
-        (floating.next, floating.held) = (None, Duration::ZERO);
-        if let Some(cluster) = self.api(number)
-            && let Some(lease) = self.etcds[cluster].kube.address.as_mut().filter(|lease| lease.holder == me)
-        {
-            lease.holder.clear();
+        let (now, clock) = (self.now, self.clock(number));
+        let floating = self.floating(number);
+        if !may {
+            floating.fitness = None;
+            self.run_election(number);
+            *self.floating(number) = std::mem::take(self.floating(number)).restart();
+        } else if floating.election.is_none() {
+            floating.election = Some(Election::new(clock, card(number), false, floating.held > now));
+            floating.next = Some(now);
         }
     }
 
-    /// Checks the Lease once and updates the interface.
-    pub fn observe_address(&mut self, number: u8) {
-        let (now, clock, me) = (self.now, self.clock(number), self.identity_of(number));
-        let Some(mut memory) = self.machine(number).healer.floating.works.take() else { return };
-        let cluster = self.api(number);
-        let (lease, _) = self.look_at_lease(number, &mut memory, |kube| &mut kube.address);
-        let until = match address::until(&lease, &me) {
-            // The broken agent keeps the address while it cannot read the Lease.
-            Known::Unknown(_) if self.control == Control::AddressKept => Some(FLOATS.acts),
-            Known::Unknown(_) => None,
-            Known::Yes(until) => Some(Duration::from_secs(until.saturating_sub(clock).as_secs())),
-            Known::Absent => Some(Duration::ZERO),
+    /// Offers the address to the others, before k3s stops.
+    pub fn step_aside(&mut self, number: u8) {
+        self.floating(number).fitness.iter_mut().for_each(|fitness| fitness.stays = false);
+        self.run_election(number);
+    }
+
+    fn wake_election(&mut self, number: u8) {
+        let now = self.now;
+        self.floating(number).next.iter_mut().for_each(|next| *next = now);
+    }
+
+    /// One round: decides, changes the card, and sends.
+    pub fn run_election(&mut self, number: u8) {
+        let (now, clock, is_deaf) = (self.now, self.clock(number), self.control == Control::AddressKept);
+        let floating = self.floating(number);
+        let Some(election) = &mut floating.election else { return };
+
+        let (had, mut heard) = (floating.held > now, std::mem::take(&mut floating.inbox));
+        // The broken holder listens to nobody.
+        heard.retain(|_| !(is_deaf && had));
+        let has = election.decide(clock, floating.fitness, had, &heard);
+        floating.held = match (has, floating.is_alone) {
+            (false, _) => Duration::ZERO,
+            (true, false) => now + LIFETIME,
+            (true, true) => Duration::MAX,
         };
-        let floating = &mut self.machine(number).healer.floating;
-        if cluster.is_some() {
-            (floating.reached, floating.cluster) = (now, cluster);
-        }
-        let had = floating.held > now;
-        (floating.works, floating.next) = (Some(memory), Some(now + LEASE_INTERVAL));
-        if let Some(until) = until {
-            floating.held = now + until;
-        }
-        let has = floating.held > now;
+        let output = election.speak(clock, has);
+        floating.next = Some(now + election.next_round().saturating_sub(clock));
+
+        self.send_frames(number, output);
         if has && !had {
             self.coverage.remedy("address-taken");
             self.say(number, || "has the floating address".to_owned());
+        }
+        self.check_vacancy(number);
+    }
+
+    fn send_frames(&mut self, from: u8, output: Output) {
+        let Some(message) = output.message else { return };
+        let count = u8::try_from(self.machines.len()).unwrap_or(u8::MAX);
+
+        for to in (1..=count).filter(|to| *to != from) {
+            self.deliver_frame(from, to, Heard::Message(card(from), message));
+            if output.announces {
+                self.deliver_frame(from, to, Heard::InUse(card(from)));
+            }
+            // The kernel answers without the agent.
+            if self.has_address(&self.machines[usize::from(to) - 1]) && !self.is_cut(from, to) {
+                self.deliver_frame(to, from, Heard::InUse(card(to)));
+            }
+        }
+    }
+
+    fn is_cut(&self, from: u8, to: u8) -> bool {
+        self.cut[usize::from(from) - 1] & (1 << to) != 0
+    }
+
+    fn deliver_frame(&mut self, from: u8, to: u8, frame: Heard) {
+        let (now, is_cut) = (self.now, self.is_cut(from, to));
+        let machine = self.machine(to);
+        let listens = machine.agent && machine.paused.is_none() && machine.healer.floating.election.is_some();
+
+        if listens && !is_cut {
+            machine.healer.floating.inbox.push(frame);
+            self.wake_election(to);
+        } else {
+            machine.healer.floating.missed = now;
         }
     }
 
@@ -100,16 +178,28 @@ impl World {
         self.settings[0].floating_address.is_none() || self.machines.iter().any(|one| self.has_address(one))
     }
 
-    /// Reports two machines that hold the address, or one that holds it long after its API last served.
-    pub fn wrong_holder(&self) -> Option<String> {
-        let mut having = self.machines.iter().filter(|machine| self.has_address(machine));
-        let late = |machine: &&Machine| self.now - machine.healer.floating.reached > FLOATS.duration;
-        if let Some(late) = having.clone().find(late) {
-            return Some(format!("node{} has the floating address, and its API is away", late.number));
+    /// The address must have a holder while any machine takes part, with or without an API.
+    fn check_vacancy(&mut self, number: u8) {
+        let (now, is_held) = (self.now, self.is_address_held());
+        let floating = self.floating(number);
+        let has_slept = now - std::mem::replace(&mut floating.last_round, now) > SETTLING_TIME;
+
+        if is_held || has_slept {
+            floating.vacant_since = None;
+        } else if now - *floating.vacant_since.get_or_insert(now) > MAX_VACANCY {
+            self.broken(|| format!("node{number} leaves the floating address without a holder"));
         }
-        let first = having.next()?;
-        // Two clusters have a Lease each, and an address outlives its cluster until its lifetime ends.
-        let second = having.find(|second| first.healer.floating.cluster == second.healer.floating.cluster)?;
+    }
+
+    /// Reports two holders that have lost no frame lately and whose agents run. They may be of different clusters.
+    pub fn wrong_holder(&self) -> Option<String> {
+        let is_informed = |machine: &&Machine| {
+            let floating = &machine.healer.floating;
+            machine.agent && floating.election.is_some() && self.now - floating.missed > SETTLING_TIME
+        };
+        let mut having = self.machines.iter().filter(|machine| self.has_address(machine)).filter(is_informed);
+
+        let (first, second) = (having.next()?, having.next()?);
         Some(format!("node{} and node{} both have the floating address", first.number, second.number))
     }
 }

@@ -47,7 +47,7 @@ pub enum Control {
     FreesSilent,
     /// Healing: the Node of a silent server is deleted although it has volumes.
     VolumesOverlooked,
-    /// Healing: a server keeps the floating address while it cannot ask whose it is.
+    /// Healing: the holder of the floating address does not listen to the others.
     AddressKept,
     /// Healing: a damaged server takes every other one for healthy.
     DamageAlike,

@@ -22,8 +22,6 @@ const STUCK_DELETION_TIME: Duration = Duration::from_secs(600);
 pub struct Kube {
     /// The healer's Lease.
     pub lease: Option<LeaseSeen>,
-    /// The Lease of the floating address.
-    pub address: Option<LeaseSeen>,
     /// The Lease of the server that may restart.
     pub turn: Option<LeaseSeen>,
     /// Every write has a version of its own.

@@ -151,7 +151,7 @@ impl Door for One<'_> {
         let k3s = world.k3s_looked_at(self.number);
         let no_check = world.control == Control::NoLiveCheck;
         let permission = world.store_seen(self.number, world.permission_seen(self.number));
-        let address = world.address_seen(self.number);
+        let (address, traffic) = (world.address_seen(self.number), world.traffic_seen(self.number));
         let restore = world.restore_seen(self.number);
         let machine = &mut world.machines[usize::from(self.number) - 1];
         let id = world.identities[usize::from(machine.disk.identity)].clone();
@@ -177,7 +177,7 @@ impl Door for One<'_> {
         }
         let mut readings = Readings {
             database: Known::Absent,
-            traffic: Default::default(),
+            traffic,
             now,
             fresh_cluster,
             node: NodeFacts {
@@ -231,6 +231,7 @@ impl Door for One<'_> {
     fn keep_up(&mut self, seen: &Observed) {
         if self.world.heals.is_some() {
             self.steer_healing(seen);
+            self.world.steer_address(self.number, seen);
             self.world.run_cloud_tasks(self.number, seen);
         }
         self.world.choose_password(self.number, seen);
@@ -370,7 +371,7 @@ impl Door for One<'_> {
         let number = self.number;
         let clock = self.world.clock(number);
         if matches!(act, Act::Stop { .. } | Act::Retire { .. } | Act::Restart { .. } | Act::Discard { .. }) {
-            self.world.hold_address(number, false);
+            self.world.step_aside(number);
         }
         self.world.check_routine_act(number, &act);
         self.world.check_pause(number, &act);

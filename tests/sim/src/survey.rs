@@ -159,7 +159,7 @@ impl World {
         }
         let machine = self.machine(number);
         if machine.agent && machine.healer.floating.next.as_ref().is_some_and(due) {
-            self.observe_address(number);
+            self.run_election(number);
         }
         let machine = self.machine(number);
         if machine.agent && machine.healer.next.as_ref().is_some_and(due) {

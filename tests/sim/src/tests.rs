@@ -124,7 +124,7 @@ fn a_vote_for_a_destroyed_copy_of_the_restorer_is_annulled() {
 }
 
 #[test]
-fn the_floating_address_of_a_folded_cluster_expires() {
+fn a_folded_cluster_leaves_one_holder_of_the_floating_address() {
     let history = run(Script { kind: Kind::Recovery, ..Script::of(132_943_046_139) });
     assert!(history.violation.is_none() && !history.stuck, "{}", history.verdict());
 }

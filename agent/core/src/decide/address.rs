@@ -1,119 +1,132 @@
-//! Decides which machines may hold the floating address. If several may, the Lease picks one.
+//! Decides which machines take part in the [election] of the floating address's holder, and what each one offers.
 
-use std::time::Duration;
+pub mod election;
 
-use super::heal::{Holder, Off};
+use election::Fitness;
+
+use super::heal::Off;
 use super::observed::{AddressSeen, Observed, UnitSeen};
 use super::plan::Act;
 use super::traffic;
 use crate::config::Settings;
+use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 use crate::types::Known;
 
-/// Starts or stops competing for the address when needed.
+/// Starts or ends this machine's part in the election when needed.
 pub(super) fn hold(seen: &Observed, settings: &Settings) -> Option<Act> {
     let address = seen.address?;
-    let may = may_hold(seen, address, settings)?;
+    let may = takes_part(seen, address, settings);
     (may != address.works).then_some(Act::HoldAddress { may })
 }
 
-/// Whether this machine may hold the address. `None` if that is unknown: it then keeps the address for as
-/// long as it renews the Lease.
-fn may_hold(seen: &Observed, address: AddressSeen, settings: &Settings) -> Option<bool> {
-    if settings.balances && seen.record.data == Data::None {
-        let stays = seen.heal.requests.leave.is_none() && seen.discovery.ending.is_none();
-        return Some(stays && seen.record.certificate.is_some());
-    }
-    let drilled = seen.heal.requests.drill.is_some_and(|hold| hold.off == Off::Address);
-    // Balancers take precedence over servers.
-    if drilled || address.balancers || traffic::gives_way(seen) {
-        return Some(false);
-    }
-    if seen.serves() {
-        return Some(true);
-    }
-    let runs =
-        matches!(seen.k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_));
-    (!seen.record.is_member_server() || !runs).then_some(false)
+fn is_balancer(seen: &Observed, settings: &Settings) -> bool {
+    settings.balances && seen.record.data == Data::None
 }
 
-/// How long this machine keeps the address, according to its last read of the Lease; absent if another
-/// machine holds it. While this is unknown, the last lifetime runs out.
-pub fn until(lease: &Known<Holder>, me: &str) -> Known<Duration> {
-    match lease {
-        Known::Yes(holder) if holder.id == me => match holder.until {
-            Some(until) => Known::Yes(until),
-            None => Known::unknown("the Lease of the floating address", "it is not renewed yet"),
-        },
-        Known::Yes(_) | Known::Absent => Known::Absent,
-        Known::Unknown(unread) => Known::Unknown(unread.clone()),
+fn takes_part(seen: &Observed, address: AddressSeen, settings: &Settings) -> bool {
+    let is_leaving = seen.heal.requests.leave.is_some();
+    if is_balancer(seen, settings) {
+        return !is_leaving && seen.discovery.ending.is_none() && seen.record.certificate.is_some();
     }
+
+    // A server is no member during a restore or a recovery, but its pods keep serving.
+    let may_serve_site = seen.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
+    seen.record.is_member_server() || address.works && may_serve_site && !is_leaving
+}
+
+/// What this machine offers. `None` if it only watches. A balancer's task adds whether it reaches an API.
+pub fn judge_fitness(seen: &Observed, settings: &Settings) -> Option<Fitness> {
+    if seen.other_servers().any(|server| is_older_heir(seen, server)) {
+        return None;
+    }
+
+    let earlier = |claim: &&Claim| claim.address < seen.node.address;
+    let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
+    if is_balancer(seen, settings) {
+        let position = seen.live().filter(|claim| claim.balances).filter(earlier).count() as u32;
+        return Some(Fitness { stays: true, position, ..closed });
+    }
+    if seen.heal.requests.drill.is_some_and(|hold| hold.off == Off::Address) {
+        return Some(closed);
+    }
+
+    let unit = &seen.k3s.server_unit;
+    Some(Fitness {
+        balances: false,
+        is_web_open: seen.traffic.is_web_open,
+        stays: traffic::stays(seen),
+        runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
+        has_api: seen.serves(),
+        position: seen.live().filter(|claim| claim.traffic.card.is_some()).filter(earlier).count() as u32,
+    })
+}
+
+/// Whether this server of version 0.5.0 gets the address. It knows no election, and would report any other holder
+/// as a stranger.
+fn is_older_heir(seen: &Observed, server: &Claim) -> bool {
+    let competes = server.traffic.takes_address && server.traffic.card.is_none() && server.takes_requests();
+
+    competes && (server.traffic.is_web_open || seen.traffic.is_web_open != Some(true))
+}
+
+/// Whether no other machine could take the address if this one's Muster failed.
+pub fn is_alone(seen: &Observed) -> bool {
+    !seen.live().any(|claim| claim.role == Role::Server || claim.balances || claim.traffic.card.is_some())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::decide::heal::{Hold, LeaveRequest};
-    use crate::decide::tests::{certified, heal_of, record, settings};
-    use crate::gossip::Role;
+    use crate::decide::tests::{certified, heal_of, hears, record, server, settings};
+    use crate::gossip::TrafficClaim;
 
-    /// Facts, and whether this machine may hold the address.
-    type Row = (&'static str, fn(&mut Observed), Option<bool>);
+    type Change = fn(&mut Observed);
 
     fn serving(ours: &Settings) -> Observed {
         let (mut seen, born) = certified(ours);
         record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
         (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(true));
         seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
+        seen.traffic.is_web_open = Some(true);
         seen.address = Some(AddressSeen::default());
         seen
     }
 
+    fn leaves(seen: &mut Observed) {
+        heal_of(seen).requests.leave = Some(LeaveRequest::new("told to"));
+    }
+
+    fn has_no_cluster(seen: &mut Observed) {
+        record(seen).data = Data::None;
+    }
+
     #[test]
-    fn a_server_that_serves_may_hold_the_address_and_one_that_has_stopped_may_not() {
+    fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
         let ours = settings(&[]);
-        let rows: &[Row] = &[
-            ("it serves", |_| {}, Some(true)),
-            ("its API is away", |seen| seen.k3s.api = Known::Yes(false), None),
-            ("its vote is unknown", |seen| seen.k3s.voter = Known::unknown("etcd", "no answer"), None),
-            (
-                "k3s is stopped",
-                |seen| {
-                    seen.k3s.api = Known::Yes(false);
-                    seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
-                },
-                Some(false),
-            ),
-            (
-                "nobody knows whether k3s runs",
-                |seen| {
-                    seen.k3s.api = Known::unknown("the API", "no answer");
-                    seen.k3s.server_unit = Known::unknown("the unit", "no answer");
-                },
-                None,
-            ),
-            ("it has left", |seen| record(seen).data = Data::None, Some(false)),
-            (
-                "balancers ask for it",
-                |seen| seen.address = Some(AddressSeen { balancers: true, works: false }),
-                Some(false),
-            ),
-            (
-                "a drill",
-                |seen| {
-                    let hold = Hold::begin(Off::Address, seen.now, Duration::from_secs(9));
-                    heal_of(seen).requests.drill = Some(hold);
-                },
-                Some(false),
-            ),
+        let becomes_agent: Change = |seen| {
+            let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+            record(seen).data = Data::Member { role: Role::Agent, cluster };
+        };
+        // Whether it begins to take part, and whether it continues to.
+        let rows: &[(&str, &[Change], [bool; 2])] = &[
+            ("it serves", &[], [true, true]),
+            ("its API is away", &[|seen| seen.k3s.api = Known::Yes(false)], [true, true]),
+            ("a restore", &[has_no_cluster], [false, true]),
+            ("no site", &[has_no_cluster, |seen| seen.traffic.is_web_open = Some(false)], [false, false]),
+            ("it has left", &[has_no_cluster, leaves], [false, false]),
+            ("an agent", &[becomes_agent], [false, false]),
         ];
-        for (what, change, may) in rows {
+
+        for (what, changes, expected) in rows {
             let mut seen = serving(&ours);
-            change(&mut seen);
-            for works in [false, true] {
-                let address = AddressSeen { works, ..seen.address.unwrap() };
-                seen.address = Some(address);
-                let act = may.filter(|may| *may != works).map(|may| Act::HoldAddress { may });
+            changes.iter().for_each(|change| change(&mut seen));
+            for (works, may) in [false, true].into_iter().zip(*expected) {
+                seen.address = Some(AddressSeen { works, card: None });
+                let act = (may != works).then_some(Act::HoldAddress { may });
                 assert_eq!(hold(&seen, &ours), act, "{what}, works: {works}");
             }
             seen.address = None;
@@ -122,12 +135,48 @@ mod tests {
     }
 
     #[test]
+    fn a_server_that_is_about_to_go_offers_less() {
+        let ours = settings(&[]);
+        let drills: Change = |seen| {
+            let hold = Hold::begin(Off::Address, seen.now, Duration::from_secs(9));
+            heal_of(seen).requests.drill = Some(hold);
+        };
+        let stops: Change = |seen| seen.traffic.is_stopping = true;
+        let shuts_down: Change = |seen| seen.k3s.ready = Known::Yes(false);
+
+        assert!(judge_fitness(&serving(&ours), &ours).unwrap().stays);
+        for change in [leaves, stops, shuts_down, drills] {
+            let mut seen = serving(&ours);
+            change(&mut seen);
+            assert!(!judge_fitness(&seen, &ours).unwrap().stays);
+        }
+    }
+
+    #[test]
+    fn an_older_server_gets_the_address_only_while_it_can_serve_there() {
+        let ours = settings(&[]);
+        let only_watches = |change: fn(&mut Claim)| {
+            let mut seen = serving(&ours);
+            let traffic = TrafficClaim { is_web_open: true, takes_address: true, card: None };
+            let mut older = Claim { traffic, ..server(2, &certified(&ours).1, &ours) };
+            change(&mut older);
+            hears(&mut seen, older, &ours);
+            judge_fitness(&seen, &ours).is_none()
+        };
+
+        assert!(only_watches(|_| {}));
+        assert!(!only_watches(|older| older.api = Some(false)));
+        assert!(!only_watches(|older| older.traffic.is_web_open = false));
+        assert!(!only_watches(|newer| newer.traffic.card = Some([2; 6])));
+    }
+
+    #[test]
     fn a_balancer_may_hold_it_while_it_knows_a_cluster_and_stays() {
         let ours = Settings { balances: true, ..settings(&[]) };
         let mut seen = serving(&ours);
-        record(&mut seen).data = Data::None;
+        has_no_cluster(&mut seen);
         assert_eq!(hold(&seen, &ours), Some(Act::HoldAddress { may: true }));
-        heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("told to"));
+        leaves(&mut seen);
         assert_eq!(hold(&seen, &ours), None);
         heal_of(&mut seen).requests.leave = None;
         record(&mut seen).certificate = None;

@@ -295,8 +295,9 @@ impl Fault {
             ),
             Self::AddressNotAnnounced { address, cause } => Why::new(
                 Rule::FloatingAddressFailed,
-                format!("cannot announce to the network that {address} is here: {cause}"),
-                "run muster up: it installs this version's unit, which allows that",
+                format!("cannot ask the network who has {address}: {cause}"),
+                "check that the network card is up. If the operation is not permitted, run muster up: it installs \
+                 this version's unit",
             ),
         }
     }

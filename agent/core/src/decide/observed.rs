@@ -207,10 +207,10 @@ impl SourceSeen {
 /// This machine's part in holding the floating address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AddressSeen {
-    /// Whether it has the address, or takes it as soon as the Lease allows.
+    /// Whether it takes part in the election of the holder.
     pub works: bool,
-    /// Whether balancers compete for it.
-    pub balancers: bool,
+    /// The network card on which it does.
+    pub card: Option<super::address::election::Hardware>,
 }
 
 /// The request that `muster founding annul` left for the agent.

@@ -34,7 +34,11 @@ pub enum WebTraffic {
 }
 
 pub fn judge_web_traffic(seen: &Observed) -> WebTraffic {
-    let Some(role) = seen.record.role() else { return WebTraffic::Refused };
+    // In a restore no machine is a member, but their pods keep serving.
+    let role = seen.record.role();
+    if role.is_none() && seen.heal.requests.leave.is_some() {
+        return WebTraffic::Refused;
+    }
 
     let can_relieve =
         |server: &Claim| server.takes_requests() && !server.is_departing() && keeps_site_up(seen, server);
@@ -43,13 +47,10 @@ pub fn judge_web_traffic(seen: &Observed) -> WebTraffic {
     }
 
     // Without kube-proxy, this machine keeps sending connections to pods that have ended.
+    let Some(role) = role else { return WebTraffic::Refused };
     let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let lacks_proxy = !matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
-    if lacks_proxy || seen.traffic.is_stopping || is_going(seen) {
-        WebTraffic::Refused
-    } else {
-        WebTraffic::Accepted
-    }
+    if lacks_proxy || !stays(seen) { WebTraffic::Refused } else { WebTraffic::Accepted }
 }
 
 /// Whether a leaving agent still gives its load balancer the time to drop it.
@@ -59,27 +60,18 @@ pub(super) fn waits_for_balancer(seen: &Observed) -> bool {
     seen.traffic.is_balanced && is_early && !hand_over::is_short_of_time(seen)
 }
 
-/// Whether this server leaves the floating address to a better one that competes for it. That one gives way only
-/// to a still better one, so the best server always competes.
-pub(super) fn gives_way(seen: &Observed) -> bool {
-    let mut heirs =
-        seen.other_servers().filter(|server| server.traffic.takes_address && server.takes_requests());
-
-    if seen.traffic.is_stopping {
-        heirs.next().is_some()
-    } else if is_going(seen) {
-        heirs.any(|heir| keeps_site_up(seen, heir))
-    } else {
-        seen.traffic.is_web_open == Some(false) && heirs.any(|heir| heir.traffic.is_web_open)
-    }
+/// Whether this machine is neither about to stop nor on its way out.
+pub(super) fn stays(seen: &Observed) -> bool {
+    !seen.traffic.is_stopping && !is_going(seen)
 }
 
 pub(crate) fn claim_traffic(seen: &Observed) -> TrafficClaim {
-    let competes = seen.serves() && seen.address.is_some_and(|address| address.works);
+    let card = seen.address.and_then(|address| address.card);
 
     TrafficClaim {
         is_web_open: seen.traffic.is_web_open == Some(true),
-        takes_address: competes && !seen.traffic.is_stopping && !is_going(seen),
+        takes_address: card.is_some() && seen.serves() && stays(seen),
+        card,
     }
 }
 

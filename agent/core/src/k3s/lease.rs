@@ -1,4 +1,4 @@
-//! Leases in `kube-system` that pick the machine that heals, restarts k3s, or holds the floating address.
+//! Leases in `kube-system` that pick the machine that heals, and the one that restarts k3s.
 //!
 //! As in Kubernetes' own leader election, no clock is compared between machines. A holder that has not
 //! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops
@@ -13,8 +13,6 @@ use std::time::Duration;
 pub const NAME: &str = "muster";
 /// Name of the Lease in `kube-system` of the one server that may restart its k3s.
 pub const TURN: &str = "muster-restart";
-/// Name of the Lease in `kube-system` of the one server that has the floating address.
-pub const FLOATING: &str = "muster-address";
 /// How long a holder keeps it without renewing.
 pub const DURATION: Duration = Duration::from_secs(15);
 /// How often a holder renews.
@@ -22,23 +20,6 @@ pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// How long after its last renewal a holder still acts. This ends well before another node may take the
 /// Lease.
 pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Times {
-    /// As [`DURATION`].
-    pub duration: Duration,
-    /// As [`RENEW_INTERVAL`].
-    pub renew: Duration,
-    /// As [`AUTHORITY_PERIOD`].
-    pub acts: Duration,
-}
-
-/// The times of the healer's Lease and the restart Lease.
-pub const HEALS: Times = Times { duration: DURATION, renew: RENEW_INTERVAL, acts: AUTHORITY_PERIOD };
-/// The times of the floating address's Lease. The holder's 8 seconds outlast most etcd elections, so that
-/// requests wait instead of failing.
-pub const FLOATS: Times =
-    Times { duration: Duration::from_secs(10), renew: Duration::from_secs(1), acts: Duration::from_secs(8) };
 
 /// The Lease as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,9 +35,8 @@ pub struct LeaseSeen {
 }
 
 /// A machine's local state for one Lease.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseTracker {
-    times: Times,
     /// The last state seen, and since when it is unchanged.
     last: Option<(LeaseSeen, Duration)>,
     /// When this node's own last renewal was sent.
@@ -74,21 +54,7 @@ pub enum LeaseAction {
     Wait,
 }
 
-impl Default for LeaseTracker {
-    fn default() -> Self {
-        Self::of(HEALS)
-    }
-}
-
 impl LeaseTracker {
-    pub fn of(times: Times) -> Self {
-        Self { times, last: None, renewed: None }
-    }
-
-    pub fn times(&self) -> Times {
-        self.times
-    }
-
     /// Records the Lease's state and decides what to do.
     pub fn next_action(&mut self, now: Duration, me: &str, seen: Option<LeaseSeen>) -> LeaseAction {
         let Some(seen) = seen else {
@@ -101,11 +67,11 @@ impl LeaseTracker {
         };
         self.last = Some((seen.clone(), since));
         if seen.holder == me {
-            let due = self.renewed.is_none_or(|at| now.saturating_sub(at) >= self.times.renew);
+            let due = self.renewed.is_none_or(|at| now.saturating_sub(at) >= RENEW_INTERVAL);
             return if due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
         }
         self.renewed = None;
-        if seen.holder.is_empty() || now.saturating_sub(since) >= self.times.duration {
+        if seen.holder.is_empty() || now.saturating_sub(since) >= DURATION {
             LeaseAction::Take(seen)
         } else {
             LeaseAction::Wait
@@ -124,12 +90,7 @@ impl LeaseTracker {
 
     /// Until when this node may act as the holder.
     pub fn until(&self) -> Option<Duration> {
-        self.renewed.map(|at| at + self.times.acts)
-    }
-
-    /// How long this machine has seen no renewal.
-    pub fn silent(&self, now: Duration) -> Duration {
-        self.last.as_ref().map_or(Duration::ZERO, |(_, since)| now.saturating_sub(*since))
+        self.renewed.map(|at| at + AUTHORITY_PERIOD)
     }
 
     /// The holder that was seen last.
@@ -198,7 +159,5 @@ mod tests {
             assert!(acts + RENEW_INTERVAL < duration, "{acts:?} {duration:?}");
         }
         assert!(DURATION >= first_duration && AUTHORITY_PERIOD <= first_acts);
-        // The kernel removes an address up to 0.3 s late.
-        assert!(FLOATS.acts + FLOATS.renew < FLOATS.duration);
     }
 }

@@ -331,6 +331,15 @@ pub(super) enum Command {
         #[arg(long)]
         watched: bool,
     },
+    /// Keep the floating address on this machine. Muster's unit calls this when Muster has ended.
+    #[command(hide = true)]
+    KeepAddress,
+    /// Answer the balancers' checks of the web ports. Muster's unit starts this when Muster has ended.
+    #[command(hide = true)]
+    AnswerChecks {
+        /// The node's address, with the gossip port.
+        own: std::net::SocketAddr,
+    },
     /// Print how the kernel keeps the wall clock, as JSON: the service calls this to look outside its sandbox.
     #[command(hide = true)]
     Clock,
@@ -506,6 +515,8 @@ impl Command {
             self,
             Self::Run
                 | Self::Gate { .. }
+                | Self::KeepAddress
+                | Self::AnswerChecks { .. }
                 | Self::Clock
                 | Self::EndPods(_)
                 | Self::ProbeNetwork { .. }

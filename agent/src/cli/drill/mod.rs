@@ -17,13 +17,10 @@ use crate::config::Settings;
 use crate::decide::admission::Operation;
 use crate::decide::heal::{Hold, Off};
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
-use crate::edge::http::Http;
 use crate::edge::{clock, exec, fs, systemd};
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::k3s::config::spec::server_url;
-use crate::k3s::kube::KubeApi;
-use crate::k3s::lease::FLOATING;
 use crate::k3s::{K3sRole, Paths};
 use crate::order::check::admit_by_status;
 use crate::order::drill::read_stop;
@@ -391,24 +388,15 @@ impl Drill<'_> {
     /// Releases the floating address, so that another server takes it.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
         self.hold(Off::Address, FAILOVER_TIMEOUT)?;
-        let paths = Paths::of(&self.settings);
-        let own = before.node.address.map(server_url).context("this machine has no address")?;
-        let http = Http::new();
-        let read_holder = async || {
-            let Known::Yes(api) = KubeApi::through(&http, K3sRole::Server, &paths, &own) else { return None };
-            let Known::Yes(lease) = api.lease(FLOATING).await else { return None };
-            Some(lease.holder).filter(|holder| !holder.is_empty() && *holder != before.node.id)
-        };
-
         let mut successor = None;
         let read_state = async || {
-            successor = read_holder().await;
+            let holder = self.ctx.status()?.floating_address.and_then(|floating| floating.holder);
+            successor = holder.filter(|holder| *holder != before.node.name);
             Ok(if successor.is_some() { State::Done } else { State::Running })
         };
         stop.run_until_signal(self.follow_step(FAILOVER_TIMEOUT, read_state)).await.transpose()?;
 
-        if let Some(id) = &successor {
-            let name = before.peers.iter().find(|peer| peer.id == *id).map_or(id, |peer| &peer.name);
+        if let Some(name) = &successor {
             self.say(format!("{name} has the address now, and keeps it."));
             tokio::time::sleep(BASELINE_PERIOD).await;
         } else {

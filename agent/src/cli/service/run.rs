@@ -96,6 +96,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let metrics = Metrics::begin(settings.metrics_listen);
     let mut parking = Parking::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
     let mut rescue = Rescue::default();
+    engine::address::fallback::stop_checks().await;
     let world = loop {
         match engine::begin(&settings).await {
             Ok(world) => break world,

@@ -27,6 +27,7 @@ use crate::decide::heal::LeaveRequest;
 use crate::edge::fs::mounts::Mounts;
 use crate::edge::systemd::{self, Init};
 use crate::edge::{clock, fs};
+use crate::engine::address::fallback;
 use crate::engine::requests;
 use crate::gossip::Role;
 use crate::host::{self, LocalMachine, StepReport, Tree};
@@ -103,6 +104,9 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
     }
     let name = ctx.status().map_or_else(|_| "NAME".to_owned(), |status| status.node.name);
     let admitted = runtime.block_on(plan.stop(&*init))?;
+    if let Err(error) = runtime.block_on(fallback::remove(&ctx.run_dir())) {
+        eprintln!("The floating address may stay here until the next reboot: {error:#}");
+    }
     if let Err(error) = runtime.block_on(plan.remove(&*init, admitted)) {
         bail!("{error:#}. To continue, run this command again");
     }

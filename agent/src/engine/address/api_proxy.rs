@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::lease_relay::RelayClient;
+use super::server_list::ServerListClient;
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
 use crate::edge::http::HttpRequest;
 use crate::edge::task::{Task, spawn};
@@ -25,8 +25,8 @@ const API_PORT: u16 = 6443;
 #[derive(Clone)]
 pub(crate) struct HealthChecker {
     pub(crate) who: Surveyor,
-    /// How a balancer reaches the Lease. A server has none, and uses its own API.
-    pub(crate) relay_client: Option<RelayClient>,
+    /// How a balancer learns of the servers. A server has none.
+    pub(crate) server_list: Option<ServerListClient>,
     /// The port of the readiness page.
     pub(crate) page: u16,
     /// The servers known from gossip.
@@ -46,8 +46,8 @@ impl ApiProxy {
     pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.set(&pool);
-        if checker.relay_client.is_none() {
-            // The local API has just written the Lease, so it is ready.
+        if checker.server_list.is_none() {
+            // The first clients go to the local API, until the checks know better.
             pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
         }
         let at = SocketAddr::new(address, API_PORT);
@@ -111,9 +111,9 @@ impl HealthChecker {
 
     pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
         let mut servers = self.heard.borrow().clone();
-        match &self.relay_client {
+        match &self.server_list {
             None => drop(servers.insert(self.who.own)),
-            Some(relay_client) => servers = relay_client.servers(servers),
+            Some(server_list) => servers = server_list.servers(servers),
         }
         servers
     }
@@ -125,8 +125,8 @@ impl HealthChecker {
 
     /// Checks every server.
     async fn round(&self, pool: &Pool) {
-        if let Some(relay_client) = &self.relay_client {
-            relay_client.refresh(&self.servers()).await;
+        if let Some(server_list) = &self.server_list {
+            server_list.refresh(&self.servers()).await;
         }
         self.set(pool);
         let mut looks = JoinSet::new();
@@ -154,7 +154,7 @@ impl HealthChecker {
 
     pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
         let Surveyor { http, paths, .. } = &self.who;
-        if self.relay_client.is_some() {
+        if self.server_list.is_some() {
             // Without a certificate, the only answer to expect from an API is a refusal.
             let url = format!("https://{at}/readyz");
             let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);

@@ -1,52 +1,134 @@
 //! Connects the floating address to the loop.
 
 pub(super) mod api_proxy;
+mod candidate;
+pub(crate) mod fallback;
 pub(super) mod floating;
-pub(super) mod lease_relay;
+pub(crate) mod leftover;
 pub(crate) mod outside;
 pub(crate) mod programs;
+pub(super) mod server_list;
 pub(super) mod traffic;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::Real;
-use super::heal::survey::Surveyor;
-use crate::decide::{AddressSeen, Observed};
+use crate::decide::address::election::{Hardware, Holder};
+use crate::decide::{AddressSeen, Fault, Observed, address};
+use crate::edge::address::floating::address_in_use;
+use crate::edge::address::neighbour::written;
 use crate::engine::Outcome;
+use crate::gossip::{Claim, Role};
+use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use crate::ledger::{Data, Record};
+use crate::report::StatusFloating;
 use crate::types::lock;
-use lease_relay::ApiMachines;
+use candidate::Mandate;
+use fallback::Duty;
+use server_list::ApiMachines;
+
+/// How long a holder may be unknown before it counts as a stranger. Gossip needs this time after a start.
+const STRANGER_DELAY: Duration = Duration::from_secs(5);
 
 impl Real {
     pub(super) fn read_address(&self, record: &Record) -> Option<AddressSeen> {
         let balances = self.settings.balances && record.data == Data::None;
-        let floats = self.settings.floating_address.is_some() || balances;
-        let balancers = self.floating.relay.asked().is_some();
-        floats.then(|| AddressSeen { works: self.floating.works(), balancers })
+        (self.settings.floating_address.is_some() || balances).then(|| self.floating.seen())
     }
 
-    /// Passes the current servers to the address's background task and to the Lease relay.
-    pub(super) fn steer_address(
-        &mut self,
-        seen: &Observed,
-        surveyor: Option<&Surveyor>,
-        members: &BTreeSet<IpAddr>,
-    ) {
+    /// Tells the address's background task what this machine offers, and balancers who the servers are.
+    pub(super) fn steer_address(&mut self, seen: &Observed, serves: bool, members: &BTreeSet<IpAddr>) {
         // A balancer has no list of members, and neither has a cluster on a database.
         self.floating.learn(if members.is_empty() { seen.servers() } else { members.clone() });
-        let balancers = seen.peers.peers.values().filter(|peer| peer.claim.balances);
-        let balancers = balancers.map(|peer| peer.claim.address).collect();
-        self.floating.relay.open(surveyor, ApiMachines { servers: self.floating.servers(), balancers });
-        if let Some(holder) = self.floating.relay.asked() {
-            self.floating.record_holder(&holder);
+        self.floating.endpoint.set(serves.then(|| {
+            let balancers = claims(seen).filter(|claim| claim.balances).map(|claim| claim.address).collect();
+            let servers = self.floating.servers().into_iter().chain([self.node.address]).collect();
+            ApiMachines { servers, balancers }
+        }));
+
+        self.floating.steer(Mandate {
+            fitness: address::judge_fitness(seen, &self.settings),
+            knows_cluster: seen.record.certificate.is_some(),
+            is_alone: address::is_alone(seen),
+            ending: None,
+        });
+        self.floating.set_peer_cards(claims(seen).filter_map(|claim| claim.traffic.card).collect());
+        if self.floating.has_leftover {
+            self.hold_address(true);
+        }
+
+        // On a balancer, the address is of no use without Muster.
+        if serves && self.settings.floating_address.is_some() {
+            self.arrange_fallback(Duty::KeepAddress);
         }
     }
 
-    /// Competes for the address as a server or a balancer, or releases it.
+    /// Takes part in the election as a server or a balancer, or releases the address.
     pub(super) fn hold_address(&mut self, may: bool) -> Outcome {
         let balances = self.settings.balances && lock(&self.ledger).record().data == Data::None;
         self.floating.keep(may, &self.surveyor(), balances);
         Outcome::Done
     }
+
+    pub(super) fn address_status(&self, now: Duration, seen: &Observed) -> Option<StatusFloating> {
+        let address = self.settings.floating_address?;
+        let named =
+            self.floating.holder().and_then(|(holder, since)| Some((self.name_holder(holder, seen)?, since)));
+        let (holder, since) = named.unzip();
+
+        Some(StatusFloating {
+            address,
+            holder,
+            since_seconds: since.map(|at| now.saturating_sub(at).as_secs()),
+        })
+    }
+
+    /// Reports a holder that does not belong to this cluster.
+    pub(super) fn find_stranger(&self, now: Duration, seen: &Observed) -> Option<Fault> {
+        let (holder @ Holder::Mute(hardware), since) = self.floating.holder()? else { return None };
+        if now < since + STRANGER_DELAY || self.name_holder(holder, seen).is_some() {
+            return None;
+        }
+
+        let (by, advice) = address_in_use(self.settings.floating_address?, hardware);
+        Some(Fault::AddressTaken { by, advice })
+    }
+
+    fn name_holder(&self, holder: Holder, seen: &Observed) -> Option<String> {
+        match holder {
+            Holder::This => Some(self.node.name.clone()),
+            Holder::Peer(card) => Some(self.name_card(card, seen).unwrap_or_else(|| written(card))),
+            Holder::Mute(card) => {
+                // An older machine may hold it on a card that its claim does not show.
+                let is_older = |claim: &Claim| {
+                    claim.traffic.card.is_none() && (claim.role == Role::Server || claim.balances)
+                };
+                let has_older = seen.peers.live().any(is_older);
+                self.name_card(card, seen).or_else(|| has_older.then(|| written(card)))
+            }
+        }
+    }
+
+    fn name_card(&self, card: Hardware, seen: &Observed) -> Option<String> {
+        let hash = self.settings.token.cluster().and_then(|token| {
+            let key = IdentityHashKey::derive(&self.settings.cluster, token);
+            IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(card))).mac
+        });
+        let has_card = |claim: &&Claim| match claim.traffic.card {
+            Some(own) => own == card,
+            None => {
+                hash.is_some()
+                    && claim.identity_hashes.mac == hash
+                    && (claim.role == Role::Server || claim.balances)
+            }
+        };
+
+        seen.peers.live().chain(claims(seen)).find(has_card).map(|claim| claim.name.clone())
+    }
+}
+
+fn claims(seen: &Observed) -> impl Iterator<Item = &Claim> {
+    seen.peers.peers.values().map(|peer| &*peer.claim)
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::api_proxy::HealthChecker;
-use super::lease_relay::RelayClient;
+use super::server_list::ServerListClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
 use crate::config::{Engine, Settings};
 use crate::decide::Fault;
@@ -71,7 +71,7 @@ fn mark(run_dir: &Path) -> PathBuf {
     run_dir.join("address-elsewhere")
 }
 
-/// Notes whether another machine has the floating address by its Lease: Keepalived's check then fails here.
+/// Notes whether the election gives the floating address to another machine: Keepalived's check then fails here.
 pub(crate) fn yields(run_dir: &Path, other: bool) {
     let text = if other { clock::since_boot().as_secs().to_string() } else { String::new() };
     if fs::known_text(&mark(run_dir)).assume_absent("it is written again").as_ref() != Some(&text)
@@ -99,7 +99,7 @@ impl Programs {
     /// `floating` is the address that Keepalived gives to one of the balancers.
     pub(crate) fn begin(
         checker: HealthChecker,
-        relay_client: RelayClient,
+        server_list: ServerListClient,
         floating: Option<IpAddr>,
         run_dir: &Path,
         init: &Arc<dyn Init>,
@@ -115,7 +115,7 @@ impl Programs {
             runs: BTreeMap::new(),
             muster,
         };
-        let task = Task(spawn(keeper.run(checker, relay_client, floating)));
+        let task = Task(spawn(keeper.run(checker, server_list, floating)));
         Self { fault, init: Arc::clone(init), task }
     }
 
@@ -140,17 +140,17 @@ struct ProgramWorker {
 }
 
 impl ProgramWorker {
-    async fn run(mut self, checker: HealthChecker, relay_client: RelayClient, floating: Option<IpAddr>) {
+    async fn run(mut self, checker: HealthChecker, server_list: ServerListClient, floating: Option<IpAddr>) {
         for look in 0_u32.. {
-            relay_client.refresh(&checker.servers()).await;
+            server_list.refresh(&checker.servers()).await;
             let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
                 let own = checker.who.own;
                 let mut texts = vec![(HAPROXY, haproxy_of_balancer(&servers, own, checker.page))];
-                texts
-                    .extend(floating.and_then(|at| {
-                        Some((KEEPALIVED, keepalived(at, own, &relay_client, &self.muster)?))
-                    }));
+                texts.extend(
+                    floating
+                        .and_then(|at| Some((KEEPALIVED, keepalived(at, own, &server_list, &self.muster)?))),
+                );
                 let looks = look % CHECK_INTERVAL.1 == 0;
                 let mut fault = lock(&self.fault).clone().filter(|_| !looks);
                 if fault.is_none() {
@@ -230,8 +230,13 @@ impl ProgramWorker {
     }
 }
 
-fn keepalived(floating: IpAddr, own: IpAddr, relay_client: &RelayClient, muster: &Path) -> Option<String> {
-    let others: Vec<IpAddr> = relay_client.balancers().into_iter().filter(|ip| *ip != own).collect();
+fn keepalived(
+    floating: IpAddr,
+    own: IpAddr,
+    server_list: &ServerListClient,
+    muster: &Path,
+) -> Option<String> {
+    let others: Vec<IpAddr> = server_list.balancers().into_iter().filter(|ip| *ip != own).collect();
     let card = netif::interface_of(own)?;
     Some(Keepalived { floating, own, card: &card, others: &others, muster: muster.to_str()? }.text())
 }

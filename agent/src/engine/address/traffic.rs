@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use super::fallback::Duty;
 use crate::balance::web_ports::{PortHistory, WEB_PORTS, accepts_connections};
 use crate::decide::Observed;
 use crate::decide::traffic::{TrafficSeen, judge_web_traffic};
@@ -56,9 +57,14 @@ impl Real {
 
     pub(in crate::engine) fn steer_traffic(&mut self, seen: &Observed) {
         self.ready.set_web(judge_web_traffic(seen));
+        if seen.traffic.is_balanced {
+            self.arrange_fallback(Duty::AnswerChecks);
+        }
 
+        // A former server keeps the floating address during a restore, while its web ports work.
         let is_server = seen.record.role() == Some(Role::Server);
-        self.web_ports.run_if(is_server, || WebPortCheck::new(self.node.address));
+        let is_wanted = is_server || !self.settings.balances && self.floating.works();
+        self.web_ports.run_if(is_wanted, || WebPortCheck::new(self.node.address));
     }
 
     /// Whether k3s may stop, because the balancers have sent their clients elsewhere. The first call announces it.

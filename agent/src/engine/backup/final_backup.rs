@@ -63,7 +63,7 @@ impl FinalBackup {
 impl Real {
     pub(crate) async fn continue_final_backup(&mut self, step: FinalStep) -> anyhow::Result<Outcome> {
         if step == FinalStep::StopK3s {
-            self.floating.stop().await;
+            self.floating.step_aside().await;
             return Ok(self.k3s.stop_out_of_turn().await);
         }
 

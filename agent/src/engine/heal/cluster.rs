@@ -207,7 +207,7 @@ impl ClusterOps for Real {
                 return Outcome::Begun;
             }
             self.pass_leadership_on().await;
-            self.floating.stop().await;
+            self.floating.step_aside().await;
         }
         if member.seen.datastore == Datastore::Database {
             let patch = json!({ "metadata": { "labels": { CONTROL_PLANE: null } } });
@@ -236,7 +236,7 @@ impl ClusterOps for Real {
         }
         if node.name == self.node.name {
             self.pass_leadership_on().await;
-            self.floating.stop().await;
+            self.floating.step_aside().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),

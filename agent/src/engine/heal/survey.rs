@@ -268,7 +268,7 @@ impl Sensor for Round {
             surveyor.reach_all(&questions.ask)
         );
         let turn = if questions.turn_wanted {
-            surveyor.lease(lease::TURN, &mut self.turn, async || true).await
+            surveyor.lease(lease::TURN, &mut self.turn).await
         } else {
             self.turn = LeaseTracker::default();
             Known::default()
@@ -400,7 +400,7 @@ impl Surveyor {
     /// Publishes a renewal at once, because the round may wait seconds for a silent server. A new holder
     /// waits for the round.
     async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
-        let lease = self.lease(lease::NAME, tracker, async || true).await;
+        let lease = self.lease(lease::NAME, tracker).await;
         output.amend(|last| {
             if is_held(&last.found.lease) {
                 last.found.lease.clone_from(&lease);
@@ -431,13 +431,8 @@ impl Surveyor {
             && reach.values().all(|reach| *reach == Reach::Answers)
     }
 
-    /// Reads a Lease. Renews it if this server holds it, or takes it if it is free and `may` allows that.
-    pub(crate) async fn lease(
-        &self,
-        name: &str,
-        memory: &mut LeaseTracker,
-        may: impl AsyncFnOnce() -> bool,
-    ) -> Known<Holder> {
+    /// Reads a Lease. Renews it if this server holds it, or takes it if it is free.
+    pub(crate) async fn lease(&self, name: &str, memory: &mut LeaseTracker) -> Known<Holder> {
         let api = try_yes!(self.kube());
         let seen = match api.lease(name).await {
             Known::Yes(seen) => Some(seen),
@@ -449,14 +444,13 @@ impl Surveyor {
         };
         let over = match memory.next_action(clock::since_boot(), &self.id, seen) {
             LeaseAction::Wait => None,
-            LeaseAction::Renew(seen) => Some(Some(seen)),
-            LeaseAction::Create => may().await.then_some(None),
-            LeaseAction::Take(seen) => may().await.then_some(Some(seen)),
+            LeaseAction::Renew(seen) | LeaseAction::Take(seen) => Some(Some(seen)),
+            LeaseAction::Create => Some(None),
         };
         if let Some(over) = over {
             // Count from before the write, so that this machine never overestimates its Lease.
-            let (sent, lasts) = (clock::since_boot(), memory.times().duration);
-            match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lasts).await {
+            let sent = clock::since_boot();
+            match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lease::DURATION).await {
                 Ok(()) => {
                     if over.as_ref().is_none_or(|seen| seen.holder != self.id) {
                         tracing::info!(lease = name, "this server holds the Lease now");
@@ -473,20 +467,6 @@ impl Surveyor {
         match memory.holder() {
             Some(holder) => Known::Yes(Holder { id: holder.to_owned(), until: memory.until() }),
             None => Known::Absent,
-        }
-    }
-
-    /// Releases a Lease through the API at this address. Returns true once this machine no longer holds it.
-    pub(crate) async fn give_back(&self, name: &str, lasts: Duration, at: SocketAddr) -> bool {
-        let Known::Yes(api) = KubeApi::local(&self.http, K3sRole::Server, &self.paths, at) else {
-            return false;
-        };
-        match api.lease(name).await {
-            Known::Yes(seen) if seen.holder == self.id => {
-                api.write_lease(name, Some(&seen), "", &clock::wall_text(), lasts).await.is_ok()
-            }
-            Known::Yes(_) | Known::Absent => true,
-            Known::Unknown(_) => false,
         }
     }
 

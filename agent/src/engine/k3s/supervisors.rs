@@ -126,8 +126,7 @@ impl Supervisors {
             if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME) {
                 continue;
             }
-            // The servers hold it only while their cluster serves: where nobody on the LAN has it, no cluster
-            // answers there.
+            // Where nobody else on the LAN has the floating address, no cluster answers there.
             let floating = settings.floating_address.filter(|one| server_url(*one) == *address);
             let answer = match floating {
                 Some(floating) if matches!(holder(floating, own).await, Ok(None)) => Known::Absent,

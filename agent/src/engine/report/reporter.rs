@@ -251,6 +251,7 @@ impl Real {
 
     /// The status of a tick, with the parts that come from neither the observation nor the plan.
     fn status(&mut self, now: Duration, seen: &Observed, report: &Report, record: &Record) -> Status {
+        let stranger = self.find_stranger(now, seen);
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let may_hold_address = self.settings.balances
@@ -265,6 +266,7 @@ impl Real {
             reporter.unit.as_ref().map(Fault::why),
             discarded_warning(&discarded),
             self.floating.why(),
+            stranger.as_ref().map(Fault::why),
             outside.map(Fault::why),
             reporter.monitor.fault.as_ref().map(Fault::why),
             self.k3s.revisions.why(seen),
@@ -272,17 +274,12 @@ impl Real {
         ];
         let notes = notes.into_iter().flatten().chain(self.backups.warnings(seen));
         let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
-        let name = |id: &str| {
-            let mut claims = seen.peers.peers.values().map(|peer| &peer.claim);
-            let other = claims.find(|claim| claim.owner.as_str() == id).map(|claim| claim.name.clone());
-            other.or_else(|| (id == self.node.id.as_str()).then(|| self.node.name.clone()))
-        };
         let shows_address = report.plan.role == Role::Server || self.settings.balances;
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
         let mut status = Status {
             commit: crate::COMMIT.map(str::to_owned),
             written_unix: clock::wall_seconds(),
-            floating_address: self.floating.status(now, name).filter(|_| shows_address),
+            floating_address: self.address_status(now, seen).filter(|_| shows_address),
             vitals: self.vitals(now),
             backup: self.backups.status(seen, self.claim.as_ref()),
             revision: self.k3s.revisions.keeper.last_change(),

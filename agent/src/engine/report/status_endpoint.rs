@@ -8,6 +8,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response, StatusCode};
 
 use crate::access::status::{MAX_STATUS_BYTES, PATH, SCHEME, pack};
+use crate::balance::Ready;
 use crate::config::Settings;
 use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
 use crate::edge::{clock, fs};
@@ -64,16 +65,18 @@ impl StatusEndpoint {
     }
 
     fn serve_alone(self: Arc<Self>, listen: SocketAddr) -> HttpServer {
+        let ready = Ready::default();
+        let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let handler: Handler = Arc::new(move |request| {
-            now(self
-                .answer(request)
-                .unwrap_or_else(|| response(StatusCode::NOT_FOUND, "there is only a status\n")))
+            let answer = ready.answer_for_web(request, loopback).or_else(|| self.answer(request).map(now));
+            answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is only a status\n")))
         });
         HttpServer::start(listen, handler, AT_MOST)
     }
 }
 
-/// Serves only the status, for an agent that cannot start its loop. It may have no address yet.
+/// Serves the status and the checks of the web ports, for an agent that cannot start its loop. It may have no
+/// address yet.
 pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };

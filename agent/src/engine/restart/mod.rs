@@ -80,7 +80,7 @@ impl Real {
         if !self.has_traffic_left() {
             return Ok(Outcome::Begun);
         }
-        self.floating.stop().await;
+        self.floating.step_aside().await;
         self.ready.stopped();
 
         // The next observation may outlast the Lease. The next server must not count on this one's vote meanwhile.
@@ -111,7 +111,7 @@ impl Real {
             return Ok(Outcome::Refused(obstacle));
         }
         recent_reboots::record(&self.settings.state_dir, clock::wall_seconds())?;
-        self.floating.stop().await;
+        self.floating.step_aside().await;
         let (program, args): (_, &[_]) = match self.k3s.init.kind() {
             InitKind::Systemd => ("systemctl", &["reboot"]),
             InitKind::OpenRc => ("reboot", &[]),

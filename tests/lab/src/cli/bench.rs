@@ -160,8 +160,8 @@ enum What {
         #[command(flatten)]
         source: Source,
     },
-    /// The floating address: how long it is gone when its holder stops, hangs or loses its power, what a client notices when every server
-    /// restarts, and what Muster's balancer costs beside HAProxy's.
+    /// The floating address: how long it is gone when its holder stops, hangs or loses its power, next to Keepalived; what a client notices
+    /// when every server restarts; and what Muster's balancer costs beside HAProxy's.
     #[command(mut_arg("profile", |profile| profile.default_value("checked")))]
     Address {
         #[command(flatten)]

@@ -38,7 +38,8 @@ pub(super) struct GroupArgs {
     /// Continue after a failure, and wait less for a step that is stuck.
     #[arg(long)]
     keep_going: bool,
-    /// Run no workload but the site, and poll every three seconds, to save processor time.
+    /// Run no workload but the site, and poll every three seconds, to save processor time. Without the images of
+    /// the ingress, each machine runs a plain web server.
     #[arg(long)]
     only_site: bool,
     /// Change the token in each `new-settings`, `new-k3s` and `new-muster`, too.

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::Scenario;
-use super::context::{Context, without};
+use super::context::Context;
 use crate::host::Host;
-use crate::lab::Lab;
+use crate::lab::{Lab, all};
 use crate::net::{GATEWAY, Net};
 use crate::probe;
 use crate::process::Started;
@@ -21,7 +21,7 @@ use crate::wire::{self, on_switch};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-moves",
-        "the API's floating address: its holder's agent stops, hangs, loses its power, and the quorum is lost; never on two",
+        "the API's floating address: its holder's agent stops, hangs and loses its power; never on two, and it needs no quorum",
         floats,
     ),
     Scenario::new(
@@ -72,8 +72,7 @@ pub(super) fn watch(net: &Net, hosts: &[Host], seen: &Mutex<Seen>, stop: &Atomic
     })
 }
 
-/// The hosts whose interface has the address, powered on or not: the address on a dead machine also
-/// conflicts.
+/// The hosts whose interface has the address.
 pub(super) fn holders(net: &Net, hosts: &[Host]) -> Vec<u8> {
     holders_of(ADDRESS, net, hosts)
 }
@@ -90,6 +89,11 @@ pub(super) fn holder(ctx: &Context, lab: &Lab, what: &str, seconds: u64, not: Op
         let [one] = holders(&lab.net(), &lab.hosts)[..] else { return Ok(None) };
         Ok(lab.hosts.iter().find(|host| host.index == one && not.is_none_or(|not| not.index != one)).cloned())
     })
+}
+
+/// Runs a command on all hosts at the same time.
+pub(super) fn run_on_all(hosts: &[Host], command: &str) -> Result<()> {
+    all(hosts, |host| host.shell(command).map(drop))
 }
 
 /// Does something to the holder, and waits until another server has the address and answers there.
@@ -120,8 +124,8 @@ fn moves(
     Ok(new)
 }
 
-/// Another machine has the address at first. Then the holder's agent is stopped, hangs and loses power, and
-/// the quorum is lost.
+/// The holder's agent is stopped, hangs and loses power, and the quorum is lost. Then another machine has the
+/// address.
 pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     let foreign = |lab: &Lab, act: &str| {
         let on = lab.net().on_switch("ip").args(["address", act, &format!("{ADDRESS}/32"), "dev", "br0"]);
@@ -147,21 +151,22 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     let most = seen.lock().unwrap_or_else(PoisonError::into_inner).most;
     ensure!(most == 1, "{most} servers had the address at one moment");
 
-    // No server takes the address from another machine.
-    let agents = |order: &str| {
-        lab.hosts.iter().try_for_each(|host| host.shell(&format!("systemctl {order} muster")).map(drop))
-    };
-    agents("stop")?;
-    ctx.until("no server has it", 30, || Ok(holders(&net, &lab.hosts).is_empty().then_some(())))?;
+    // The last holder keeps it without Muster, and gives way to a stranger that keeps answering.
+    run_on_all(&lab.hosts, "systemctl stop muster")?;
+    holder(ctx, &lab, "one server keeps it", 5, None)?;
     foreign(&lab, "add")?;
-    agents("start")?;
+    run_on_all(&lab.hosts, "systemctl start muster")?;
     ctx.until("it is said that another machine has it", 60, || {
         let says = |host: &Host| {
             host.shell("muster why; true").is_ok_and(|text| text.contains("floating-address-taken"))
         };
         Ok(lab.hosts.iter().any(says).then_some(()))
     })?;
-    ensure!(holders(&net, &lab.hosts).is_empty(), "a server took it all the same");
+    ctx.until("no server has it", 10, || Ok(holders(&net, &lab.hosts).is_empty().then_some(())))?;
+    ctx.throughout(3, || {
+        ensure!(holders(&net, &lab.hosts).is_empty(), "a server took it all the same");
+        Ok(())
+    })?;
     let said = first.shell("muster doctor; true")?;
     ensure!(said.contains(&format!("floating-address: another machine answers at {ADDRESS}")), "{said}");
     foreign(&lab, "del")?;
@@ -273,22 +278,15 @@ fn ends(ctx: &mut Context, lab: &Lab, seen: &Mutex<Seen>) -> Result<()> {
     std::thread::sleep(Duration::from_secs(3));
     ensure!(holders(&lab.net(), &lab.hosts) == [new.index], "the address left {} without need", new.name);
     let mut dead = None;
-    let last = moves(ctx, lab, seen, ("power_cut", 60), |host| {
+    let last = moves(ctx, lab, seen, ("power_cut", 10), |host| {
         dead = Some(host.clone());
         host.power_cut()
     })?;
-    let alive = without(lab, dead.as_ref().unwrap_or(&last));
-    let other = alive.iter().find(|host| host.index != last.index);
-    if let Some(other) = other {
-        other.power_cut()?;
-    }
-    ctx.until("without a quorum nobody has it", 40, || {
-        Ok(holders(&lab.net(), &lab.hosts).is_empty().then_some(()))
-    })?;
-    for host in dead.iter().chain(other) {
+    // The last of three servers takes it without a quorum.
+    moves(ctx, lab, seen, ("second_power_cut", 10), Host::power_cut)?;
+    for host in dead.iter().chain([&last]) {
         host.start()?;
     }
-    holder(ctx, lab, "it is back with the quorum", 120, None)?;
     ctx.formed(lab, &lab.hosts, 3, 120)?;
     Ok(())
 }

@@ -217,28 +217,27 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
         holder(balancers).is_some_and(|host| host.index == second.index),
         "the address moved without need"
     );
-    // If they are cut off from each other, Keepalived would put the address on both. Its check asks Muster
-    // which one holds it.
+    // While they are cut off from each other, both have the address.
     let [one, other] = balancers else { anyhow::bail!("two balancers are needed") };
     lab.set_faults(&faults::partition(&[vec![one.index], vec![other.index]]))?;
-    let until = Instant::now() + Duration::from_secs(15);
-    while Instant::now() < until {
-        ensure!(holders(&lab.net(), balancers).len() <= 1, "two balancers have the address");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    ctx.until("one of them has it", 10, || Ok(holder(balancers)))?;
-    // The control: without Muster, the same check finds the address on both.
+    ctx.until("both have it", 30, || Ok((holders(&lab.net(), balancers).len() == 2).then_some(())))?;
+    lab.set_faults(&[])?;
+    ctx.until("one of them has it", 15, || Ok(holder(balancers)))?;
+
+    // Keepalived needs no Muster.
     for host in balancers {
-        host.shell("systemctl stop muster; rm -f /run/muster/address-elsewhere")?;
+        host.shell("systemctl stop muster")?;
     }
-    ctx.until("without Muster both have it", 30, || {
-        Ok((holders(&lab.net(), balancers).len() == 2).then_some(()))
+    ctx.throughout(12, || {
+        ensure!(holder(balancers).is_some(), "the address is on {:?}", holders(&lab.net(), &lab.hosts));
+        Ok(())
     })?;
     for host in balancers {
         host.shell("systemctl start muster")?;
     }
-    ctx.until("one of them has it again", 30, || {
-        Ok((holders(&lab.net(), balancers).len() == 1).then_some(()))
-    })?;
-    lab.set_faults(&[])
+    ctx.until(
+        "one of them has it again",
+        30,
+        || Ok((holders(&lab.net(), balancers).len() == 1).then_some(())),
+    )
 }

@@ -2,14 +2,12 @@
 //! with two clusters on one network.
 
 use std::net::{SocketAddr, TcpStream};
-use std::sync::PoisonError;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
 use super::Scenario;
-use super::address::{ADDRESS, SETTINGS, Seen, holder, holders, spreads, watch};
+use super::address::{ADDRESS, SETTINGS, holder, holders, spreads};
 use super::context::{Context, without};
 use crate::database::Kind;
 use crate::faults;
@@ -22,7 +20,7 @@ use crate::wire::on_switch;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-cut",
-        "the address's holder is cut off from the others; without the kernel's time the address would be on two, and that is seen",
+        "the address's holder is cut off from the others: each side has it, clients reach the quorum, and one holder remains afterwards",
         cut,
     ).after("address-returns"),
     Scenario::new(
@@ -42,54 +40,33 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// Stops the Muster that holds the address. One that has given it up would not remove it when it continues.
-fn freeze_holder(ctx: &Context, lab: &Lab) -> Result<Host> {
-    ctx.until("the holder's Muster is frozen", 60, || {
-        let host = holder(ctx, lab, "a server has the address", 30, None)?;
-        host.shell("kill -STOP $(systemctl show -P MainPID muster)")?;
-        if host.shell("ip addr show dev host0")?.contains(&format!(" {ADDRESS}/")) {
-            return Ok(Some(host));
-        }
-
-        host.shell("kill -CONT $(systemctl show -P MainPID muster)")?;
-        Ok(None)
-    })
-}
-
-/// The holder is cut off, and the kernel removes the address before another server takes it. The control
-/// repeats this without the kernel's address lifetime, and the observer then sees the address on two servers.
+/// The holder is cut off from the other servers, but not from the clients.
 pub(super) fn cut(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
-    let (seen, stop) = (Seen::new(), AtomicBool::new(false));
-    let net = lab.net();
-    let most = || seen.lock().unwrap_or_else(PoisonError::into_inner).most;
-    std::thread::scope(|scope| {
-        let watches = scope.spawn(|| watch(&net, &lab.hosts, &seen, &stop));
-        let done = (|| {
-            let first = holder(ctx, &lab, "a server has the address", 30, None)?;
-            let others: Vec<u8> = without(&lab, &first).iter().map(|host| host.index).collect();
-            lab.set_faults(&faults::partition(&[vec![first.index], others]))?;
-            let began = Instant::now();
-            holder(ctx, &lab, "a server with a quorum has it", 40, Some(&first))?;
-            ctx.fact_seconds("cut_off_seconds", began);
-            lab.set_faults(&[])?;
-            ctx.formed(&lab, &lab.hosts, 3, 90)?;
-            ensure!(most() == 1, "{} servers had the address at one moment", most());
+    let first = holder(ctx, &lab, "a server has the address", 30, None)?;
+    let others = without(&lab, &first);
 
-            let second = freeze_holder(ctx, &lab)?;
-            second.shell(&format!(
-                "ip addr change {ADDRESS}/32 dev host0 valid_lft forever preferred_lft forever"
-            ))?;
-            let others: Vec<u8> = without(&lab, &second).iter().map(|host| host.index).collect();
-            lab.set_faults(&faults::partition(&[vec![second.index], others]))?;
-            ctx.until("without the kernel's time two have it", 40, || Ok((most() == 2).then_some(())))?;
-            second.shell("kill -CONT $(systemctl show -P MainPID muster)")?;
-            lab.set_faults(&[])?;
-            holder(ctx, &lab, "one server has it again", 60, None).map(drop)
-        })();
-        stop.store(true, Ordering::Relaxed);
-        done.and(watches.join().unwrap_or_else(|_| Err(anyhow::anyhow!("the onlooker failed"))))
-    })
+    lab.set_faults(&faults::partition(&[vec![first.index], others.iter().map(|host| host.index).collect()]))?;
+    let began = Instant::now();
+    ctx.until("each side has it", 10, || Ok((holders(&lab.net(), &lab.hosts).len() == 2).then_some(())))?;
+    ctx.fact_seconds("cut_off_seconds", began);
+
+    let card = first.shell("cat /sys/class/net/host0/address")?;
+    let mut last_wrong = Instant::now();
+    ctx.until("clients stay with the quorum", 60, || {
+        answers(ctx, &lab)?;
+        if lab.net().on_switch("ip").args(["neighbour", "show", ADDRESS]).ok()?.contains(card.trim()) {
+            last_wrong = Instant::now();
+        }
+        Ok((last_wrong.elapsed() > Duration::from_secs(5) && began.elapsed() > Duration::from_secs(20))
+            .then_some(()))
+    })?;
+
+    lab.set_faults(&[])?;
+    let began = Instant::now();
+    holder(ctx, &lab, "only the side with the quorum has it", 3, Some(&first))?;
+    ctx.fact_seconds("settled_seconds", began);
+    ctx.formed(&lab, &lab.hosts, 3, 90).map(drop)
 }
 
 /// A second group is given the address of an existing cluster: it creates no cluster, and reports why. With
@@ -171,11 +148,9 @@ pub(super) fn returns(ctx: &mut Context) -> Result<()> {
     lab.set_faults(&[])?;
     paused.thaw()?;
     let began = Instant::now();
-    ctx.until("the machine that woke gives it up", 7, || {
-        Ok(holders(&net, std::slice::from_ref(&paused)).is_empty().then_some(()))
-    })?;
+    holder(ctx, &lab, "one of the two gives it up", 7, None)?;
     ctx.fact_seconds("woken_seconds", began);
-    ensure!(began.elapsed() < Duration::from_secs(4), "it kept the address until the kernel took it away");
+    ensure!(began.elapsed() < Duration::from_secs(4), "two had the address until the kernel took it away");
     answers(ctx, &lab)?;
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ensure!(holders(&net, &lab.hosts).len() == 1, "the address is not on one server");
@@ -192,7 +167,7 @@ fn answers(ctx: &Context, lab: &Lab) -> Result<()> {
     })
 }
 
-/// With an external database, the address needs the database instead of a quorum of servers.
+/// With an external database, the address needs neither the database nor a majority of the servers.
 pub(super) fn database(ctx: &mut Context) -> Result<()> {
     let (lab, mut database) = super::database::prepared(ctx, Kind::Postgres, 3, 3)?;
     all(&lab.hosts, |host| host.write(SETTINGS.0, SETTINGS.1))?;
@@ -216,10 +191,8 @@ pub(super) fn database(ctx: &mut Context) -> Result<()> {
     super::database::whole(ctx, &lab, &lab.hosts, 3, 120)?;
 
     database.away()?;
-    ctx.until("without the database nobody has it", 40, || {
-        Ok(holders(&lab.net(), &lab.hosts).is_empty().then_some(()))
-    })?;
+    ctx.throughout(15, || holder(ctx, &lab, "a server has it without the database", 2, None).map(drop))?;
     database.back()?;
-    holder(ctx, &lab, "it is back with the database", 60, None)?;
+    super::database::whole(ctx, &lab, &lab.hosts, 3, 120)?;
     answers(ctx, &lab)
 }

@@ -3,6 +3,7 @@
 mod address;
 mod address_balancers;
 mod address_faults;
+mod address_site;
 mod adopt;
 mod ageing;
 mod backups;
@@ -228,7 +229,7 @@ pub(crate) const DAMAGE_BENCH: Scenario = Scenario::new(
 );
 
 /// The scenarios of `cargo lab bench address`, which also measures the balancer alone.
-pub(crate) const ADDRESS_BENCH: [&str; 2] = ["address-moves", "heal-certificates"];
+pub(crate) const ADDRESS_BENCH: [&str; 3] = ["address-moves", "address-keepalived", "heal-certificates"];
 
 /// The files with scenarios.
 const FILES: &[&[Scenario]] = &[
@@ -244,6 +245,7 @@ const FILES: &[&[Scenario]] = &[
     life::group::SCENARIOS,
     life::group::by_file::SCENARIOS,
     mixed::SCENARIOS,
+    address_site::SCENARIOS,
     address::SCENARIOS,
     address_faults::SCENARIOS,
     address_balancers::SCENARIOS,

@@ -268,7 +268,7 @@ fn check_orders(ctx: &mut Context, user: &Workstation<'_>, worker: &Host) -> Res
 }
 
 fn check_stale_answers(ctx: &mut Context, user: &Workstation<'_>, server: &Host) -> Result<()> {
-    // The floating address ends with Muster.
+    // The floating address may move when Muster stops.
     let direct = format!("muster kubeconfig --server {} --token-file token --wait 0", server.address());
     user.run(ctx, &format!("{direct} > direct.yaml"))?;
     server.shell("systemctl stop muster")?;

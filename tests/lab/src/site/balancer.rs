@@ -24,6 +24,8 @@ struct Target {
 pub(super) struct Balancer {
     targets: BTreeMap<String, Target>,
     turn: usize,
+    /// Whether it has dropped its last machine. Some clouds' balancers then take no connection.
+    pub has_dropped_all: bool,
 }
 
 impl Balancer {
@@ -46,6 +48,7 @@ impl Balancer {
         let has_changed = target.streak == THRESHOLD;
         if has_changed {
             *target = Target { is_admitted: has_passed, streak: 0 };
+            self.has_dropped_all |= self.targets.values().all(|target| !target.is_admitted);
         }
         has_changed
     }
@@ -82,7 +85,8 @@ mod tests {
         assert_eq!(changes, [false, true, false, false, false]);
         assert_eq!(list_chosen(&mut balancer), ["a"]);
 
-        assert!(balancer.record_check("a", false));
+        assert!(!balancer.has_dropped_all);
+        assert!(balancer.record_check("a", false) && balancer.has_dropped_all);
         assert_eq!(list_chosen(&mut balancer), ["a", "b"]);
     }
 }

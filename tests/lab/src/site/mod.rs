@@ -1,6 +1,7 @@
 //! A web site behind k3s's ingress, and a visitor who keeps asking for it.
 
 mod balancer;
+pub mod plain;
 mod report;
 mod visitor;
 
@@ -18,6 +19,10 @@ use crate::pods::{self, POD_PORT};
 
 /// The site counts as up after this time without a failed request.
 pub const QUIET_TIME: Duration = Duration::from_secs(10);
+/// The longest gap at the floating address while the API or Muster is down.
+pub const MAX_GAP: Duration = Duration::from_secs(2);
+/// The same after its holder has lost its power.
+pub const MAX_POWER_CUT_GAP: Duration = Duration::from_secs(5);
 const NAME: &str = "site";
 const PAGE: &str = "/cgi-bin/visit";
 /// The page's text if its pod has resolved a name.

@@ -35,6 +35,8 @@ pub struct Tally {
 pub struct Report {
     pub floating_address: Tally,
     pub balancer: Tally,
+    /// Whether the balancer has dropped its last machine.
+    pub has_dropped_all: bool,
     /// The failures and the balancer's changes, each with its time of day.
     events: Vec<String>,
 }
@@ -83,6 +85,7 @@ impl Report {
         Self {
             floating_address: Tally::count(Route::FloatingAddress, &visits, since, now),
             balancer: Tally::count(Route::Balancer, &visits, since, now),
+            has_dropped_all: false,
             events: events.iter().map(|(at, text)| format!("  {} {text}", format_time_of_day(*at))).collect(),
         }
     }

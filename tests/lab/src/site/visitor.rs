@@ -11,7 +11,7 @@ use muster::types::lock;
 
 use super::balancer::{Balancer, HealthCheck};
 use super::report::{Report, Route, Visit};
-use super::{PAGE, QUIET_TIME, RESOLVED};
+use super::{PAGE, QUIET_TIME, RESOLVED, plain};
 use crate::host::Host;
 use crate::net::Net;
 use crate::wire::{GOSSIP, on_switch};
@@ -89,7 +89,10 @@ impl Visitor {
     pub fn take_report(&self) -> Report {
         let mut state = lock(&self.state);
         let since = std::mem::replace(&mut state.since, Instant::now());
-        Report::new(std::mem::take(&mut state.visits), std::mem::take(&mut state.events), since)
+        let mut report =
+            Report::new(std::mem::take(&mut state.visits), std::mem::take(&mut state.events), since);
+        report.has_dropped_all = std::mem::take(&mut state.balancer.has_dropped_all);
+        report
     }
 }
 
@@ -97,7 +100,7 @@ fn start_visit(state: Arc<Mutex<State>>, route: Route, address: String) {
     spawn(move || {
         let began = Instant::now();
         let failure = match fetch(&address, WEB_PORT, PAGE) {
-            Ok(page) if page.contains(RESOLVED) => None,
+            Ok(page) if page.contains(RESOLVED) || page.contains(plain::TEXT) => None,
             Ok(_) => Some("the pod resolves no name".to_owned()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Some("no answer in time".to_owned()),
             Err(error) => Some(error.to_string()),

@@ -1475,8 +1475,8 @@ rules! {
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
         FloatingAddressTaken "floating-address-taken" Either:
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
-            | "asks again every half second, and takes the address when it is free"
-            | "take the address from that machine, or set another one with `muster config set`";
+            | "asks again every second, and takes the address when it is free"
+            | "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that machine, or set another one with `muster config set`";
         FloatingAddressOutside "floating-address-outside" Person:
             "the [address of the API](api-address.md) is in none of this machine's networks"
             | "keeps running, and holds the address"

@@ -1,8 +1,8 @@
-//! An address that the kernel removes by itself: it is added for a few seconds at a time.
+//! Adds an address with a lifetime to a network card, removes it, and probes the LAN for it.
 
 use std::io::ErrorKind::{Interrupted, WouldBlock};
 use std::io::{self, Read, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
     let by = neighbour::written(by);
     (
         format!("another machine answers at {address} (api.floating-address); its hardware address is {by}"),
-        "take it from that machine, or set a free one: muster config set api.floating-address ADDRESS",
+        "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that \
+         machine, or set a free one: muster config set api.floating-address ADDRESS",
     )
 }
 
@@ -41,7 +42,9 @@ pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
 pub struct NetworkCard {
     pub name: String,
     link: LinkAddr,
-    hardware: Hardware,
+    pub hardware: Hardware,
+    /// Its own IPv4 address; unspecified if it has none.
+    pub(super) ipv4: Ipv4Addr,
 }
 
 impl NetworkCard {
@@ -52,13 +55,26 @@ impl NetworkCard {
         // A full-length prefix matches no other address.
         let near = others().find(|one| netif::shares(address, one.ip(), netif::prefix_of(one)));
         let found = near.or_else(|| others().find(|one| one.ip() == node));
-        let name = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?.name.clone();
+        let found = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?;
+
+        let card = Self::named(found.name.clone())?;
+        Ok(match found.ip() {
+            IpAddr::V4(ipv4) => Self { ipv4, ..card },
+            IpAddr::V6(_) => card,
+        })
+    }
+
+    pub fn named(name: String) -> io::Result<Self> {
         let links = nix::ifaddrs::getifaddrs()?.filter(|one| one.interface_name == name);
         let link = links.filter_map(|one| one.address?.as_link_addr().copied()).next();
         let hardware = link.and_then(|link| link.addr()).filter(|hardware| *hardware != Hardware::default());
         let (link, hardware) =
             link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
-        Ok(Self { name, link, hardware })
+        Ok(Self { name, link, hardware, ipv4: Ipv4Addr::UNSPECIFIED })
+    }
+
+    pub(super) fn index(&self) -> u32 {
+        self.link.ifindex() as u32
     }
 
     /// Adds the address for `seconds`. This machine's own connections do not use it.
@@ -85,18 +101,9 @@ impl NetworkCard {
             if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
         (message.header.family, message.header.prefix_len) = (family, bits);
         message.header.flags = AddressHeaderFlags::Nodad;
-        message.header.index = self.link.ifindex() as u32;
+        message.header.index = self.index();
         message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
         message
-    }
-
-    /// Announces to the neighbours that the address is here.
-    ///
-    /// # Errors
-    /// Raw frames need `CAP_NET_RAW`.
-    pub fn announce(&self, address: IpAddr) -> io::Result<()> {
-        let mut socket = self.frames(address)?;
-        neighbour::announcement(self.hardware, address).iter().try_for_each(|frame| socket.write_all(frame))
     }
 
     /// Probes the LAN for the address, and returns the hardware address of another machine that has it. Waits
@@ -122,7 +129,7 @@ impl NetworkCard {
     }
 
     /// A socket for whole frames of the protocol that resolves this address, on this card.
-    fn frames(&self, address: IpAddr) -> io::Result<std::fs::File> {
+    pub(super) fn frames(&self, address: IpAddr) -> io::Result<std::fs::File> {
         let kind = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]
         let socket = unsafe {
@@ -134,9 +141,38 @@ impl NetworkCard {
             }
             OwnedFd::from_raw_fd(made)
         };
+        if address.is_ipv6() {
+            receive_only_icmp(&socket)?;
+        }
         bind(socket.as_raw_fd(), &self.link)?;
         Ok(socket.into())
     }
+}
+
+/// Neighbour discovery has no Ethernet type of its own. Without this filter, all IPv6 traffic would fill the socket.
+fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
+    let step = |code: u32, jf: u8, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let mut steps = [
+        step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, neighbour::NEXT as u32),
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, neighbour::ICMPV6.into()),
+        step(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
+        step(libc::BPF_RET | libc::BPF_K, 0, 0),
+    ];
+    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    let size = size_of_val(&program) as libc::socklen_t;
+
+    #[expect(unsafe_code, reason = "no safe wrapper attaches a filter")]
+    // SAFETY: the kernel copies `program` and `steps` during the call, and both outlive it.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_ATTACH_FILTER,
+            (&raw const program).cast(),
+            size,
+        )
+    };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// A type of message, and its address. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for

@@ -3,22 +3,27 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub type Hardware = [u8; 6];
+pub use muster_core::decide::address::election::Hardware;
+
+/// Six bytes that a question carries in a field which kernels ignore.
+pub type Mark = [u8; 6];
 
 const BROADCAST: Hardware = [0xff; 6];
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
 const REQUEST: u16 = 1;
 const REPLY: u16 = 2;
-const ICMPV6: u8 = 58;
+pub(super) const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The flag that makes an advertisement replace a neighbour's cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
 /// Options of neighbour discovery: the hardware address of the target, in units of eight bytes.
 const TARGET: [u8; 2] = [2, 1];
+/// The option for a nonce of six bytes (RFC 3971).
+const NONCE: [u8; 2] = [14, 1];
 /// Offsets in a frame of neighbour discovery: the next header, the ICMPv6 type, the target.
-const NEXT: usize = 14 + 6;
+pub(super) const NEXT: usize = 14 + 6;
 const TYPE: usize = 14 + 40;
 
 /// The Ethernet type of the frames that resolve this address.
@@ -31,13 +36,51 @@ pub fn ether_type(address: IpAddr) -> u16 {
 pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
-        IpAddr::V6(address) => {
-            let [.., a, b, c] = address.octets();
-            let group =
-                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-            discovery(own, Ipv6Addr::UNSPECIFIED, group, SOLICITATION, 0, address, &[])
-        }
+        IpAddr::V6(address) => solicitation(own, address, &[]),
     }
+}
+
+/// Builds a question for the address that carries a mark. With IPv4 it comes `from` the card's own address,
+/// because some switches drop ARP from any other.
+pub fn marked_question(own: Hardware, from: Ipv4Addr, address: IpAddr, mark: Mark) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => arp(own, REQUEST, from, mark, address),
+        IpAddr::V6(address) => solicitation(own, address, &[&NONCE[..], &mark].concat()),
+    }
+}
+
+/// The sender and the mark, if this frame is a question for the address.
+pub fn asker(frame: &[u8], address: IpAddr) -> Option<(Hardware, Mark)> {
+    let six = |at: usize| frame.get(at..)?.first_chunk::<6>().copied();
+    let has = |at: usize, bytes: &[u8]| frame.get(at..).is_some_and(|rest| rest.starts_with(bytes));
+    if !has(12, &ether_type(address).to_be_bytes()) {
+        return None;
+    }
+
+    match address {
+        IpAddr::V4(address) if has(20, &REQUEST.to_be_bytes()) && has(38, &address.octets()) => {
+            six(22).zip(six(32))
+        }
+        IpAddr::V6(address)
+            if has(NEXT, &[ICMPV6])
+                && has(TYPE, &[SOLICITATION])
+                && has(TYPE + 8, &address.octets())
+                && has(TYPE + 24, &NONCE) =>
+        {
+            six(6).zip(six(TYPE + 26))
+        }
+        IpAddr::V4(_) | IpAddr::V6(_) => None,
+    }
+}
+
+/// The multicast group that gets the questions for an address.
+pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
+    let [.., a, b, c] = address.octets();
+    Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
+}
+
+fn solicitation(own: Hardware, address: Ipv6Addr, option: &[u8]) -> Vec<u8> {
+    discovery(own, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, option)
 }
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
@@ -163,6 +206,19 @@ mod tests {
         }
         assert_eq!(question(OWN, six)[..6], [0x33, 0x33, 0xff, 1, 0, 0x64]);
         assert_eq!(written(OWN), "02:00:00:00:00:01");
+    }
+
+    #[test]
+    fn a_marked_question_is_read_back_and_claims_nothing() {
+        for (text, other) in [("10.0.1.100", "10.0.1.101"), ("fd00::1:64", "fd00::1:65")] {
+            let address: IpAddr = text.parse().unwrap();
+            let frame = marked_question(OTHER, Ipv4Addr::new(10, 0, 1, 2), address, *b"abcdef");
+
+            assert_eq!(asker(&frame, address), Some((OTHER, *b"abcdef")), "{text}");
+            assert_eq!(asker(&frame, other.parse().unwrap()), None);
+            assert_eq!(holder(&frame, OWN, address), None);
+            assert!((0..frame.len()).all(|end| asker(&frame[..end], address).is_none()));
+        }
     }
 
     #[test]

@@ -74,6 +74,8 @@ pub(super) struct Fleet {
     pub machines: Vec<Machine>,
     /// Whether new machines may create a cluster.
     pub may_create: bool,
+    /// Whether each machine runs a web server, because the images of the ingress are missing.
+    pub has_plain_site: bool,
     pub template: Template,
     pub bucket: Bucket,
     terminated: VecDeque<Host>,
@@ -118,6 +120,7 @@ impl Fleet {
             lab,
             machines: Vec::new(),
             may_create: true,
+            has_plain_site: false,
             template: Template { disabled, ..Template::default() },
             terminated: VecDeque::new(),
             last_index: 0,
@@ -221,7 +224,10 @@ impl Fleet {
             self.bucket.url,
         );
         host.write("/etc/muster/conf.d/60-group.toml", settings)?;
-        if ctx.binaries.can_serve_site() && image != Image::SecondStack {
+        if self.has_plain_site {
+            crate::site::plain::install_server(host)?;
+        }
+        if (ctx.binaries.can_serve_site() || self.has_plain_site) && image != Image::SecondStack {
             host.write(
                 "/etc/muster/conf.d/60-address.toml",
                 format!("[api]\nfloating-address = \"{ADDRESS}\"\n"),

@@ -11,8 +11,7 @@ use super::schedule::Kind;
 use super::steps::{REPLICATION_TIME, SERVERS, WATCH_TIME};
 use crate::cloud::Lifecycle;
 use crate::host::Host;
-use crate::scenarios::address::ADDRESS;
-use crate::{faults, lab, site, wire};
+use crate::{faults, lab, site};
 
 /// Longer than any silence after which Muster restores a cluster.
 const LONG_SILENCE: Duration = Duration::from_secs(3600);
@@ -25,14 +24,13 @@ impl Group<'_> {
         let victim = self.pick_busiest_host()?;
         self.print_visits();
         let cut = Instant::now();
-        victim.power_cut()?;
-        self.say(&format!("  {} has lost its power", victim.name));
+        let moved = self.cut_power_of(&victim);
 
         let back =
             self.until("the site is back", |group| Ok(cut.elapsed() > WATCH_TIME && group.is_site_up()));
         self.record_visits(Kind::PowerCut);
         victim.start()?;
-        back
+        moved.and(back)
     }
 
     /// A machine with a pod of the ingress, and if possible with the floating address. Without a site, a server.
@@ -42,11 +40,12 @@ impl Group<'_> {
             return Ok(server);
         }
 
-        let holds_address = |host: &Host| {
-            let addresses = wire::addresses(&self.fleet.lab.net(), host.index).unwrap_or_default();
-            addresses.iter().any(|address| address.to_string() == ADDRESS)
-        };
-        let hosts = site::find_ingress_hosts(&server, &self.fleet.hosts())?;
+        let holder = self.find_holder().map(|host| host.index);
+        let holds_address = |host: &Host| Some(host.index) == holder;
+        let mut hosts = self.fleet.hosts();
+        if !self.fleet.has_plain_site {
+            hosts = site::find_ingress_hosts(&server, &hosts)?;
+        }
         hosts.into_iter().max_by_key(holds_address).context("no pod of Traefik runs")
     }
 

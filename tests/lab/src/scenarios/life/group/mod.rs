@@ -4,6 +4,7 @@
 pub(in crate::scenarios) mod by_file;
 mod changes;
 mod checks;
+mod control_plane;
 mod fleet;
 mod local_volume;
 mod losses;
@@ -220,7 +221,8 @@ pub fn run(
     options: &Options,
 ) -> Result<Vec<(Kind, Report)>> {
     let began = Instant::now();
-    let fleet = Fleet::create(ctx, SERVERS, !options.runs_only_site)?;
+    let mut fleet = Fleet::create(ctx, SERVERS, !options.runs_only_site)?;
+    fleet.has_plain_site = options.runs_only_site && !ctx.binaries.can_serve_site();
     let fleet = launch_first_servers(ctx, fleet)?;
     let server = fleet.machines[0].host.clone();
     let client = Client::new(fleet.lab.net(), &server)?;
@@ -229,7 +231,7 @@ pub fn run(
     let shared = Shared::default();
     let is_writing = AtomicBool::new(true);
     let start_visitor = || Visitor::start(&fleet.lab.net(), Some(ADDRESS), HealthCheck::Muster);
-    let visitor = ctx.binaries.can_serve_site().then(start_visitor).transpose()?;
+    let visitor = (ctx.binaries.can_serve_site() || fleet.has_plain_site).then(start_visitor).transpose()?;
     let mut group = Group {
         ctx,
         options,

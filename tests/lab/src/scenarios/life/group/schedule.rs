@@ -53,6 +53,12 @@ pub enum Kind {
     Reboots,
     /// Cut the power of a machine with Traefik, or of a server, until the site is back.
     PowerCut,
+    /// Stop k3s on two of the three servers for half a minute, then cut the power of the floating address's holder.
+    NoQuorum,
+    /// Stop Muster on every machine for half a minute.
+    NoMuster,
+    /// Restore the newest backup into the running cluster.
+    Restore,
     /// Stop all instances, launch three more, and start the first ones again.
     Stopped,
     /// End all machines, damage the newest backups, and launch three.

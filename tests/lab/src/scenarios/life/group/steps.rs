@@ -34,6 +34,7 @@ impl Group<'_> {
             Kind::BadFlag | Kind::Paused | Kind::LocalVolume | Kind::Reboots | Kind::SecondStack => true,
             Kind::TerminateFirst => step.has_hooks,
             Kind::PowerCut | Kind::Stopped | Kind::DamagedBackup => false,
+            Kind::NoQuorum | Kind::NoMuster | Kind::Restore => false,
             Kind::Spot | Kind::LostZone | Kind::LostQuorum | Kind::Reuse | Kind::Zero => false,
         };
         self.min_voters = if has_spares_in_time { SERVERS } else { 0 };
@@ -72,6 +73,9 @@ impl Group<'_> {
             Kind::LocalVolume => self.terminate_owner_of_volume(),
             Kind::Reboots => self.reboot_all(),
             Kind::PowerCut => self.cut_power(),
+            Kind::NoQuorum => self.stop_quorum(),
+            Kind::NoMuster => self.stop_muster(),
+            Kind::Restore => self.restore_backup(),
             Kind::Stopped => self.stop_instances(),
             Kind::DamagedBackup => self.damage_backups(),
             Kind::SecondStack => self.launch_second_stack(),

@@ -28,7 +28,7 @@ impl Group<'_> {
         }
         let [web, budget, probes] = client::workload();
         self.apply_objects(&[probes])?;
-        if self.visitor.is_some() {
+        if self.ctx.binaries.can_serve_site() {
             self.apply_objects(&site::build_objects())?;
         }
         if self.options.runs_only_site {

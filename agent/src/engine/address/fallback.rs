@@ -1,0 +1,147 @@
+//! Lets systemd keep a site reachable when Muster has ended, whether it was stopped or killed.
+//!
+//! Each duty is a drop-in for Muster's unit. A machine gets it when it first needs it, and has it until it reboots.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+
+use crate::balance::Ready;
+use crate::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
+use crate::edge::systemd::InitKind;
+use crate::edge::task::spawn;
+use crate::edge::{exec, fs};
+use crate::engine::Real;
+use crate::engine::listen::any_address;
+use crate::k3s::config::place;
+use crate::k3s::config::render::{WantedFile, unit_path};
+use crate::types::{Secret, chain};
+
+const DIRECTORY: &str = "/run/systemd/system/muster.service.d";
+const CHECKS_SERVICE: &str = "muster-checks";
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Duty {
+    KeepAddress,
+    /// Some balancers take no connection when all their checks fail.
+    AnswerChecks,
+}
+
+impl Duty {
+    fn path(self) -> PathBuf {
+        Path::new(DIRECTORY).join(match self {
+            Self::KeepAddress => "keep-address.conf",
+            Self::AnswerChecks => "answer-checks.conf",
+        })
+    }
+
+    fn render(self, muster: &Path, run_dir: &Path, own: SocketAddr) -> String {
+        let (muster, run_dir) = (unit_path(muster), unit_path(run_dir));
+        let lines = match self {
+            Self::KeepAddress => format!("ExecStopPost=-{muster} keep-address --run-dir {run_dir}\n"),
+            Self::AnswerChecks => format!(
+                "ExecStopPost=-/usr/bin/env systemd-run --quiet --no-block --collect --unit {CHECKS_SERVICE} \
+                 -p DynamicUser=yes {muster} answer-checks {own}\n\
+                 # An older Muster does not stop that service, and needs its port.\n\
+                 ExecStartPre=-/bin/sh -c '\"$$0\" answer-checks --help >/dev/null 2>&1 || \
+                 systemctl stop {CHECKS_SERVICE}' {muster}\n"
+            ),
+        };
+        format!("# Written by muster, until the next boot.\n[Service]\n{lines}")
+    }
+}
+
+impl Real {
+    pub(super) fn arrange_fallback(&mut self, duty: Duty) {
+        if self.k3s.init.kind() != InitKind::Systemd || !self.fallback_duties.insert(duty) {
+            return;
+        }
+
+        let own = SocketAddr::new(self.node.address, self.settings.gossip_port);
+        let text = duty.render(&self.k3s.paths.muster, &self.settings.run_dir, own);
+        let file = WantedFile { path: duty.path(), content: Secret::new(text), mode: 0o644 };
+        let init = Arc::clone(&self.k3s.init);
+        spawn(async move {
+            let failure = match place::put(&[file]) {
+                Ok(written) if written.is_empty() => None,
+                Ok(_) => init.reload().await.err().map(|error| chain(&error)),
+                Err(error) => Some(chain(&error)),
+            };
+            if let Some(cause) = failure {
+                tracing::warn!(?duty, "a site may need a running Muster on this machine: {cause}");
+            }
+        });
+    }
+}
+
+/// Answers the checks of the web ports by the ports alone. `own` is the node's address with the gossip port.
+pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
+    serve_checks(SocketAddr::new(any_address(own.ip()), own.port()), own.ip())
+}
+
+fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
+    let ready = Ready::default();
+    let handler: Handler = Arc::new(move |request| {
+        // At `/ready`, 503 would mean that the API is about to stop. Elsewhere, 404 would mean that a thing is absent.
+        let is_api_check = request.uri().path() == "/ready";
+        let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
+
+        ready.answer_for_web(request, own).unwrap_or_else(|| now(response(status, "Muster is not running\n")))
+    });
+    HttpServer::start(listen, handler, AT_MOST)
+}
+
+/// Frees the gossip port.
+pub(crate) async fn stop_checks() {
+    if !fs::known_there(&Duty::AnswerChecks.path()).is_absent() {
+        // It fails if the service does not run. A port that stays taken is reported.
+        let _ = exec::run("systemctl", &["stop", CHECKS_SERVICE], STOP_TIMEOUT).await;
+    }
+}
+
+/// Removes all that Muster has left for its absence. Muster must be stopped.
+pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
+    stop_checks().await;
+    for duty in [Duty::KeepAddress, Duty::AnswerChecks] {
+        fs::remove(&duty.path())?;
+    }
+    // The directory stays if it holds anything else.
+    let _ = fs::remove_directory(Path::new(DIRECTORY));
+
+    super::leftover::remove_unwanted(run_dir, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::http::testing::ask;
+
+    #[test]
+    fn the_program_takes_the_commands_of_the_drop_ins() {
+        for (duty, command) in [(Duty::KeepAddress, "keep-address"), (Duty::AnswerChecks, "answer-checks")] {
+            let own = "[fd00::1]:7846".parse().unwrap();
+            let text = duty.render(Path::new("/bin/muster"), Path::new("/run/muster"), own);
+            let line = text.lines().find(|line| line.starts_with("ExecStopPost=")).unwrap();
+
+            let words = line[line.find("/bin/muster").unwrap()..].split(' ');
+            let parsed = crate::cli::command().try_get_matches_from(words).unwrap();
+            assert_eq!(parsed.subcommand_name(), Some(command));
+        }
+    }
+
+    #[tokio::test]
+    async fn other_machines_learn_nothing_false_from_the_answers() {
+        let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
+        let server = serve_checks(listen, listen.ip());
+
+        for (path, status) in [("/ready?by=muster", " 404 "), ("/arrived", " 503 "), ("/backups/a", " 503 ")]
+        {
+            let answer = ask(server.address().await, &format!("GET {path} HTTP/1.0\r\n\r\n")).await;
+            assert!(answer.contains(status), "{path}: {answer}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Remembers the floating address on this machine's card, so that it can be kept or removed after Muster has ended.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::edge::address::floating::NetworkCard;
+use crate::edge::fs;
+use crate::edge::net::netif;
+use crate::types::chain;
+
+/// The lifetime of an address that must outlast Muster. It is finite, because flannel prefers a permanent address
+/// to the node's own one from DHCP.
+pub(super) const LONG_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+fn path(run_dir: &Path) -> PathBuf {
+    run_dir.join("floating-address")
+}
+
+fn read(run_dir: &Path) -> Option<IpAddr> {
+    fs::known_text(&path(run_dir)).assume_absent("the address then stays until a reboot")?.parse().ok()
+}
+
+pub(super) fn is_on_card(address: IpAddr) -> bool {
+    netif::addresses().is_ok_and(|all| all.iter().any(|one| one.ip == address))
+}
+
+/// Whether an earlier run has left this address on the card.
+pub(super) fn exists(run_dir: &Path, address: IpAddr) -> bool {
+    read(run_dir) == Some(address) && is_on_card(address)
+}
+
+pub(super) fn record(run_dir: &Path, address: IpAddr) {
+    if read(run_dir) != Some(address)
+        && let Err(error) = fs::write_volatile(&path(run_dir), address.to_string().as_bytes(), 0o644)
+    {
+        tracing::debug!("{}", chain(&error));
+    }
+}
+
+pub(super) fn forget(run_dir: &Path) {
+    // A record of an address that is on no card does no harm.
+    let _ = fs::remove(&path(run_dir));
+}
+
+/// Removes the address that an earlier run has left, unless it is still `wanted`.
+pub(crate) fn remove_unwanted(run_dir: &Path, wanted: Option<IpAddr>) -> anyhow::Result<()> {
+    let Some(address) = read(run_dir).filter(|address| Some(*address) != wanted) else { return Ok(()) };
+
+    for card in find_cards(address)? {
+        card.remove_address(address)?;
+    }
+    forget(run_dir);
+    Ok(())
+}
+
+/// Keeps the address of a Muster that has ended, if the kernel has not removed it yet.
+pub(crate) fn keep(run_dir: &Path) -> anyhow::Result<()> {
+    let Some(address) = read(run_dir) else { return Ok(()) };
+
+    for card in find_cards(address)? {
+        card.add_address(address, LONG_LIFETIME.as_secs() as u32)?;
+    }
+    Ok(())
+}
+
+fn find_cards(address: IpAddr) -> anyhow::Result<Vec<NetworkCard>> {
+    let holding = netif::addresses()?.into_iter().filter(|one| one.ip == address);
+    holding.map(|one| Ok(NetworkCard::named(one.interface)?)).collect()
+}
