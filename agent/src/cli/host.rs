@@ -16,6 +16,8 @@ use crate::engine::start::{node_address, with_origins};
 use crate::host::{
     self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
 };
+use crate::k3s::Paths;
+use crate::k3s::config::memory_reserve;
 use crate::k3s::config::spec::server_url;
 use crate::k3s::service::network_probe;
 use crate::k3s::supervisor::SupervisorApi;
@@ -144,6 +146,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
             let mut wanted = wanted_here(ctx, &settings);
+            wanted.lacks_memory_reserve = wanted.k3s_runs
+                && settings.host.reserves_memory.is_none()
+                && memory_reserve::is_on(&Paths::of(&settings)).yes() == Some(&false);
             wanted.counts = Some((settings.servers, settings.founders));
             let address = match node_address(&settings) {
                 Ok(choice) => {

@@ -212,7 +212,12 @@ impl Real {
             // A member has its Node already, and its k3s must start even on a full disk.
             anyhow::ensure!(is_member, error);
         }
-        self.k3s.configure(&spec).await
+        let outcome = self.k3s.configure(&spec).await?;
+        // k3s must start without the reserve, too.
+        if let Err(error) = self.reserve_memory(wanted, spec.role) {
+            tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
+        }
+        Ok(outcome)
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {

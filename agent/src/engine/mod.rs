@@ -56,9 +56,10 @@ use crate::discovery::Discovery;
 use crate::edge::http::Http;
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, Gossip, PeerView, Role, TokenClaim};
+use crate::k3s::config::memory_reserve;
 use crate::ledger::{Ledger, Record};
 use crate::report::decisions::derive::of_record;
-use crate::types::{Why, chain, lock};
+use crate::types::{Known, Why, chain, lock};
 
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
@@ -99,6 +100,8 @@ pub struct Real {
     ready: Arc<Ready>,
     web_ports: tasks::Probe<address::traffic::WebPortCheck>,
     vitals: tasks::Probe<report::vitals::Vitals>,
+    shortage: tasks::Probe<report::out_of_memory::ShortageCheck>,
+    k3s_deaths: report::out_of_memory::K3sDeaths,
     etcd_space: etcd_space::EtcdSpace,
     add_ons: heal::add_ons::AddOns,
     local_volumes: heal::local_volumes::LocalVolumes,
@@ -183,6 +186,8 @@ impl World for Real {
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             receipts: self.reporter.receipts.clone(),
             pods_by_route: self.k3s.pods_by_route,
+            reserves_memory: role == Role::Server
+                && memory_reserve::is_on(&self.k3s.paths) == Known::Yes(true),
             token: TokenClaim { past: self.old_tokens.sealed_keys(role), ..self.rotation.claim() },
         }
     }

@@ -149,6 +149,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         ready,
         web_ports: Probe::new(&wake),
         vitals: Probe::new(&wake),
+        shortage: Probe::new(&wake),
+        k3s_deaths: Default::default(),
         etcd_space: super::etcd_space::EtcdSpace::new(&wake),
         add_ons: super::heal::add_ons::AddOns::new(&wake),
         local_volumes: super::heal::local_volumes::LocalVolumes::new(&wake),

@@ -61,6 +61,7 @@ impl Real {
         self.steer_address(seen, surveys, &questions.ask);
         self.steer_traffic(seen);
         self.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone()));
+        self.watch_memory(seen);
         self.etcd_space.steer_probe(seen, &surveyor);
         self.add_ons.steer(add_ons::find_mandate(seen, &self.settings), &surveyor);
         self.local_volumes.steer(seen, &surveyor);

@@ -562,6 +562,7 @@ mod tests {
             salt: String::new(),
             token: None,
             settings: None,
+            reserves_memory: false,
         }
     }
 

@@ -180,6 +180,18 @@ impl Cgroup {
         fs::write(&file, &value).with_context(|| format!("write {value} to {}", file.display()))
     }
 
+    /// Limits the memory of a host that runs.
+    ///
+    /// # Errors
+    /// The machine's cgroups cannot limit memory.
+    pub fn limit_memory(&self, mib: u64) -> Result<()> {
+        let file = match mode() {
+            Mode::V2 => Path::new(ROOT).join(&self.name).join("memory.max"),
+            Mode::V1 => Path::new(ROOT).join("memory").join(&self.name).join("memory.limit_in_bytes"),
+        };
+        fs::write(&file, (mib << 20).to_string()).with_context(|| format!("write {}", file.display()))
+    }
+
     /// Processor time that the host has used, over all its boots.
     pub fn used(&self) -> Option<Duration> {
         let root = Path::new(ROOT);

@@ -244,6 +244,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::SeedsGone, REPORT),
     (Rule::K3sSourcesStale, REPORT),
     (Rule::ApiCertificateLarge, REPORT),
+    (Rule::OutOfMemory, REPORT),
     (Rule::PodTest, Looks),
     (Rule::PodsDoNotStart, Outside("there are no pods in the simulator")),
     (Rule::PodNetwork, Outside("there are no pods in the simulator")),

@@ -207,6 +207,8 @@ pub struct HostSettings {
     pub packages: BTreeSet<String>,
     /// Whether to open an active firewall for k3s. Otherwise it is only reported.
     pub open_firewall: bool,
+    /// Whether the kubelet reserves memory. `None` leaves that as the cluster has it.
+    pub reserves_memory: Option<bool>,
     pub limits: Limits,
 }
 

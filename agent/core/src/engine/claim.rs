@@ -23,6 +23,7 @@ pub struct OwnFacts {
     /// The receipts of the previous tick.
     pub receipts: Vec<Receipt>,
     pub pods_by_route: bool,
+    pub reserves_memory: bool,
     /// The tokens that gossip uses now, and the retired ones.
     pub token: TokenClaim,
 }
@@ -91,6 +92,7 @@ pub fn build_claim(
             ..own.token
         },
         pods_by_route: own.pods_by_route,
+        reserves_memory: own.reserves_memory,
         balances: settings.balances && record.data == Data::None,
         answers: true,
         ending: seen.heal.requests.notice.is_some(),

@@ -430,6 +430,9 @@ pub struct Claim {
     /// interface of its address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pods_by_route: bool,
+    /// Whether this server's cluster reserves memory. Machines that join follow it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reserves_memory: bool,
     /// Whether its cloud has announced the machine's termination.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ending: bool,
@@ -525,6 +528,7 @@ impl Claim {
             restart: RestartClaim::default(),
             token: TokenClaim::default(),
             pods_by_route: false,
+            reserves_memory: false,
             backup: None,
             restores: None,
             adoption: None,

@@ -316,6 +316,12 @@ pub const ROWS: &[Row] = &[
     .server(),
     needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them").server(),
     wished("memory", check(Memory(450)), K3s, "documented minimum of an agent: 512 MiB"),
+    wished(
+        "memory.reserve",
+        check(MemoryReserve),
+        Muster,
+        "without it, one pod that leaks memory can stop k3s",
+    ),
     wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
     needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").server(),
     needed(

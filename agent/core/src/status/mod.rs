@@ -25,7 +25,9 @@ use serde_json::{Value, json};
 
 pub use tick::{limit_warnings, status, stuck};
 pub use timeline::{PhaseTime, Timeline};
-pub use vitals::{Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusVitals};
+pub use vitals::{
+    Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusOutOfMemory, StatusVitals,
+};
 
 use self::pause::StatusPause;
 use crate::config::revisions::Change;

@@ -31,6 +31,19 @@ pub struct StatusVitals {
     /// The size of the file in which k3s keeps the API's certificate and the names in it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_certificate_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub out_of_memory: Option<StatusOutOfMemory>,
+}
+
+/// What a lack of memory has ended on this machine in the last day.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusOutOfMemory {
+    /// How long ago it last happened.
+    pub seconds: u64,
+    /// The process that the kernel ended last.
+    pub victim: Option<String>,
+    pub has_k3s_died: bool,
 }
 
 impl StatusVitals {

@@ -72,6 +72,8 @@ pub struct HostWanted {
     pub no_address: Option<(String, &'static str)>,
     /// The machine that wrongly has the floating address; for the doctor.
     pub foreign: Option<(String, &'static str)>,
+    /// Whether this member of an older cluster reserves no memory; for the doctor.
+    pub lacks_memory_reserve: bool,
     /// Data that was moved aside, if it is large; for the doctor.
     pub aside: Option<String>,
     /// Where k3s keeps its data; none for the usual place.

@@ -18,6 +18,7 @@ use crate::founding::Certificate;
 use crate::identity::BackupKey;
 use crate::identity::successor::ages;
 use crate::k3s::Paths;
+use crate::k3s::config::memory_reserve;
 use crate::k3s::etcd::EtcdApi;
 use crate::k3s::passwords::PasswordHistory;
 use crate::types::{Known, Secret, try_yes};
@@ -121,6 +122,7 @@ impl BackupMaker {
             salt: hex::encode(&chance[3..]),
             token: self.key.age(),
             settings: revisions.map(|revisions| revisions.settled_number()),
+            reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
         let one = self.clone();
         tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about)).await?

@@ -85,6 +85,9 @@ pub struct About {
     /// The revision of the cluster's settings that it has. `None` without one, and before Muster 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
+    /// Whether the cluster's kubelets reserve memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reserves_memory: bool,
 }
 
 impl About {
@@ -480,6 +483,7 @@ pub mod testing {
             salt: "00".repeat(16),
             token: None,
             settings: None,
+            reserves_memory: false,
         }
     }
 

@@ -18,8 +18,8 @@ pub use muster_core::status::headline::{self, awaited_founders, headline};
 pub use muster_core::status::testing;
 pub use muster_core::status::{
     self, Discarded, PhaseTime, Status, StatusBackup, StatusDatastore, StatusDecisions, StatusEtcd,
-    StatusEvent, StatusFloating, StatusK3s, StatusLacking, StatusNode, StatusPeer, StatusVitals,
-    StatusWanted, Timeline, findings, pause,
+    StatusEvent, StatusFloating, StatusK3s, StatusLacking, StatusNode, StatusOutOfMemory, StatusPeer,
+    StatusVitals, StatusWanted, Timeline, findings, pause,
 };
 pub use muster_sys::wrap::{fit, wrap};
 pub use summary::summary;

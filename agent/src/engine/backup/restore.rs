@@ -20,7 +20,7 @@ use crate::engine::Real;
 use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
 use crate::engine::state_files::RESTORED_RELEASE;
 use crate::identity::BackupKey;
-use crate::k3s::Paths;
+use crate::k3s::config::memory_reserve::{self, Choice};
 use crate::k3s::config::render::WantedFile;
 use crate::k3s::config::spec::{K3sSpec, NodeNames, Passwords};
 use crate::k3s::config::{own, place};
@@ -30,6 +30,7 @@ use crate::k3s::etcd::bootstrap;
 use crate::k3s::passwords::PasswordHistory;
 use crate::k3s::secrets::{encryption, key_file};
 use crate::k3s::step::{Release, step};
+use crate::k3s::{K3sRole, Paths};
 use crate::ledger::Data;
 use crate::revisions::check::Checker;
 use crate::revisions::restored::{apply, read_k3s_settings};
@@ -242,7 +243,13 @@ impl RestoreJob {
         let is_retry = fs::known_there(&self.files.log).into_result()?.is_some();
         discard::clear_for_restore(&self.paths, is_retry)?;
         fs::remove_synced(&self.files.log)?;
-        self.configure_reset(room, &target)
+        self.configure_reset(room, &target)?;
+
+        let choice = Choice::Inherited(about.reserves_memory);
+        if let Err(error) = memory_reserve::put(&self.paths, K3sRole::Server, choice) {
+            tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
+        }
+        Ok(())
     }
 
     /// Writes the files with which k3s restores the snapshot, under the settings of the backup in `room`.

@@ -105,6 +105,7 @@ impl Real {
             inner.map_or_else(|_| path.to_owned(), |inner| inner.display().to_string())
         };
         vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
+        vitals.out_of_memory = self.k3s_deaths.status(now, &self.shortage.get(now));
         vitals.datastore = self.database.status(now);
         vitals
     }

@@ -1,5 +1,6 @@
 //! The local k3s: its last observed state, its wanted release, and its services.
 
+mod memory_reserve;
 mod orders;
 mod passwords;
 mod permanent;

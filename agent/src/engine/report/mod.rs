@@ -5,6 +5,7 @@ pub(super) mod decisions;
 pub(crate) mod events;
 pub(crate) mod metrics;
 mod monitor;
+pub(super) mod out_of_memory;
 pub(super) mod page;
 mod publisher;
 pub(super) mod reporter;

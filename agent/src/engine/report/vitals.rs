@@ -108,6 +108,7 @@ impl VitalsSeen {
             datastore: None,
             not_ready: self.not_ready.clone(),
             repairs: None,
+            out_of_memory: None,
             lacking: lacking.collect(),
             idle: idle.collect(),
             certificates: BTreeMap::new(),

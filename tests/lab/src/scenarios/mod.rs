@@ -51,6 +51,7 @@ mod liar;
 pub mod life;
 mod maintenance;
 mod manual;
+mod memory;
 mod mistakes;
 mod mixed;
 mod orders;
@@ -249,6 +250,7 @@ const FILES: &[&[Scenario]] = &[
     address::SCENARIOS,
     address_faults::SCENARIOS,
     address_balancers::SCENARIOS,
+    memory::SCENARIOS,
     health::SCENARIOS,
     health_k3s::SCENARIOS,
     etcd_space::SCENARIOS,
@@ -456,6 +458,8 @@ mod tests {
                 "pod-network",
                 "pods-proxy",
                 "provider-id-kept",
+                "memory-leak",
+                "memory-told",
                 "ca-ends",
                 "api-certificate",
                 "restore-unfinished",

@@ -303,6 +303,11 @@ impl<'a> Checker<'a> {
             modules: modules.into_iter().collect(),
             packages: packages.into_iter().collect(),
             open_firewall: self.keyword(Key::HostFirewall) == "open",
+            reserves_memory: match self.keyword(Key::HostMemoryReserve) {
+                "on" => Some(true),
+                "off" => Some(false),
+                _ => None,
+            },
             limits: Limits {
                 max_fsync_ms: self.within(Key::HostMaxFsyncMs, 1..=10_000, "milliseconds"),
                 min_memory_mib: self.within(Key::HostMinMemoryMib, 256..=1 << 24, "MiB"),

@@ -255,6 +255,8 @@ keys! {
         "Who [reboots](maintenance.md#reboots) a machine whose system asks for it: you (`by-hand`), or Muster, one machine at a time (`in-turn`). `forced` is `in-turn`, even if a pod cannot move.";
     HostFirewall "host.firewall" ["report", "open"] Cluster Workers Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
+    HostMemoryReserve "host.memory-reserve" ["auto", "on", "off"] Cluster Workers Text text("auto"),
+        "Whether the kubelet [keeps memory](host.md#memory) for k3s and the system. With `auto` a cluster keeps what it has, and a new one has the reserve.";
     HostMaxFsyncMs "host.max-fsync-ms" Cluster Workers Whole whole(Limits::default().max_fsync_ms),
         "Slowest disk of a good server: the 99th percentile of one `fdatasync`, 1 to 10,000 ms. Slower machines become servers only if no better one is there.";
     HostMinMemoryMib "host.min-memory-mib" Cluster Workers Whole whole(Limits::default().min_memory_mib),

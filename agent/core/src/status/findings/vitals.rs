@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Finding, FixedBy, finding};
 use crate::gossip::Role;
 use crate::k3s::authority::{CA_ADVICE, CA_WARNING_SECONDS, is_ca};
-use crate::status::{Status, StatusEtcd};
+use crate::status::{Status, StatusEtcd, StatusOutOfMemory};
 use crate::types::{Rule, Why, mebibytes, span};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
@@ -47,7 +47,19 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         let next = "replace it, without a restart: docs/ageing.md#replace-the-apis-certificate";
         found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
     }
+    found.extend(seen.out_of_memory.as_ref().map(of_memory));
     versions(status, found);
+}
+
+fn of_memory(event: &StatusOutOfMemory) -> Finding {
+    let killed = event.victim.as_ref().map(|victim| format!("the kernel ended the process {victim}"));
+    let results: Vec<String> =
+        killed.into_iter().chain(event.has_k3s_died.then(|| "k3s died".to_owned())).collect();
+    let detail = format!("memory ran out {} ago: {}", span(event.seconds), results.join(", and "));
+    let next =
+        "give pods a memory limit, or use a larger machine. To see whether k3s has a reserve: muster doctor";
+
+    finding(FixedBy::Nobody, None, Why::new(Rule::OutOfMemory, detail, next))
 }
 
 /// The first CA and the first other certificate that expire soon.
@@ -190,6 +202,7 @@ mod tests {
         for (vitals, expected) in [
             (json!({}), None),
             (json!({"api_certificate_bytes": 4_000}), None),
+            (json!({"out_of_memory": {"seconds": 60, "has_k3s_died": true}}), Some("out-of-memory")),
             (json!({"api_certificate_bytes": 128_000}), Some("api-certificate-large")),
             (json!({"etcd": {"leader": "node2"}}), None),
             (etcd(700, 700, &[]), None),

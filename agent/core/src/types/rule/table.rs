@@ -1465,6 +1465,10 @@ rules! {
             "the API's certificate names hundreds of former servers. Clients refuse it when it grows too large"
             | "reports it"
             | "[replace the API's certificate](ageing.md#replace-the-apis-certificate)";
+        OutOfMemory "out-of-memory" Either:
+            "in the last day, the kernel ended a process or k3s died because [memory](host.md#memory) ran out"
+            | "reports it"
+            | "give pods a memory limit, or use a larger machine. `muster doctor` says if k3s has no reserve";
         SeedsGone "seeds-gone" Either:
             "no machine has had the address of a listed founder or seed for an hour, and no other discovery is set. A new machine with this configuration cannot find the cluster"
             | "keeps running: members remember each other"

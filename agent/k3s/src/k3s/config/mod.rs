@@ -6,6 +6,7 @@ pub mod containerd;
 pub mod extra_files;
 pub mod held;
 pub mod last_good;
+pub mod memory_reserve;
 pub mod own;
 pub mod permanent;
 pub mod place;

@@ -83,6 +83,8 @@ impl Started {
                 parts.extend(content.map(|content| (name, short_hash(&content))));
             }
         }
+        let reserve = super::memory_reserve::read_if_set(paths).ok()?;
+        parts.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
         let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
         let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
         parts.insert(BINARY.to_owned(), which);

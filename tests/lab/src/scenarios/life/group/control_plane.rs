@@ -1,4 +1,4 @@
-//! The steps in which the API or Muster is down, and the site must stay up.
+//! The steps in which the API or Muster is down or in danger, and the site must stay up.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::Ordering;
@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::Group;
+use super::fleet::Launch;
 use super::schedule::Kind;
 use super::steps::{REPLICATION_TIME, SERVERS, WATCH_TIME};
 use crate::host::Host;
 use crate::scenarios::address::{ADDRESS, holders, run_on_all};
 use crate::scenarios::address_site::check_web_ports;
+use crate::scenarios::memory::{SMALL_SERVER_MIB, show_memory, survive_leak};
 use crate::site::{MAX_GAP, MAX_POWER_CUT_GAP};
 use crate::wire::{GOSSIP, on_switch};
 
@@ -98,6 +100,24 @@ impl Group<'_> {
         self.is_writing.store(true, Ordering::Relaxed);
         self.await_health()?;
         self.check_gap(Kind::Restore, MAX_GAP)
+    }
+
+    pub(super) fn leak_memory(&mut self) -> Result<()> {
+        self.shrink_to(SERVERS)?;
+        let prepare = |host: &Host| show_memory(host, SMALL_SERVER_MIB);
+        let small = self.launch(Launch { prepare: Some(prepare), ..Launch::default() })?;
+        small.host.cgroup().limit_memory(SMALL_SERVER_MIB)?;
+        self.await_arrival(std::slice::from_ref(&small))?;
+        self.shrink_to(SERVERS)?;
+        self.until("the small machine votes", |group| Ok(group.is_server(&small)))?;
+        self.await_health()?;
+
+        let outcome = survive_leak(self.ctx, &self.fleet.lab, &small.host)?;
+        self.say(&format!("  the pod on {}: {outcome}", small.host.name));
+
+        // The kubelet keeps new pods away for five minutes, and later steps need three machines that take them.
+        self.grow_to(SERVERS + 1)?;
+        self.terminate(&[small])
     }
 
     /// Fails if the site was down since the last report.

@@ -167,6 +167,7 @@ impl Group<'_> {
                 Kind::NewMuster if self.options.next_muster.is_none() => {
                     self.say("  skipped: it needs --next-muster")
                 }
+                Kind::Leak if !self.ctx.binaries.real => self.say("  skipped: it needs a real k3s"),
                 Kind::LocalVolume if !self.has_local_path() => {
                     self.say("  skipped: it needs the images of the site and of local-path")
                 }

@@ -59,6 +59,8 @@ pub enum Kind {
     NoMuster,
     /// Restore the newest backup into the running cluster.
     Restore,
+    /// Replace a server by one of 2 GB, and let a pod leak memory there. Needs a real k3s.
+    Leak,
     /// Stop all instances, launch three more, and start the first ones again.
     Stopped,
     /// End all machines, damage the newest backups, and launch three.

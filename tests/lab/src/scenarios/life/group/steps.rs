@@ -34,7 +34,7 @@ impl Group<'_> {
             Kind::BadFlag | Kind::Paused | Kind::LocalVolume | Kind::Reboots | Kind::SecondStack => true,
             Kind::TerminateFirst => step.has_hooks,
             Kind::PowerCut | Kind::Stopped | Kind::DamagedBackup => false,
-            Kind::NoQuorum | Kind::NoMuster | Kind::Restore => false,
+            Kind::NoQuorum | Kind::NoMuster | Kind::Restore | Kind::Leak => false,
             Kind::Spot | Kind::LostZone | Kind::LostQuorum | Kind::Reuse | Kind::Zero => false,
         };
         self.min_voters = if has_spares_in_time { SERVERS } else { 0 };
@@ -76,6 +76,7 @@ impl Group<'_> {
             Kind::NoQuorum => self.stop_quorum(),
             Kind::NoMuster => self.stop_muster(),
             Kind::Restore => self.restore_backup(),
+            Kind::Leak => self.leak_memory(),
             Kind::Stopped => self.stop_instances(),
             Kind::DamagedBackup => self.damage_backups(),
             Kind::SecondStack => self.launch_second_stack(),

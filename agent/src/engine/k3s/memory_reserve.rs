@@ -1,0 +1,34 @@
+//! Chooses whether this machine's kubelet reserves memory.
+
+use crate::decide::K3sWanted;
+use crate::engine::Real;
+use crate::gossip::{Claim, Role};
+use crate::k3s::K3sRole;
+use crate::k3s::config::memory_reserve::{self, Choice};
+use crate::types::lock;
+
+impl Real {
+    pub(in crate::engine) fn reserve_memory(&self, wanted: &K3sWanted, role: K3sRole) -> anyhow::Result<()> {
+        let choice = match self.settings.host.reserves_memory {
+            Some(is_on) => Choice::Set(is_on),
+            None => {
+                let has_it = memory_reserve::is_on(&self.k3s.paths).into_result()? == Some(true);
+                let (record, view) = (lock(&self.ledger).record().clone(), self.view.borrow().clone());
+                let is_settled = record.is_member() || record.adopting().is_some();
+                let founds = matches!(wanted, K3sWanted::Provisional);
+                Choice::Inherited(inherit(has_it, is_settled, founds, view.live()))
+            }
+        };
+        memory_reserve::put(&self.k3s.paths, role, choice)
+    }
+}
+
+/// A member keeps what it has, a founder begins with a reserve, and every other machine follows the servers.
+fn inherit<'a>(has_it: bool, is_settled: bool, founds: bool, peers: impl Iterator<Item = &'a Claim>) -> bool {
+    if is_settled {
+        return has_it;
+    }
+
+    let servers = peers.filter(|claim| claim.role == Role::Server && claim.certificate.is_some());
+    founds || servers.map(|server| server.reserves_memory).max().unwrap_or(has_it)
+}

@@ -1,0 +1,193 @@
+//! Notices afterwards that the machine, or the share of its pods, ran out of memory.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::decide::Observed;
+use crate::edge::systemd::{InitKind, UnitState};
+use crate::edge::{clock, exec, fs};
+use crate::engine::Real;
+use crate::engine::tasks::{Output, Sensor};
+use crate::k3s::K3sRole;
+use crate::ledger::Data;
+use crate::report::StatusOutOfMemory;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_PERIOD: Duration = Duration::from_secs(86_400);
+/// A death of k3s this close to a shortage counts as its result.
+const CAUSE_WINDOW: Duration = Duration::from_secs(120);
+/// All work has waited for memory for this share of the last ten seconds, in percent.
+const STALL_PERCENT: f64 = 25.0;
+
+/// What the kernel has shown. Times count from the boot.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Shortage {
+    /// When it last ended a process for lack of memory, and that process's name.
+    kill: Option<(Duration, String)>,
+    /// The last weaker sign: the machine stalled, or a process was ended and the kernel's log does not say why.
+    hint: Option<Duration>,
+}
+
+pub(crate) struct ShortageCheck {
+    init: InitKind,
+    /// The kernel's count at the last check.
+    kills: Option<u64>,
+}
+
+impl ShortageCheck {
+    pub(crate) fn new(init: InitKind) -> Self {
+        Self { init, kills: None }
+    }
+
+    /// The unit's sandbox forbids `dmesg`. Most containers have no log of the kernel.
+    async fn read_kernel_log(&self) -> String {
+        let boot = clock::boot_id().yes().map_or_else(|| "0".to_owned(), |id| id.replace('-', ""));
+        let (program, args): (_, &[_]) = match self.init {
+            InitKind::Systemd => ("journalctl", &["-kq", "-b", &boot, "-n", "3000", "-o", "short-monotonic"]),
+            InitKind::OpenRc => ("dmesg", &[]),
+        };
+        exec::run(program, args, LOG_TIMEOUT).await.map(|output| output.stdout).unwrap_or_default()
+    }
+}
+
+impl Sensor for ShortageCheck {
+    type Reading = Shortage;
+
+    async fn read(&mut self, output: &Output<Shortage>) -> Duration {
+        let read =
+            |path| fs::known_text(Path::new(path)).assume_absent("it only gives a note").unwrap_or_default();
+        let mut shortage = output.peek(Clone::clone);
+        if is_stalled(&read("/proc/pressure/memory")) {
+            shortage.hint = Some(clock::since_boot());
+        }
+
+        let kills =
+            read("/proc/vmstat").lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
+        let before = std::mem::replace(&mut self.kills, kills);
+        if kills.unwrap_or(0) > before.unwrap_or(0) {
+            // The journal gets the kernel's report a moment later.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let log = self.read_kernel_log().await;
+            // A container's kernel is older than the container.
+            let uptime = clock::process_seconds(1).map(|seconds| Duration::from_secs(seconds.unsigned_abs()));
+            let booted = clock::since_boot().saturating_sub(uptime.unwrap_or(Duration::MAX));
+            let kill = log.lines().rev().find_map(parse_kill).filter(|(at, _)| *at >= booted);
+            shortage.kill = kill.or(shortage.kill);
+            if before.is_some() && !log.contains("oom-kill:") {
+                shortage.hint = Some(clock::since_boot());
+            }
+        }
+
+        output.amend(|reading| *reading = shortage);
+        CHECK_INTERVAL
+    }
+}
+
+fn is_stalled(pressure: &str) -> bool {
+    let share = |line: &str| line.strip_prefix("full avg10=")?.split(' ').next()?.parse::<f64>().ok();
+    pressure.lines().find_map(share).is_some_and(|share| share >= STALL_PERCENT)
+}
+
+/// Reads the kernel's summary of a kill. A container or a service that exceeds its own limit does not count.
+fn parse_kill(line: &str) -> Option<(Duration, String)> {
+    let (head, fields) = line.split_once("oom-kill:")?;
+    let field = |name: &str| fields.split(',').find_map(|field| field.strip_prefix(name));
+    let is_shared = |cgroup: &str| matches!(cgroup.rsplit('/').next(), Some("kubepods" | "kubepods.slice"));
+    if !field("oom_memcg=").is_none_or(is_shared) {
+        return None;
+    }
+
+    let seconds = head.split_once('[')?.1.split_once('.')?.0.trim().parse().ok()?;
+    Some((
+        Duration::from_secs(seconds),
+        field("task=")?.chars().filter(|letter| !letter.is_control()).collect(),
+    ))
+}
+
+/// Relates the deaths of k3s to shortages.
+#[derive(Debug, Default)]
+pub(crate) struct K3sDeaths {
+    restarts: Option<u32>,
+    last: Option<Duration>,
+    last_of_shortage: Option<Duration>,
+}
+
+impl K3sDeaths {
+    pub(crate) fn record(&mut self, now: Duration, unit: Option<&UnitState>, shortage: &Shortage) {
+        if let Some(unit) = unit {
+            if self.restarts.replace(unit.restarts).is_some_and(|before| unit.restarts > before) {
+                self.last = Some(now);
+            }
+            if unit.result == "oom-kill" && unit.main_pid == 0 {
+                self.last_of_shortage = Some(now);
+            }
+        }
+
+        let signs = [shortage.kill.as_ref().map(|(at, _)| *at), shortage.hint];
+        let is_result = |died: &Duration| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
+        self.last_of_shortage = self.last_of_shortage.max(self.last.filter(is_result));
+    }
+
+    pub(crate) fn status(&self, now: Duration, shortage: &Shortage) -> Option<StatusOutOfMemory> {
+        let is_recent = |at: &Duration| now.saturating_sub(*at) < REPORT_PERIOD;
+        let (killed_at, victim) = shortage.kill.clone().filter(|(at, _)| is_recent(at)).unzip();
+        let died_at = self.last_of_shortage.filter(is_recent);
+
+        let seconds = now.saturating_sub(killed_at.max(died_at)?).as_secs();
+        Some(StatusOutOfMemory { seconds, victim, has_k3s_died: died_at.is_some() })
+    }
+}
+
+impl Real {
+    pub(in crate::engine) fn watch_memory(&mut self, seen: &Observed) {
+        let init = self.k3s.init.kind();
+        self.shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));
+
+        let role = seen.record.role().and_then(K3sRole::of);
+        let unit = self.k3s.facts().zip(role).and_then(|(facts, role)| facts.unit(role).yes());
+        self.k3s_deaths.record(seen.now, unit, &self.shortage.get(seen.now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn only_a_shortage_of_the_machine_or_of_all_pods_counts() {
+        let kill = |scope: &str| {
+            parse_kill(&format!(
+                "[ 1234.567890] node1 kernel: oom-kill:constraint=X,nodemask=(null),cpuset=a,mems_allowed=0,{scope},\
+                 task_memcg=/kubepods.slice/a.slice/b.scope,task=java,pid=7,uid=0"
+            ))
+        };
+
+        for scope in ["global_oom", "oom_memcg=/kubepods.slice", "oom_memcg=/kubepods"] {
+            assert_eq!(kill(scope), Some((at(1_234), "java".to_owned())), "{scope}");
+        }
+        assert_eq!(kill("oom_memcg=/kubepods.slice/a.slice"), None);
+        assert_eq!(parse_kill("[ 1.0] eth0: link is up"), None);
+
+        let pressure = |full: &str| format!("some avg10=90.00 avg60=1.00\nfull avg10={full} avg60=1.00\n");
+        assert!(is_stalled(&pressure("61.20")) && !is_stalled(&pressure("0.31")) && !is_stalled(""));
+    }
+
+    #[test]
+    fn a_death_of_k3s_is_told_for_a_day_if_memory_was_short_at_that_time() {
+        for (hint, is_told) in [(None, false), (Some(100), false), (Some(990), true)] {
+            let (mut deaths, shortage) = (K3sDeaths::default(), Shortage { kill: None, hint: hint.map(at) });
+            for (second, restarts) in [(900, 2), (1_000, 3), (2_000, 3)] {
+                deaths.record(at(second), Some(&UnitState { restarts, ..UnitState::default() }), &shortage);
+            }
+
+            let told = StatusOutOfMemory { seconds: 1_000, victim: None, has_k3s_died: true };
+            assert_eq!(deaths.status(at(2_000), &shortage), is_told.then_some(told));
+            assert_eq!(deaths.status(at(1_000) + REPORT_PERIOD, &shortage), None);
+        }
+    }
+}
