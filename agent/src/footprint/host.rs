@@ -96,6 +96,14 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ["It is the floating address", "Off without `api.floating-address`", "Remove that setting"],
         ),
         row(
+            "Drop-ins in `/run/systemd/system/muster.service.d`, and the service `muster-checks`",
+            [
+                "They keep [a site](api-address.md#web-traffic) reachable while Muster is stopped",
+                "Off without a floating address and a balancer",
+                "A reboot, or `muster uninstall`",
+            ],
+        ),
+        row(
             "`/etc/haproxy/haproxy.cfg`, `/etc/keepalived/keepalived.conf`",
             ["A balancer uses these programs", "Off without `balancer.engine`", "Delete them"],
         ),
