@@ -32,8 +32,8 @@ const MOST_HOSTS: usize = 10;
 
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 struct Receipt {
-    /// The machine's identity and name. With another one it is a new machine.
-    machine: (String, String),
+    /// A hash of the machine's identity and name, because a sealed image must not hold the identity.
+    machine: String,
     /// When k3s's data directory was made. Only a scenario removes or moves it as a whole.
     data_dir: String,
     files: Vec<String>,
@@ -53,7 +53,7 @@ pub fn verify_and_renew(lab: &Lab, hosts: &[Host]) -> Result<usize> {
     for host in hosts.iter().take(MOST_HOSTS) {
         let Some(status) = host.status().filter(|status| status.phase == "serving") else { continue };
 
-        let machine = (status.node.id.clone(), status.node.name.clone());
+        let machine = format!("{:x}", md5::compute(format!("{} {}", status.node.id, status.node.name)));
         let last = host.read(RECEIPT).and_then(|text| serde_json::from_slice::<Receipt>(&text).ok());
         let last = last.filter(|last| last.machine == machine).unwrap_or_default();
         let mut next = Receipt { machine, ..last.clone() };
@@ -167,9 +167,13 @@ fn count_ends(lab: &Lab, host: &Host, name: &str) -> usize {
         String::from_utf8_lossy(&log).matches(words).count()
     };
     let left = count(host, "this server leaves") + count(host, "this agent leaves");
+    // A restore has counted this server as destroyed, and a person has then told it to join.
+    let given_up = count(host, "to be moved aside: this machine moves to the cluster of era");
     let gone: usize = lab.hosts.iter().map(|server| count(server, &format!("{name} is gone: "))).sum();
 
-    left + gone + audit::read(lab).iter().filter(|event| event.is_persons_removal_of(name, MARK)).count()
+    left + given_up
+        + gone
+        + audit::read(lab).iter().filter(|event| event.is_persons_removal_of(name, MARK)).count()
 }
 
 /// One server's API, as its administrator reaches it from that host.
