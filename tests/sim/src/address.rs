@@ -30,7 +30,7 @@ pub struct Floating {
     pub next: Option<Duration>,
     /// When the address expires on the card. The kernel keeps it there even if the agent dies.
     held: Duration,
-    /// When the last frame for this machine was lost.
+    /// When the last frame for this machine was lost, or when it began to listen.
     missed: Duration,
     last_round: Duration,
     /// Since when this machine's rounds have found no holder anywhere.
@@ -95,7 +95,7 @@ impl World {
             *self.floating(number) = std::mem::take(self.floating(number)).restart();
         } else if floating.election.is_none() {
             floating.election = Some(Election::new(clock, card(number), false, floating.held > now));
-            floating.next = Some(now);
+            (floating.next, floating.missed) = (Some(now), now);
         }
     }
 

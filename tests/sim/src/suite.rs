@@ -83,6 +83,7 @@ const HEALING: Suite = Suite {
     command: "cargo sim --healing",
     failed_once: &[
         575,
+        1_219,
         1_898,
         555_000_999,
         600_004_689,
