@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap_complete::Shell;
-use muster::types::{SECTIONS, plain};
+use muster_core::types::{SECTIONS, plain};
 
 #[expect(clippy::disallowed_methods, reason = "it makes directories of a build, not of a host")]
 fn main() -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ fn samples(commit: &str) -> PathBuf {
 }
 
 fn sample(commit: &str, name: &str) -> String {
-    crate::edge::fs::read_text(&samples(commit).join(name))
+    muster_sys::edge::fs::read_text(&samples(commit).join(name))
         .unwrap()
         .unwrap_or_else(|| panic!("{commit}/{name}"))
 }

@@ -2,7 +2,8 @@
 //! bytes to the shipped code and panics when a property does not hold. They are built only for tests and with
 //! `--cfg fuzzing`, never for a release.
 
-use crate::{backup, config, gossip, host, k3s, ledger};
+use muster_k3s::backup;
+use muster_sys::ledger;
 
 #[cfg(test)]
 mod seeds;
@@ -31,17 +32,17 @@ const fn target(name: &'static str, longest: usize, memory: usize, runs: u32, ru
 }
 
 pub const TARGETS: &[Target] = &[
-    target("datagram", 4 * KIB, 32 * MIB, 1_500, gossip::fuzz::datagram),
-    target("fragments", 4 * KIB, 8 * MIB, 3_000, gossip::fuzz::fragments),
-    target("message", 64 * KIB, 128 * MIB, 3_000, gossip::fuzz::message),
-    target("member", 8 * KIB, 64 * MIB, 60, gossip::fuzz::member),
-    target("claims", 8 * KIB, 8 * MIB, 400, gossip::fuzz::claims),
+    target("datagram", 4 * KIB, 32 * MIB, 1_500, muster_gossip::fuzz::datagram),
+    target("fragments", 4 * KIB, 8 * MIB, 3_000, muster_gossip::fuzz::fragments),
+    target("message", 64 * KIB, 128 * MIB, 3_000, muster_gossip::fuzz::message),
+    target("member", 8 * KIB, 64 * MIB, 60, muster_gossip::fuzz::member),
+    target("claims", 8 * KIB, 8 * MIB, 400, muster_gossip::fuzz::claims),
     target("ledger", 16 * KIB, 8 * MIB, 2_000, ledger::fuzz),
-    target("configuration", 8 * KIB, 16 * MIB, 1_500, config::fuzz::configuration),
-    target("k3s-files", 8 * KIB, 32 * MIB, 1_500, k3s::fuzz::files),
-    target("k3s-answers", 16 * KIB, 16 * MIB, 2_000, k3s::fuzz::answers),
-    target("ca", 16 * KIB, 16 * MIB, 500, k3s::fuzz::ca),
+    target("configuration", 8 * KIB, 16 * MIB, 1_500, muster_config::fuzz::configuration),
+    target("k3s-files", 8 * KIB, 32 * MIB, 1_500, muster_k3s::fuzz::files),
+    target("k3s-answers", 16 * KIB, 16 * MIB, 2_000, muster_k3s::fuzz::answers),
+    target("ca", 16 * KIB, 16 * MIB, 500, muster_k3s::fuzz::ca),
     target("backup", 16 * KIB, 32 * MIB, 300, backup::pack::fuzz),
     target("snapshot", 32 * KIB, 32 * MIB, 300, backup::snapshot::fuzz),
-    target("host-journal", 8 * KIB, 16 * MIB, 2_000, host::fuzz),
+    target("host-journal", 8 * KIB, 16 * MIB, 2_000, muster_host::fuzz),
 ];

@@ -20,15 +20,5 @@ pub mod fuzz;
 mod manual;
 mod revisions;
 
-use muster_client::access;
-pub use muster_core::{decide, founding, identity, order, profile, types};
-pub use muster_database::database;
-pub use muster_discovery::discovery;
-pub use muster_gossip as gossip;
-pub use muster_host::{host, image};
-pub use muster_k3s::{backup, config, k3s};
-pub use muster_report::report;
-pub use muster_sys::{edge, ledger};
-
 /// The commit that this program was built from, where that is known.
 pub const COMMIT: Option<&str> = option_env!("MUSTER_COMMIT");

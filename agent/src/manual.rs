@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-pub(crate) use muster_sys::manual::{sources, stands};
-
-use crate::decide::admission::{Hazard, Operation, Verdict};
-use crate::edge::fs;
-use crate::types::SECTIONS;
+use muster_core::decide::admission::{Hazard, Operation, Verdict};
+use muster_core::types::SECTIONS;
+use muster_sys::edge::fs;
+use muster_sys::manual::{sources, stands};
 
 /// The sections whose rules affect a cluster or its data. The page has those of their rules that need a
 /// person.
@@ -30,7 +29,7 @@ fn the_page_holds_the_generated_tables() {
 
 #[test]
 fn the_page_holds_what_may_happen_together() {
-    use Operation::*;
+    use muster_core::decide::admission::Operation::*;
     // The first that fits counts.
     let groups: [(&str, &[Operation]); 6] = [
         ("restarts", &[Restart, Reboot, UpgradeK3s, UpgradeMuster]),

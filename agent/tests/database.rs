@@ -12,11 +12,9 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use muster::database::{
-    DatabaseAddress, DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys, free, hold, inspect,
-    is_restored, note_backup, raise,
-};
-use muster::types::{Known, Secret};
+use muster_core::database::{DatabaseKind, DatabaseSeen, DatabaseTrust, Fault, Founder, Keys};
+use muster_core::types::{Known, Secret};
+use muster_database::{DatabaseAddress, free, hold, inspect, is_restored, note_backup, raise};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -450,7 +448,7 @@ async fn refusals(server: &Server) {
 
     let plain = DatabaseAddress { trust: DatabaseTrust::Plain, ..place.clone() };
     assert_eq!(seen(&plain).await.keys, Keys::None);
-    assert!(cause(muster::database::inspect(&place, "abcdef.0123456789abcdef").await).contains("token"));
+    assert!(cause(muster_database::inspect(&place, "abcdef.0123456789abcdef").await).contains("token"));
 }
 
 /// PgBouncer in front of a server.

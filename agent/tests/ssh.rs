@@ -8,9 +8,9 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use muster::gossip::Role;
-use muster::types::Phase;
+use muster_core::gossip::Role;
 use muster_core::status::testing::cluster;
+use muster_core::types::Phase;
 
 const SSH: &str = r#"#!/bin/sh
 echo "$*" >>"$HOME/ssh.log"

@@ -4,9 +4,3 @@
 
 pub mod access;
 pub mod cli;
-
-use muster_config::config;
-use muster_core::{decide, gossip, identity, order, profile, types};
-use muster_kube::kube;
-use muster_report::report;
-use muster_sys::{edge, ledger};

@@ -1,12 +1,72 @@
-//! Reads and checks the settings of a machine, from files, environment and flags.
+//! Configuration: TOML drop-ins, environment and flags. They are merged with the origin of every value, and
+//! checked into [`Settings`].
+//!
+//! ```text
+//! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
+//!     < kernel < MUSTER_* < flags < the cluster's revision < /etc/muster/override.toml
+//!
+//! sources/ --> merge.rs (value + origin) --> check/ --> Settings
+//!                  |
+//!                  +--> show.rs: `muster config show`, secrets masked
+//! ```
+//!
+//! Files in a directory are read in the order of their names. As in systemd, a file in a later directory
+//! replaces the whole file of the same name in an earlier directory, and a link to `/dev/null` removes it. A
+//! key that is set later replaces the whole earlier value, even a list or a table.
+//!
+//! The cluster token comes from the first of these that is given: the file that `token-file` names, the
+//! systemd credential `muster.token`, the environment variable `MUSTER_TOKEN`, or the file that a single
+//! machine made for itself. It never comes from TOML text, a command line or the kernel's command line.
+//!
+//! [`load_with`] is the entry point. It reports errors in one line for each file, with the place and the allowed
+//! values. A running agent parks with that reason, and loads again when the [`SourceStamps`] have changed.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-pub mod config;
-
-use muster_core::{database, decide, founding, gossip, identity, profile, types};
+mod changes;
+mod check;
+pub mod compare;
+mod explicit;
+pub mod files;
+pub mod flag_files;
+pub mod for_older;
 #[cfg(any(test, feature = "testing", fuzzing))]
-use muster_sys::fuzz;
+pub mod fuzz;
+mod keys;
+mod load;
+mod merge;
+mod overridden;
+mod problem;
+mod show;
+pub mod sources;
 #[cfg(test)]
-use muster_sys::manual;
-use muster_sys::{edge, ledger};
+mod tests;
+pub mod token;
+
+pub use changes::ConfigWatcher;
+pub use check::HELD_BY_K3S;
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub use check::k3s_keys::can_be_flag;
+pub use check::k3s_keys::{
+    argument_name, deciding_argument, misspelt as misspelt_k3s_keys, refused as refused_k3s_keys,
+};
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub use check::names::is_flag;
+pub use check::names::{k3s_version, node_name, node_name_of_host};
+pub use check::words::nearest_row;
+pub use explicit::{ExplicitSetting, explicit_settings_with};
+pub use keys::describe::{all_keys, key_of_flag, with_texts};
+pub use keys::group_keys::{Unsettled, is_for_group, is_permanent, networks, texts, unsettled};
+#[cfg(test)]
+use load::load;
+pub use load::{Loaded, TokenSource, load_making_token_with, load_with, load_without_token_with};
+pub use merge::SetBy;
+pub use overridden::Overridden;
+pub use problem::{ConfigError, ConfigErrors, Remark};
+pub use show::{ShownSetting, key_of, table};
+pub use sources::fingerprint::SourceStamps;
+pub use sources::flags::Flags;
+pub use sources::k3s_files::{DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, items};
+pub use sources::kernel::{BootUrl, ToFetch};
+pub use sources::{Env, to_fetch};
+pub use token::token_file::{TokenText, read_token};

@@ -1,9 +1,34 @@
-//! Clients of the external databases in which k3s can keep a cluster.
+//! The external database in which k3s can keep its cluster instead of etcd: PostgreSQL or MySQL, through
+//! k3s's kine.
+//!
+//! ```text
+//! place --> endpoint, ca_file, problem (pure) --> k3s's configuration
+//! place --> session [edge] --> rows --> keys, namespace (pure) --> what was seen
+//! place --> session [edge] --> the row of the founder, and the mark of the last backup
+//! ```
+//!
+//! Each call opens a connection of its own, ends within 5 seconds and leaves nothing open.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-pub mod database;
+mod address;
+mod backup;
+mod endpoint;
+mod founder;
+mod inspect;
+mod keys;
+mod mysql;
+mod namespace;
+mod postgres;
+mod revision;
+mod session;
+mod settings;
+mod sql;
+mod tls;
 
-use muster_config::config;
-use muster_core::{identity, types};
-use muster_sys::edge;
+pub use address::DatabaseAddress;
+pub use backup::note_backup;
+pub use founder::{free, hold};
+pub use inspect::inspect;
+pub use revision::{is_restored, raise};
+pub use settings::database_address;

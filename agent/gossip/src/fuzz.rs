@@ -9,19 +9,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use muster_core::founding::Parameters;
+use muster_core::gossip::testing::{claim, parameters, signer};
+use muster_core::gossip::{Claim, Signer, signed};
+use muster_core::types::NodeId;
 use tokio::time::{Instant, timeout};
 
-pub use tape::Tape;
-
-use super::Claim;
+pub use self::tape::Tape;
 use super::chitchat::transport;
 use super::knowledge::{CLAIM, Knowledge, OfferResult, PARAMETERS};
 use super::network::Wire;
 use super::seal::{Datagram, Opened, Sealer};
-use super::testing::{claim, parameters, signer};
-use super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, reassembly, seal, signed};
-use muster_core::founding::Parameters;
-use muster_core::types::NodeId;
+use super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, reassembly, seal};
 
 pub fn datagram(data: &[u8]) {
     seal::fuzz::datagram(data);
@@ -258,7 +257,7 @@ pub fn claims(data: &[u8]) {
 }
 
 /// Checks that any value that opens is exactly one that a signer would produce.
-fn check_opening(signers: &[super::Signer], key: &str, value: &str) {
+fn check_opening(signers: &[Signer], key: &str, value: &str) {
     if let Ok((owner, text)) = signed::open("lab", key, value) {
         let signer = signers.iter().find(|signer| *signer.node_id() == owner).expect("nobody's signature");
         assert_eq!(signer.sign("lab", key, text), value);

@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use muster_core::founding::Parameters;
+use muster_core::gossip::{Claim, Echo, MOST_MEMBERS, Peer, PeerView, Role, signed};
+use muster_core::types::NodeId;
 use ring::digest::{SHA256, digest};
 
-use super::Claim;
 use super::quiet::messages::{Listed, name_of};
-use super::signed;
-use super::{Echo, MOST_MEMBERS, Peer, PeerView};
-use muster_core::founding::Parameters;
-use muster_core::types::NodeId;
 
 /// Key of the claim in a node's gossip state.
 pub(super) const CLAIM: &str = "c";
@@ -56,7 +54,7 @@ pub(super) struct SignedMember {
 impl SignedMember {
     /// Whether it is a server. Servers take part in healing.
     pub(super) fn serves(&self) -> bool {
-        self.claim.role == super::Role::Server
+        self.claim.role == Role::Server
     }
 }
 

@@ -34,11 +34,11 @@ mod task;
 pub mod testing;
 mod window;
 
-pub use self::chitchat::transport::StartError;
 pub use keys::GossipKeys;
-pub use muster_core::gossip::*;
 pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};
 pub use prober::Prober;
 pub use quiet::DirectoryKeys;
 pub use task::{Gossip, GossipConfig, NextGeneration, PublishError};
 pub use window::SessionId;
+
+pub use self::chitchat::transport::StartError;

@@ -4,6 +4,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use muster_core::gossip::signed::Signer;
+use muster_core::gossip::{Claim, PeerView};
+use muster_core::types::{NodeId, Phase, lock};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::chitchat::transport::{PollMessage, TransportState};
@@ -11,9 +14,6 @@ use crate::knowledge::Knowledge;
 use crate::quiet::DirectoryKeys;
 use crate::quiet::clients::Clients;
 use crate::quiet::invited::Invited;
-use crate::signed::Signer;
-use crate::{Claim, PeerView};
-use muster_core::types::{NodeId, Phase, lock};
 
 /// This node's published values, signed, by key.
 #[derive(Clone, PartialEq, Eq)]

@@ -5,11 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::founding::Parameters;
+use muster_core::gossip::signed::Signer;
+use muster_core::gossip::{Claim, GossipCounters, PeerView};
+use muster_core::types::{NodeId, lock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::Claim;
 use super::chitchat::run;
 use super::chitchat::transport::{StartError, TransportState, new_sealer};
 use super::keys::GossipKeys;
@@ -17,13 +20,9 @@ use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
 use super::network::{Network, Wire};
 use super::prober::Prober;
 use super::quiet::{DirectoryKeys, poller};
-use super::signed::Signer;
 use super::state::{Ended, GossipCommand, GossipState, PollResults, Published, Run};
-use super::{GossipCounters, PeerView};
 use crate::system;
 use crate::system::spawn;
-use muster_core::founding::Parameters;
-use muster_core::types::{NodeId, lock};
 
 /// The first and the longest back-off between restarts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));

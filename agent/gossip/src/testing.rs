@@ -1,6 +1,4 @@
 //! Shared helpers for the gossip tests.
 
-pub use muster_core::gossip::testing::*;
-
 pub use super::knowledge::MAX_VALUE;
 pub use super::pace::Dice;

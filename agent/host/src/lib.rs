@@ -1,14 +1,89 @@
-//! Prepares and examines the machine below k3s, and seals images of it.
+//! Prepares the host for k3s, and undoes that: reads its state, compares it with the wanted one, and makes
+//! the changes.
+//!
+//! ```text
+//! probe(tree) --> HostFacts --> plan(facts, wanted) --> HostPlan { rows, steps, findings }
+//!                                  ^ pure                  |
+//!                                  |                       v
+//!                         profile::ROWS (data)    apply: journal, change, journal
+//!                                                 revert: the journal backwards
+//! ```
+//!
+//! [`muster_core::profile::ROWS`] describes the host. Each row documents its reason, the component that needs it,
+//! how it is probed, changed and undone, and how its absence limits the node's role. The same plan serves a
+//! running machine and a mounted image. An image has no running kernel, so only its files are judged and
+//! changed.
+//!
+//! `facts`, `profile`, `plan` and `render` are pure. `tree`, `machine`, `probe`, `measure`, `examine` and
+//! `clock` touch the machine. Every change is written to the journal, synced, before it is made.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-pub mod host;
-pub mod image;
-
-use muster_core::{decide, gossip, identity, profile, types};
-use muster_k3s::{config, k3s};
+mod apply;
+mod change_state;
+mod clock;
+mod content;
+mod doctor;
+mod error;
+mod examine;
+mod facts;
 #[cfg(any(test, feature = "testing", fuzzing))]
-use muster_sys::fuzz;
+mod fuzz;
+pub mod image;
+mod journal;
+mod journal_file;
+mod k3s_options;
+mod machine;
+mod measure;
+mod plan;
+mod ports;
+mod probe;
+mod release;
+mod render;
+mod revert;
+mod space;
+mod table;
+mod tree;
+mod upkeep;
+
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "it is for tests")]
+pub mod testing;
 #[cfg(test)]
-use muster_sys::manual;
-use muster_sys::{edge, ledger};
+mod tests;
+
+pub use apply::{Prepared, StepOutcome, StepReport, apply, prepare};
+pub use clock::clock;
+pub use content::{Content, FileState};
+pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
+pub use error::HostError;
+pub use examine::{
+    Obstacles, ProbeTarget, before_start, certificates, check_ports, disk_free, examine, paths,
+};
+pub use facts::examined::{fitness, shortcomings};
+pub use facts::{
+    ActiveSwap, CertificateSeen, Cgroups, Examined, FileFacts, HostFacts, HostUnit, InitLimits, Link,
+    Listener, LiveFacts, OsRelease, PathSeen, PeerAnswer, PortAnswer, Scope, SysctlFile, ZramConfig,
+};
+#[cfg(any(test, feature = "testing", fuzzing))]
+pub use fuzz::host_journal as fuzz;
+pub use journal::{Change, Journal, JournalEntry, JournalError, JournalRecord, Reload};
+pub use k3s_options::K3sOptions;
+pub use machine::{LocalMachine, Machine};
+pub use measure::{Measured, class, measure};
+pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
+pub use ports::{OpenPorts, PEER_PORTS, PORTS, Port, document_ports};
+pub use probe::{container, k3s_process, name_owners, probe_as, probe_with};
+pub use release::release_to_install;
+pub use revert::revert;
+pub use space::measure_space;
+pub use table::{document_table, render_reports, render_table};
+pub use tree::Tree;
+pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair};
+
+/// Muster's firewalld policies: for traffic to the host, and through it.
+pub const FIREWALLD_FILES: [&str; 2] =
+    ["/etc/firewalld/policies/muster-host.xml", "/etc/firewalld/policies/muster-pods.xml"];
+pub const FSTAB: &str = "/etc/fstab";
+/// Name of the journal in the state directory.
+pub const JOURNAL_NAME: &str = "host-journal.jsonl";

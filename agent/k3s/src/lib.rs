@@ -1,14 +1,184 @@
-//! k3s on one machine: its program, files, data and APIs, and its backups.
+//! k3s on this node: the binary, its configuration, its units, and its state.
+//!
+//! ```text
+//! settings, certificate --> spec --> render --> files and units (pure) --> place
+//! settings --> release (which artefact, which sum) --> fetch [edge]    (verified, then renamed into place)
+//! disk, units, endpoints --> probe [edge] --> facts --> the decision, and the gate (local facts only)
+//! journal --> logtext --> a row of the hazard table
+//! data that must not be used again --> discard --> moves, performed one by one
+//! ```
+//!
+//! k3s is never a child of the agent: units run it, and each start calls `muster gate` first.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
 pub mod backup;
-pub mod config;
-pub mod k3s;
-
-use muster_core::{decide, founding, gossip, identity, types};
-use muster_database::database;
-use muster_discovery::discovery;
+mod ca;
+pub mod facts;
 #[cfg(any(test, feature = "testing", fuzzing))]
-use muster_sys::fuzz;
-use muster_sys::{edge, ledger};
+pub mod fuzz;
+pub mod passwords;
+pub mod probe;
+pub mod provider_id;
+pub mod settings;
+pub mod source_check;
+pub mod supervisor;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests {
+    mod gate;
+}
+
+pub mod config;
+pub mod data;
+pub mod etcd;
+pub mod release;
+pub mod secrets;
+pub mod service;
+pub mod upgrade;
+pub mod vitals;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use muster_core::k3s::K3sRole;
+use muster_sys::edge::fs;
+use nix::sys::statvfs::{FsFlags, statvfs};
+
+pub use self::ca::{CaBundle, CaError};
+pub use self::config::config_file::parse_config;
+
+/// The loopback address on which k3s's own ports answer: IPv6 if the first service network is IPv6
+/// (`Loopback` in its `pkg/daemons/config`).
+pub fn loopback(service_cidr: &str) -> IpAddr {
+    let first = service_cidr.split(',').next().unwrap_or_default();
+    if first.contains(':') { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
+}
+
+/// Where the first service network is IPv6, k3s's etcd, and the balancer of older agents, listen on `[::1]`
+/// alone.
+fn loopbacks(port: u16) -> [SocketAddr; 2] {
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(|ip| SocketAddr::new(ip, port))
+}
+
+/// The paths on this host. All are under one root, so that a test can have its own host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Paths {
+    /// Root of the host: `/`.
+    pub root: PathBuf,
+    /// k3s's data directory.
+    pub data_dir: PathBuf,
+    pub binary: PathBuf,
+    /// The muster binary, as units call it.
+    pub muster: PathBuf,
+    /// Where the ledger is: the units name it, so that the gate needs neither configuration nor token.
+    pub state_dir: PathBuf,
+}
+
+/// The directory for programs, and the fallback for systems on which it is read-only. k3s's own installer has
+/// the same two.
+const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
+
+/// Where a program of this name is, or will be installed.
+pub fn program(name: &str) -> PathBuf {
+    let [usual, other] = PROGRAMS.map(|directory| Path::new(directory).join(name));
+    let stays = !fs::known_metadata(&usual).is_absent() || !is_read_only(Path::new(PROGRAMS[0]));
+    if stays { usual } else { other }
+}
+
+/// Whether the file system of a directory, or of the place where it would be made, is read-only.
+pub fn is_read_only(directory: &Path) -> bool {
+    let there = directory.ancestors().find(|at| !fs::known_metadata(at).is_absent());
+    there.is_some_and(|at| statvfs(at).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)))
+}
+
+/// The directory of programs on a system whose usual one is read-only.
+pub fn other_programs() -> Option<&'static str> {
+    is_read_only(Path::new(PROGRAMS[0])).then_some(PROGRAMS[1])
+}
+
+/// Where a package puts the program.
+pub const PACKAGED: &str = "/usr/bin/muster";
+
+impl muster_kube::DataDirectory for Paths {
+    fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+}
+
+impl muster_config::files::file_kinds::Directories for Paths {
+    fn root(&self) -> &Path {
+        &self.root
+    }
+
+    fn k3s_data(&self) -> &Path {
+        &self.data_dir
+    }
+}
+
+impl Paths {
+    /// The usual places, with this data directory and this state directory.
+    pub fn new(data_dir: &Path, state_dir: &Path) -> Self {
+        Self {
+            root: PathBuf::from("/"),
+            data_dir: data_dir.to_owned(),
+            binary: program("k3s"),
+            muster: program("muster"),
+            state_dir: state_dir.to_owned(),
+        }
+    }
+
+    pub fn of(settings: &muster_core::config::Settings) -> Self {
+        Self::new(&settings.k3s.data_dir, &settings.state_dir)
+    }
+
+    /// The same with units that call `muster` where it is installed: `/usr/bin` when this program runs from there, as a package
+    /// puts it; else the usual place, whatever copy a person has started. Units outlive the run that wrote them.
+    pub fn with_muster_run_from(self, program: Option<&Path>) -> Self {
+        match program {
+            Some(program) if program == Path::new(PACKAGED) => Self { muster: program.to_owned(), ..self },
+            _ => self,
+        }
+    }
+
+    /// The usual places under another root.
+    pub fn under(root: &Path) -> Self {
+        Self {
+            root: root.to_owned(),
+            data_dir: root.join("var/lib/rancher/k3s"),
+            binary: root.join("usr/local/bin/k3s"),
+            muster: root.join("usr/local/bin/muster"),
+            state_dir: root.join("var/lib/muster"),
+        }
+    }
+
+    /// `/etc/rancher/k3s`.
+    pub fn config_dir(&self) -> PathBuf {
+        self.root.join("etc/rancher/k3s")
+    }
+
+    /// `/etc/rancher/k3s/config.yaml`.
+    pub fn config(&self) -> PathBuf {
+        self.config_dir().join("config.yaml")
+    }
+
+    /// The file with the token that this node uses to join or create a cluster.
+    pub fn token_file(&self, role: K3sRole) -> PathBuf {
+        match role {
+            K3sRole::Server => self.config_dir().join("muster-server-token"),
+            K3sRole::Agent => self.config_dir().join("muster-agent-token"),
+        }
+    }
+
+    /// The file with the agents' password on a server. Its content differs from that of an agent's own token
+    /// file, so a server has both names.
+    pub fn agent_password_file(&self) -> PathBuf {
+        self.config_dir().join("muster-agent-token")
+    }
+
+    /// `/etc/rancher/node/password`.
+    pub fn node_password(&self) -> PathBuf {
+        self.root.join("etc/rancher/node/password")
+    }
+}

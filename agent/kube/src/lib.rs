@@ -1,9 +1,425 @@
-//! A small client for the Kubernetes API.
+//! A small client for the Kubernetes API: readiness, and reading and deleting Nodes. The submodules add the
+//! calls for drains, healing, snapshots, taints and workloads.
+//!
+//! Credentials are k3s's own on this host: the admin certificate on a server, the kubelet's certificate on an
+//! agent, each with the cluster's CA as the only authority.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
-pub mod kube;
+pub mod add_ons;
+pub mod drain;
+pub mod former_server;
+pub mod heal;
+pub mod local_volumes;
+pub mod network_targets;
+pub mod objects;
+pub mod orders;
+pub mod quotes;
+pub mod reports;
+pub mod snapshots;
+pub mod taints;
+pub mod test_pod;
+pub mod workloads;
 
-use muster_config::config;
-use muster_core::{decide, k3s, types};
-use muster_sys::edge;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, NodeReady, brief, url_encoded};
+use muster_sys::edge::http::{ClientCertificate, Http, HttpError, HttpResponse, MutualTls, Trust, WriteMode};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
+
+use self::objects::{Condition, List, Object};
+
+/// The annotation with which a server names its keys for Secrets.
+pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
+/// The timeout of one call.
+const DEADLINE: Duration = Duration::from_secs(3);
+/// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
+const PAGE_BYTES: usize = 4 * 1024 * 1024;
+/// Nodes per request, to keep memory small.
+const PAGE_SIZE: usize = 50;
+/// Most pages that are read: 5,000 nodes, the size Kubernetes itself is tested to.
+const MAX_PAGES: usize = 100;
+
+/// Annotation with the etcd member name of a server.
+pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
+pub const ETCD_ADDRESS: &str = "etcd.k3s.cattle.io/node-address";
+/// Annotations with the flags and the variables of a node's k3s, as JSON.
+pub const NODE_ARGUMENTS: &str = "k3s.io/node-args";
+pub const NODE_ENVIRONMENT: &str = "k3s.io/node-env";
+/// Annotations with the addresses between which flannel carries pods' packets.
+pub const FLANNEL_ADDRESSES: [&str; 2] =
+    ["flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/public-ipv6"];
+/// k3s gives this label to a server's Node, once after each start.
+pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// Label prefix of roles.
+const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
+
+#[derive(Debug, thiserror::Error)]
+pub enum KubeError {
+    /// No complete response. A write or a deletion may or may not have been accepted.
+    #[error("the API did not answer")]
+    Http(#[from] HttpError),
+    /// An answer with a status that is not success; nothing changed.
+    #[error("the API answered {status} to {what}: {message}")]
+    Status { what: String, status: u16, message: String },
+    /// A response that does not have the API's format.
+    #[error("the API's answer to {what} cannot be read")]
+    Body { what: String, source: serde_json::Error },
+}
+
+/// A node, as far as Muster looks at it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "NodeObject")]
+pub struct NodeInfo {
+    pub name: String,
+    /// The uid, which distinguishes a node from another one that later took its name.
+    pub uid: String,
+    /// The Ready condition; absent when no kubelet has written one.
+    pub ready: Known<NodeReady>,
+    /// Roles from its labels, sorted: `control-plane`, `etcd`, ...
+    pub roles: Vec<String>,
+    /// Internal addresses.
+    pub addresses: Vec<String>,
+    /// Name of its etcd member.
+    pub etcd_name: Option<String>,
+    /// Whether it is being deleted.
+    pub deleting: bool,
+    /// Version of its kubelet.
+    pub version: String,
+    /// The boot of its machine in which its kubelet last reported. Empty before the first report.
+    pub boot_id: String,
+    /// When its kubelet last wrote the Ready condition, in UTC by that machine's clock.
+    pub reported: Option<String>,
+    /// The kubelet's own reason, if it reports that the Node is not Ready.
+    pub not_ready: Option<String>,
+    /// The networks that it has for pods.
+    pub pods: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    /// Muster's own annotations, k3s's about its etcd member, keys and flags, and flannel's addresses.
+    pub annotations: BTreeMap<String, String>,
+    /// Keys of its taints.
+    pub taints: Vec<String>,
+    /// Whether volumes are attached to it.
+    pub volumes: bool,
+}
+
+impl NodeInfo {
+    /// Whether a k3s server runs there. One without its own etcd has only the second label.
+    pub fn is_server(&self) -> bool {
+        self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
+    }
+
+    /// Whether Kubernetes was told to free its pods and volumes.
+    pub fn is_out_of_service(&self) -> bool {
+        self.taints.iter().any(|key| key == muster_core::types::labels::OUT_OF_SERVICE)
+    }
+}
+
+type NodeObject = Object<Spec, NodeStatus>;
+
+#[derive(Deserialize, Default)]
+struct Spec {
+    #[serde(rename = "podCIDRs", default)]
+    pods: Vec<String>,
+    #[serde(default)]
+    taints: Vec<Taint>,
+}
+
+#[derive(Deserialize)]
+struct Taint {
+    key: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct NodeStatus {
+    conditions: Vec<Condition>,
+    addresses: Vec<NodeAddress>,
+    node_info: System,
+    volumes_attached: Vec<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct NodeAddress {
+    #[serde(rename = "type")]
+    kind: String,
+    address: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct System {
+    kubelet_version: String,
+    #[serde(rename = "bootID")]
+    boot_id: String,
+}
+
+impl From<NodeObject> for NodeInfo {
+    fn from(node: NodeObject) -> Self {
+        let condition = node.status.conditions.iter().find(|condition| condition.kind == "Ready");
+        let reported = condition.and_then(|condition| condition.reported.clone());
+        let ready = match condition {
+            None => Known::Absent,
+            Some(condition) => Known::Yes(match condition.status.as_str() {
+                "True" => NodeReady::Ready,
+                "False" => NodeReady::NotReady,
+                _ => NodeReady::Unheard(brief(&condition.reason).into()),
+            }),
+        };
+        let not_ready =
+            node.status.conditions.iter().find(|one| one.kind == "Ready" && one.status == "False");
+        let not_ready =
+            not_ready.map(|one| one.message.chars().filter(|c| !c.is_control()).take(300).collect());
+        let (annotations, labels) = (node.metadata.annotations, node.metadata.labels);
+        let internal = node.status.addresses.into_iter().filter(|address| address.kind == "InternalIP");
+        let kept = |key: &str| {
+            key.starts_with("muster.internal/")
+                || key.starts_with("etcd.k3s.cattle.io/")
+                || key == ENCRYPTION_HASH
+                || key == muster_core::types::labels::SCALE_DOWN_DISABLED
+                || FLANNEL_ADDRESSES.contains(&key)
+                || [NODE_ARGUMENTS, NODE_ENVIRONMENT].contains(&key)
+        };
+        Self {
+            name: node.metadata.name,
+            uid: node.metadata.uid,
+            ready,
+            roles: labels.keys().filter_map(|key| key.strip_prefix(ROLE_PREFIX).map(str::to_owned)).collect(),
+            addresses: internal.map(|address| address.address).collect(),
+            etcd_name: annotations.get(ETCD_NAME).cloned(),
+            deleting: node.metadata.deletion_timestamp.is_some(),
+            version: node.status.node_info.kubelet_version,
+            boot_id: node.status.node_info.boot_id,
+            reported,
+            not_ready,
+            pods: node.spec.pods,
+            taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),
+            volumes: !node.status.volumes_attached.is_empty(),
+            annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
+            labels,
+        }
+    }
+}
+
+/// Knows where k3s keeps its data on this host.
+pub trait DataDirectory {
+    fn data_dir(&self) -> &Path;
+}
+
+/// The API as this host may use it.
+pub struct KubeApi<'a> {
+    http: &'a Http,
+    base: String,
+    tls: MutualTls,
+}
+
+impl<'a> KubeApi<'a> {
+    /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not
+    /// written the certificates.
+    pub fn local(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, at: SocketAddr) -> Known<Self> {
+        let (directory, names) = match role {
+            K3sRole::Server => ("server/tls", ["server-ca.crt", "client-admin.crt", "client-admin.key"]),
+            K3sRole::Agent => ("agent", ["server-ca.crt", "client-kubelet.crt", "client-kubelet.key"]),
+        };
+        let files = names.map(|name| paths.data_dir().join(directory).join(name));
+        MutualTls::read(files).map(|tls| Self { http, base: format!("https://{at}"), tls })
+    }
+
+    /// As [`KubeApi::local`], at a URL such as that of a balancer.
+    pub fn through(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, url: &str) -> Known<Self> {
+        let nowhere = SocketAddr::new(std::net::Ipv4Addr::LOCALHOST.into(), 6443);
+        let base = url.trim_end_matches('/').to_owned();
+        Self::local(http, role, paths, nowhere).map(|api| Self { base, ..api })
+    }
+
+    /// The API at an address, with an authority (PEM) and a client certificate.
+    pub fn new(http: &'a Http, at: SocketAddr, ca: Vec<u8>, certificate: ClientCertificate) -> Self {
+        Self { http, base: format!("https://{at}"), tls: MutualTls { trust: Trust::Only(ca), certificate } }
+    }
+
+    /// The API of a kubeconfig.
+    pub fn at_url(http: &'a Http, url: &str, tls: MutualTls) -> Self {
+        Self { http, base: url.to_owned(), tls }
+    }
+
+    pub async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {
+        self.http.get(&self.tls.request(&format!("{}{path}", self.base), DEADLINE, most_bytes)).await
+    }
+
+    pub async fn write(
+        &self,
+        mode: WriteMode,
+        path: &str,
+        body: Vec<u8>,
+        most_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
+        let url = format!("{}{path}", self.base);
+        self.http.write(mode, &self.tls.request(&url, DEADLINE, most_bytes), body).await
+    }
+
+    pub async fn send_delete(
+        &self,
+        path: &str,
+        options: &Value,
+        most_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
+        let url = format!("{}{path}", self.base);
+        self.http
+            .delete(&self.tls.request(&url, DEADLINE, most_bytes), options.to_string().into_bytes())
+            .await
+    }
+
+    /// Reads an object or a list that must exist.
+    pub async fn read<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        most_bytes: usize,
+        what: &str,
+    ) -> Result<T, KubeError> {
+        self.read_with(path, most_bytes, what, |body| serde_json::from_slice(body)).await
+    }
+
+    async fn read_with<T>(
+        &self,
+        path: &str,
+        most_bytes: usize,
+        what: &str,
+        parse: fn(&[u8]) -> serde_json::Result<T>,
+    ) -> Result<T, KubeError> {
+        let answer = self.get(path, most_bytes).await?;
+        if answer.status != 200 {
+            return Err(refused(what, &answer));
+        }
+        parse(&answer.body).map_err(|source| KubeError::Body { what: what.to_owned(), source })
+    }
+
+    /// Reads an object; absent only when the API says that there is none.
+    async fn find<T: DeserializeOwned>(&self, path: &str, most_bytes: usize, what: String) -> Known<T> {
+        match self.get(path, most_bytes).await {
+            Ok(answer) if answer.status == 200 => {
+                Known::of_result(what, serde_json::from_slice(&answer.body))
+            }
+            Ok(answer) if answer.status == 404 && says_not_found(&answer.body) => Known::Absent,
+            Ok(answer) => {
+                Known::unknown(what, format!("the API answered {}: {}", answer.status, message(&answer)))
+            }
+            Err(error) => Known::unknown(what, error.to_string()),
+        }
+    }
+
+    /// `/readyz`: false if the API answered with a status other than 200, absent if nothing listens.
+    pub async fn ready(&self) -> Known<bool> {
+        match self.get("/readyz", 64 * 1024).await {
+            Ok(answer) if answer.status == 401 || answer.status == 403 => {
+                Known::unknown("/readyz", format!("{} to this node's certificate", answer.status))
+            }
+            Ok(answer) => Known::Yes(answer.status == 200),
+            Err(HttpError::Refused { .. }) => Known::Absent,
+            Err(error) => Known::unknown("/readyz", error.to_string()),
+        }
+    }
+
+    /// How many objects a list holds; absent when nothing listens.
+    pub async fn count(&self, path: &str) -> Known<usize> {
+        match self.get(path, 8 * PAGE_BYTES).await {
+            Ok(answer) if answer.status == 200 => {
+                let list = serde_json::from_slice::<List<IgnoredAny>>(&answer.body);
+                let list = Known::of_result(path.to_owned(), list);
+                list.map(|list| list.items.len() + list.metadata.remaining_item_count)
+            }
+            Ok(answer) => Known::unknown(path.to_owned(), format!("the API answered {}", answer.status)),
+            Err(HttpError::Refused { .. }) => Known::Absent,
+            Err(error) => Known::unknown(path.to_owned(), error.to_string()),
+        }
+    }
+
+    /// Whether system-upgrade-controller has any plan. Without the controller, the API does not know the path.
+    pub async fn has_upgrade_plans(&self) -> Result<bool, KubeError> {
+        let plans =
+            self.read("/apis/upgrade.cattle.io/v1/plans?limit=1", PAGE_BYTES, "the list of plans").await;
+        match plans {
+            Err(KubeError::Status { status: 404, .. }) => Ok(false),
+            plans => plans.map(|plans: List<IgnoredAny>| !plans.items.is_empty()),
+        }
+    }
+
+    /// A node by name. Absent only when the API reports that there is none.
+    pub async fn node(&self, name: &str) -> Known<NodeInfo> {
+        self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
+    }
+
+    /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list
+    /// them on every release.
+    ///
+    /// # Errors
+    /// When a page is missing. No partial list is returned.
+    pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
+        let what = "the list of nodes";
+        let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
+        if !selector.is_empty() {
+            first = format!("{first}&labelSelector={}", url_encoded(selector));
+        }
+        let (mut nodes, mut path) = (Vec::new(), first.clone());
+        for _ in 0..MAX_PAGES {
+            let (page, more) = self.read_with(&path, PAGE_BYTES, what, read_page).await?;
+            nodes.extend(page);
+            let Some(more) = more else { return Ok(nodes) };
+            path = format!("{first}&continue={more}");
+        }
+        Err(KubeError::Status {
+            what: what.to_owned(),
+            status: 200,
+            message: format!("more than {MAX_PAGES} pages"),
+        })
+    }
+
+    /// Deletes the node of that name if it still is the one with this uid. On a server's node k3s then
+    /// removes its etcd member and its password secret. True when it was there.
+    ///
+    /// # Errors
+    /// When the API refused (409: another node has the name now), or when it is not known whether it accepted
+    /// the request.
+    pub async fn delete_node(&self, name: &str, uid: &str) -> Result<bool, KubeError> {
+        self.delete(&format!("/api/v1/nodes/{name}"), uid, &format!("the deletion of node {name}")).await
+    }
+
+    /// Deletes the object at a path if it has this uid. Returns whether it existed.
+    pub async fn delete(&self, path: &str, uid: &str, what: &str) -> Result<bool, KubeError> {
+        let body = serde_json::json!({
+            "kind": "DeleteOptions", "apiVersion": "v1", "preconditions": { "uid": uid }
+        });
+        let answer = self.send_delete(path, &body, 1024 * 1024).await?;
+        match answer.status {
+            200 | 202 => Ok(true),
+            404 if says_not_found(&answer.body) => Ok(false),
+            _ => Err(refused(what, &answer)),
+        }
+    }
+}
+
+/// Parses a page of nodes and the query token for the next page, if any.
+pub fn read_page<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<(Vec<T>, Option<String>)> {
+    let List { items, metadata } = serde_json::from_slice(body)?;
+    let more = (!metadata.next.is_empty()).then(|| url_encoded(&metadata.next));
+    Ok((items, more))
+}
+
+pub fn refused(what: &str, answer: &HttpResponse) -> KubeError {
+    KubeError::Status { what: what.to_owned(), status: answer.status, message: message(answer) }
+}
+
+/// A 404 that comes from the API's registry, and not from a stub listener or a proxy in front of it.
+pub fn says_not_found(body: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(body).is_ok_and(|status| status["reason"] == "NotFound")
+}
+
+fn message(answer: &HttpResponse) -> String {
+    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    status["message"].as_str().map_or_else(|| answer.excerpt(), brief)
+}

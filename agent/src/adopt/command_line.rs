@@ -1,6 +1,6 @@
 //! Finds the word of a unit's `ExecStart` at which k3s silently stops reading flags (Go's `flag` package).
 
-use crate::types::brief;
+use muster_core::types::brief;
 
 /// The flags of `k3s server` and `k3s agent` that take no value (`pkg/cli/cmds`).
 const SWITCHES: &str = "alsologtostderr cluster-init cluster-reset debug disable-agent disable-apiserver \

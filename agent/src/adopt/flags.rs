@@ -3,14 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_config::{items, networks, refused_k3s_keys};
+use muster_core::config::k3s_flags::{S3_SECRET, hides_s3_secret, is_for_operators};
+use muster_core::types::brief;
+use muster_k3s::config::render::UNSET;
+use muster_kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::config::{S3_SECRET, hides_s3_secret, is_for_operators, networks, refused_k3s_keys};
-use crate::k3s::config::config_file::items;
-use crate::k3s::config::render::UNSET;
-use crate::k3s::kube::{NODE_ARGUMENTS, NODE_ENVIRONMENT, NodeInfo};
-use crate::types::brief;
 
 /// k3s's text in the place of a secret.
 const MASK: &str = "********";

@@ -1,16 +1,17 @@
 //! Gathers the facts from a running k3s server. It only reads.
 
 use anyhow::{Context, anyhow};
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, NodeReady, brief};
+use muster_host::CertificateSeen;
+use muster_k3s::Paths;
+use muster_k3s::etcd::EtcdApi;
+use muster_kube::{KubeApi, NodeInfo};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::Http;
 
 use super::flags::K3sFlags;
 use super::{Etcd, Found, Machine, Storage, running, service};
-use crate::edge::fs;
-use crate::edge::http::Http;
-use crate::host::CertificateSeen;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::k3s::{K3sRole, Paths};
-use crate::types::{Known, NodeReady, brief};
 
 /// These paths with the data directory that another tool's k3s uses.
 pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
@@ -38,8 +39,8 @@ pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Re
 
 /// A k3s with expired certificates keeps running, and refuses its own administrator.
 pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
-    let now = crate::edge::clock::wall_seconds();
-    let certificates = crate::host::certificates(&paths.data_dir);
+    let now = muster_sys::edge::clock::wall_seconds();
+    let certificates = muster_host::certificates(&paths.data_dir);
     let expired = certificates.yes().into_iter().flatten().filter(|certificate| certificate.ends <= now);
 
     match expired.max_by_key(|certificate| certificate.is_ca()) {
@@ -74,7 +75,7 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     } else {
         Storage::External
     };
-    let certificates = crate::host::certificates(&paths.data_dir);
+    let certificates = muster_host::certificates(&paths.data_dir);
     Ok(Found { data_dir: paths.data_dir.clone(), storage, machines, certificates })
 }
 

@@ -15,17 +15,18 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::step::{Release, upgrade_path};
+use muster_core::types::{Known, url_host};
+use muster_host::CertificateSeen;
+use muster_k3s::Paths;
+use muster_k3s::facts::ListedMember;
+use muster_kube::snapshots::Snapshot;
+use muster_sys::edge::fs;
 use serde::Serialize;
 
-use crate::edge::fs;
-use crate::host::CertificateSeen;
-use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::snapshots::Snapshot;
-use crate::k3s::step::{Release, upgrade_path};
-use crate::k3s::{K3sRole, Paths};
+use self::flags::K3sFlags;
 use crate::revisions::local_files::list_implicit;
-use crate::types::{Known, url_host};
-use flags::K3sFlags;
 
 /// The oldest release of k3s with which an adoption may begin.
 const OLDEST_K3S: &str = "v1.29.0+k3s1";
@@ -150,9 +151,10 @@ pub fn only_on_servers(found: &Found, paths: &Paths) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::k3s::facts::parse_members;
     use flags::tests::plain;
+    use muster_k3s::facts::parse_members;
+
+    use super::*;
 
     fn found(words: &str, peer: &str, data_dir: PathBuf) -> Found {
         let list = serde_json::json!({ "members": [{ "ID": 1, "name": "n1-0123abcd", "peerURLs": [peer] }] });

@@ -5,18 +5,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::facts::ForeignKind;
+use muster_core::types::Known;
+use muster_k3s::Paths;
+use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
+use muster_k3s::config::{own, render};
+use muster_k3s::facts::variables_of;
+use muster_k3s::service::foreign_service;
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
 
 use super::flags::K3sFlags;
 use super::service::{gate_drop_in, unit_file};
-use crate::edge::fs;
-use crate::edge::fs::state::StateFile;
-use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
-use crate::k3s::config::{own, render};
-use crate::k3s::facts::{ForeignKind, variables_of};
-use crate::k3s::service::foreign_service;
-use crate::k3s::{K3sRole, Paths};
-use crate::types::Known;
 
 /// No `Debug`: the files hold tokens.
 #[derive(Serialize, Deserialize)]
@@ -94,7 +96,7 @@ impl Originals {
             paths.token_file(K3sRole::Server),
             paths.token_file(K3sRole::Agent),
             render::shutdown_path(paths),
-            crate::k3s::provider_id::path(paths),
+            muster_k3s::provider_id::path(paths),
             foreign_service::copy_path(paths),
             gate_drop_in(paths, role, false).path,
         ];

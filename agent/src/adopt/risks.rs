@@ -2,14 +2,13 @@
 
 use std::net::SocketAddr;
 
+use muster_core::types::{Known, Why, brief, counted, listed, span};
+use muster_k3s::facts::ListedMember;
+use muster_kube::snapshots::Snapshot;
+use muster_sys::edge::clock::utc;
 use serde::Serialize;
 
 use super::{Etcd, Found, Machine, Storage};
-use crate::edge::clock::utc;
-use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::snapshots::Snapshot;
-use crate::report::{counted, listed, span};
-use crate::types::{Known, Why, brief};
 
 const DAY: i64 = 86_400;
 /// Every release of k3s renews a certificate at its start from then on.
@@ -227,10 +226,11 @@ impl Assessment {
 
 #[cfg(test)]
 mod tests {
+    use muster_host::CertificateSeen;
+    use muster_k3s::facts::parse_members;
+
     use super::*;
     use crate::adopt::flags::tests::plain;
-    use crate::host::CertificateSeen;
-    use crate::k3s::facts::parse_members;
 
     const NOW: i64 = 1_800_000_000;
 

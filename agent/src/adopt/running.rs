@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_core::k3s::K3sRole;
+use muster_k3s::Paths;
+use muster_k3s::config::render::shell_word;
+use muster_sys::edge::fs;
+
 use super::service::unit_file;
-use crate::edge::fs;
-use crate::k3s::config::render::shell_word;
-use crate::k3s::{K3sRole, Paths};
 
 /// The directories of systemd's units, in its order.
 const UNIT_DIRECTORIES: [&str; 3] = ["etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
@@ -133,7 +135,7 @@ mod tests {
             files(old).iter().for_each(|(name, text)| put(&paths, name, text));
             let message = find(&paths).unwrap().refusal(&paths).unwrap();
             let script = format!("systemctl() {{ :; }}; {}", message.split('`').nth(1).unwrap());
-            crate::edge::exec::run("sh", &["-c", &script], Duration::from_secs(20)).await.unwrap();
+            muster_sys::edge::exec::run("sh", &["-c", &script], Duration::from_secs(20)).await.unwrap();
             for ((before, _), (after, text)) in files(old).into_iter().zip(files("k3s-agent")) {
                 assert!(fs::known_there(&paths.root.join(before)).is_absent());
                 assert_eq!(fs::read_text(&paths.root.join(after)).unwrap(), Some(text));

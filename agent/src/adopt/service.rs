@@ -3,18 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
+use muster_config::texts;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::facts::ForeignKind;
+use muster_core::types::{Known, Secret, brief};
+use muster_k3s::Paths;
+use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
+use muster_k3s::config::own::operators_files;
+use muster_k3s::config::render::{WantedFile, is_musters_service, unit_path};
+use muster_k3s::config::unsettled;
+use muster_k3s::facts::variables_of;
+use muster_sys::edge::fs;
 use x509_parser::pem::Pem;
 
 use super::command_line;
-use crate::config::texts;
-use crate::edge::fs;
-use crate::k3s::config::extra_files::{extra_config_files, text_for_k3s};
-use crate::k3s::config::own::operators_files;
-use crate::k3s::config::render::{WantedFile, is_musters_service, unit_path};
-use crate::k3s::config::unsettled;
-use crate::k3s::facts::{ForeignKind, variables_of};
-use crate::k3s::{K3sRole, Paths};
-use crate::types::{Known, Secret, brief};
 
 /// The keys that k3s's installer writes, and for which Muster's unit has an equal value.
 const USUAL_KEYS: &str = "Description Documentation Type KillMode Delegate User LimitNOFILE LimitNPROC LimitCORE \
@@ -145,7 +147,7 @@ pub fn node_name(data_dir: &Path) -> anyhow::Result<String> {
         let pem = Pem::iter_from_buffer(&text).next()?.ok()?;
         let certificate = pem.parse_x509().ok()?;
         let subject = certificate.subject().iter_common_name().next()?.as_str().ok()?;
-        crate::config::node_name(subject.strip_prefix("system:node:")?).ok()
+        muster_config::node_name(subject.strip_prefix("system:node:")?).ok()
     };
     name().ok_or_else(|| anyhow!("{} names no Node", path.display()))
 }
@@ -159,7 +161,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths { binary: "/usr/local/bin/k3s".into(), ..Paths::under(root.path()) };
         let gate = gate_drop_in(&paths, K3sRole::Agent, false);
-        crate::k3s::config::place::put(std::slice::from_ref(&gate)).unwrap();
+        muster_k3s::config::place::put(std::slice::from_ref(&gate)).unwrap();
         let messages = |unit: &str| {
             fs::write_atomic(&unit_file(&paths, K3sRole::Agent), unit.as_bytes(), 0o644).unwrap();
             refusals(&paths, K3sRole::Agent).unwrap().join("; ")

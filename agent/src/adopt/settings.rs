@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::is_for_agents;
+use muster_core::k3s::K3sRole;
+use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::net::link::{LinkKind, kind_of};
 use serde_json::{Value, json};
 
 use super::flags::K3sFlags;
 use super::{Found, Machine};
-use crate::config::{K3sSettings, is_for_agents};
-use crate::edge::fs::state::StateFile;
-use crate::edge::net::link::{LinkKind, kind_of};
-use crate::k3s::K3sRole;
 
 /// The drop-in with the translated settings.
 pub const DROP_IN: &str = "/etc/muster/conf.d/40-adopt.toml";
@@ -86,10 +87,11 @@ pub fn own_keys(flags: &K3sFlags, settings: &K3sSettings, role: K3sRole) -> BTre
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Known;
+
     use super::*;
     use crate::adopt::Storage;
     use crate::adopt::flags::tests::plain;
-    use crate::types::Known;
 
     fn group(lines: &[&str]) -> Value {
         let machine = |line: &&str| Machine {

@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use muster_core::types::counted;
+use muster_k3s::Paths;
+use muster_k3s::backup::snapshot;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::release::fetch::sum_of_file;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, fs};
 use tokio::task::JoinSet;
-
-use crate::backup::snapshot;
-use crate::edge::http::Http;
-use crate::edge::{clock, fs};
-use crate::k3s::Paths;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::release::fetch::sum_of_file;
-use crate::report::counted;
 
 /// sqlite's database, and its log of changes that are not in it yet.
 const FILES: [&str; 2] = ["state.db", "state.db-wal"];

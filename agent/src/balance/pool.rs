@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use muster_core::types::lock;
 use tokio::sync::watch;
-
-use crate::types::lock;
 
 /// After this many failed checks a server gets no more connections.
 const MAX_FAILED_CHECKS: u32 = 2;

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use muster_sys::edge::clock;
+use muster_sys::edge::task::{Task, spawn};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -15,8 +17,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 use super::pool::{CheckResult, ConnectionSlot, Pool};
-use crate::edge::clock;
-use crate::edge::task::{Task, spawn};
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

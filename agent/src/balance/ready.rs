@@ -6,12 +6,12 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
+use muster_core::decide::traffic::{BALANCER_DRAIN_TIME, WebTraffic};
+use muster_core::types::lock;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::serve::{Body, PendingResponse, response};
 
 use super::web_ports::{WEB_PORTS, accepts_connections};
-use crate::decide::traffic::{BALANCER_DRAIN_TIME, WebTraffic};
-use crate::edge::clock;
-use crate::edge::http::serve::{Body, PendingResponse, response};
-use crate::types::lock;
 
 const PATH: &str = "/ready";
 /// The query that identifies the balancer of another Muster.

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use clap::{Subcommand, ValueEnum};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, runtime};
+use muster_core::gossip::Role;
+use muster_core::status::Status;
+use muster_sys::edge::http::{Http, HttpRequest};
 
-use super::{DONE, Invocation, runtime};
 use crate::balance::config::haproxy;
-use crate::edge::http::{Http, HttpRequest};
 use crate::engine::address::programs::is_elsewhere;
 use crate::engine::address::{fallback, leftover};
-use crate::gossip::Role;
-use crate::report::Status;
 
 const READY: &str = "https://127.0.0.1:6443/readyz";
 /// How long an API may take to answer.

@@ -7,27 +7,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, FAILED, print_json, record, runtime};
 use muster_core::backup::StoreContents;
+use muster_core::config::{K3sSettings, Settings};
+use muster_core::decide::cluster_of;
+use muster_core::identity::BackupKey;
+use muster_core::types::{Known, Rule, Why, brief, columns, counted, span};
+use muster_k3s::backup::drill::DrillResult;
+use muster_k3s::backup::rehearsal::Rehearsal;
+use muster_k3s::backup::store::Store;
+use muster_k3s::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
+use muster_k3s::config::spec::Passwords;
+use muster_k3s::release::Arch;
+use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, systemd};
+use muster_sys::ledger;
 use serde::Serialize;
 
-use super::{DONE, FAILED, Invocation, print_json, record, runtime};
-use crate::backup::drill::DrillResult;
-use crate::backup::rehearsal::Rehearsal;
-use crate::backup::store::Store;
-use crate::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
-use crate::config::{K3sSettings, Settings};
-use crate::database;
-use crate::decide::cluster_of;
-use crate::edge::http::Http;
-use crate::edge::{clock, systemd};
 use crate::engine::upgrade::fetch::stage_rehearsed;
-use crate::identity::BackupKey;
-use crate::k3s::config::spec::Passwords;
-use crate::k3s::release::Arch;
-use crate::k3s::release::fetch::{self, RunBinary, WantedBinary};
-use crate::ledger;
-use crate::report::{counted, span};
-use crate::types::{Known, Rule, Why, brief, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {
@@ -156,15 +155,15 @@ fn note(settings: &Settings) -> anyhow::Result<u8> {
     let record = ledger::peek(&settings.state_dir)?;
     let certificate = record.and_then(|record| record.certificate);
     let certificate = certificate.context("this machine is in no cluster yet: see muster why")?;
-    let place = crate::config::database_address(datastore)?;
+    let place = muster_database::database_address(datastore)?;
     let noted = runtime()?.block_on(async {
         // Never write into a database that belongs to another cluster.
-        match database::inspect(&place, Passwords::of(settings).server.expose()).await {
+        match muster_database::inspect(&place, Passwords::of(settings).server.expose()).await {
             Known::Unknown(unread) => Known::Unknown(unread),
             Known::Yes(seen)
                 if seen.cluster.as_deref().is_some_and(|uid| cluster_of(uid) == certificate.cluster_id) =>
             {
-                database::note_backup(&place, clock::wall_seconds()).await
+                muster_database::note_backup(&place, clock::wall_seconds()).await
             }
             Known::Yes(_) | Known::Absent => Known::Absent,
         }
@@ -421,7 +420,7 @@ pub(super) fn rehearse_release(
             let rehearsal = Rehearsal::of_release(settings, &ctx.load()?.revision, binary.clone());
             rehearse(ctx, settings, &rehearsal).map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
 
-            let paths = crate::k3s::Paths::of(settings);
+            let paths = muster_k3s::Paths::of(settings);
             if let Err(cause) = runtime()?.block_on(stage_rehearsed(k3s, &paths, &binary, &verified)) {
                 paragraph!("The download was not kept, so a server repeats it: {cause:#}.");
             }

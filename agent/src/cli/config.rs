@@ -1,18 +1,23 @@
 //! `muster config show` and `muster config check`.
 
-use super::{DONE, FAILED, Invocation, print_json};
-use crate::config::{Env, FoundingMode, Settings, load, load_without_token, table};
-use crate::gossip::WantedRole;
-use crate::host::{Obstacles, before_start};
-use crate::k3s::config::own::with_users_keys;
-use crate::k3s::config::permanent::Permanent;
-use crate::k3s::config::unsettled::blocks_founding;
-use crate::k3s::config::{held, unreadable};
-use crate::k3s::secrets::encryption;
-use crate::k3s::{K3sRole, Paths, release};
-use crate::ledger::Data;
+use muster_client::cli::context::{Invocation, is_root};
+use muster_client::cli::{DONE, FAILED, print_json, terminal};
+use muster_config::{Env, table};
+use muster_core::config::{FoundingMode, Settings};
+use muster_core::gossip::WantedRole;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
+use muster_core::types::{Known, Why, url_host};
+use muster_host::{Obstacles, before_start};
+use muster_k3s::config::own::with_users_keys;
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::config::unsettled::blocks_founding;
+use muster_k3s::config::{held, unreadable};
+use muster_k3s::secrets::encryption;
+use muster_k3s::settings::{load, load_without_token};
+use muster_k3s::{Paths, release};
+
 use crate::revisions::check::check_floating_address;
-use crate::types::{Known, Why, url_host};
 
 pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     let mut overridden = Vec::new();
@@ -27,7 +32,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(&shown)?;
     } else if verbose {
-        print!("{}", super::terminal::screen::fitted(&table(&shown)));
+        print!("{}", terminal::screen::fitted(&table(&shown)));
     } else {
         let (defaults, mut set): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|row| row.origin.starts_with("default"));
@@ -83,7 +88,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let here = settings.filter(|_| ctx.flags.config_dir.is_none());
     let unreadable: Vec<Why> = here.iter().flat_map(|here| unreadable::reasons(&Paths::of(here))).collect();
     // Another user may not read the files, and that is no fault of theirs.
-    let unreadable = if super::is_root() { unreadable } else { Vec::new() };
+    let unreadable = if is_root() { unreadable } else { Vec::new() };
     let conflicts = here.iter().filter_map(|here| check_floating_address(here, &Paths::of(here), None).err());
     let conflicts: Vec<String> = conflicts.map(|cause| cause.to_string()).collect();
     let unsettled = here.as_ref().and_then(unsettled);
@@ -161,7 +166,7 @@ fn self_verified(settings: &Settings) -> Option<String> {
 /// it.
 fn unsettled(settings: &Settings) -> Option<Why> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
-    let record = crate::ledger::peek(&settings.state_dir).ok()?;
+    let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);
     blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
         .filter(|_| founds)
@@ -175,7 +180,7 @@ fn without_effect(settings: &Settings) -> Vec<String> {
     k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
     let (mut k3s, mut ignored) = with_users_keys(&k3s, &paths);
     ignored.extend(encryption::kept(&k3s, &paths));
-    if let Ok(Some(record)) = crate::ledger::peek(&settings.state_dir)
+    if let Ok(Some(record)) = muster_sys::ledger::peek(&settings.state_dir)
         && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
         && let Some(role) = K3sRole::of(*role)
     {
@@ -188,18 +193,19 @@ fn without_effect(settings: &Settings) -> Vec<String> {
 
 /// Misspelt flags in the operator's `config.yaml`. A file that cannot be read is a problem of its own.
 fn misspelt_flags(paths: &Paths) -> Vec<String> {
-    let Known::Yes((path, text)) = crate::k3s::config::own::users_file(paths) else { return Vec::new() };
-    let keys = crate::k3s::config::config_file::read_mapping(&text);
+    let Known::Yes((path, text)) = muster_k3s::config::own::users_file(paths) else { return Vec::new() };
+    let keys = muster_k3s::config::config_file::read_mapping(&text);
     let remark = |(key, meant)| {
         format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", path.display())
     };
-    keys.iter().flat_map(crate::config::misspelt_k3s_keys).map(remark).collect()
+    keys.iter().flat_map(muster_config::misspelt_k3s_keys).map(remark).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
 
     #[test]
     fn a_misspelt_flag_in_the_operators_file_gets_a_suggestion() {

@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, WAITING, runtime};
+use muster_discovery::SourceInputs;
+use muster_gossip::Prober;
+use muster_sys::ledger;
 
-use super::{DONE, Invocation, WAITING, runtime};
-use crate::discovery::{self, SourceInputs};
 use crate::engine::start::{gossip_keys, node_address};
-use crate::gossip::Prober;
-use crate::ledger;
 
 pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
@@ -20,7 +21,7 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
         let prober = Prober::alone(&keys, &settings.cluster, SocketAddr::new(any, 0)).await?;
         let state_dir = settings.state_dir.clone();
         let memory = move || {
-            let record = ledger::peek(&state_dir).map_err(discovery::Failure::new)?;
+            let record = ledger::peek(&state_dir).map_err(muster_discovery::Failure::new)?;
             Ok(record.iter().flat_map(|record| record.peers.values()).map(|peer| peer.address).collect())
         };
         let means = SourceInputs {
@@ -30,9 +31,9 @@ pub(super) fn discover(ctx: &Invocation) -> anyhow::Result<u8> {
             memory: Box::new(memory),
             announce: false,
         };
-        anyhow::Ok(discovery::lookup_once(discovery::sources(&settings, means), own).await)
+        anyhow::Ok(muster_discovery::lookup_once(muster_discovery::sources(&settings, means), own).await)
     })?;
-    let table = || discovery::report_table(&report);
+    let table = || muster_discovery::report_table(&report);
     ctx.print(&report, || {
         format!("{} looks for peers of cluster {}\n{}", chosen.ip, settings.cluster, table())
     })?;

@@ -5,33 +5,34 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
+use muster_client::cli::context::{Invocation, is_root};
+use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime, status, terminal};
+use muster_config::{ConfigError, Env};
+use muster_core::config::Settings;
+use muster_core::ledger::Data;
+use muster_core::types::{Known, chain, server_url};
+use muster_host::{Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree};
+use muster_k3s::Paths;
+use muster_k3s::config::memory_reserve;
+use muster_k3s::service::network_probe;
+use muster_k3s::settings::{load, load_without_token};
+use muster_k3s::supervisor::SupervisorApi;
+use muster_report::discarded;
+use muster_sys::edge::address::floating::{NetworkCard, address_in_use};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif::AddressError;
+use muster_sys::ledger;
 
-use super::{AGENT_ONLY, DONE, FAILED, Invocation, NEITHER, is_root, print_json, runtime};
-use crate::config::{ConfigError, Env, Settings, load, load_without_token};
-use crate::edge::address::floating::{NetworkCard, address_in_use};
-use crate::edge::fs;
-use crate::edge::http::Http;
-use crate::edge::net::netif::AddressError;
 use crate::engine::start::{node_address, with_origins};
-use crate::host::{
-    self, Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree,
-};
-use crate::k3s::Paths;
-use crate::k3s::config::memory_reserve;
-use crate::k3s::config::spec::server_url;
-use crate::k3s::service::network_probe;
-use crate::k3s::supervisor::SupervisorApi;
-use crate::ledger::{self, Data};
-use crate::report::discarded;
-use crate::types::{Known, chain};
 
 const LIVE_ROOT: &str = "/";
 
 pub(super) fn plan(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let root = &image(root)?;
     let (wanted, _) = wanted(ctx, root)?;
-    let plan = host::plan(&read_facts(root, &wanted), &wanted);
-    ctx.print(&plan, || host::render_table(&plan))?;
+    let plan = muster_host::plan(&read_facts(root, &wanted), &wanted);
+    ctx.print(&plan, || muster_host::render_table(&plan))?;
     Ok(DONE)
 }
 
@@ -39,15 +40,17 @@ pub(super) fn apply(ctx: &Invocation, root: &Path) -> anyhow::Result<u8> {
     let root = &image(root)?;
     let (wanted, state_dir) = wanted(ctx, root)?;
     let mut machine = LocalMachine::at(root, &state_dir);
-    let prepared = runtime()?.block_on(host::prepare(&mut machine, &wanted));
+    let prepared = runtime()?.block_on(muster_host::prepare(&mut machine, &wanted));
     let prepared = match prepared {
         Err(error) if wanted.unprivileged => {
-            super::terminal::screen::error(&format!("{}. Run it as root: sudo muster apply", chain(&error)));
+            terminal::screen::error(&format!("{}. Run it as root: sudo muster apply", chain(&error)));
             return Ok(FAILED);
         }
         prepared => prepared?,
     };
-    ctx.print(&prepared, || host::render_reports(&prepared.reports) + &host::render_table(&prepared.plan))?;
+    ctx.print(&prepared, || {
+        muster_host::render_reports(&prepared.reports) + &muster_host::render_table(&prepared.plan)
+    })?;
     let failed = failed(&prepared, root == Path::new(LIVE_ROOT));
     if failed > 0 {
         eprintln!("muster: {failed} of {} steps failed: see above", prepared.reports.len());
@@ -71,10 +74,10 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
     };
     if root == Path::new(LIVE_ROOT) {
         let tree = Tree::new(root);
-        let enabled = host::probe_as(&tree, Scope::Image).files.enabled;
+        let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled;
         let starts = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
         let depends = Depends {
-            runs: host::k3s_process(&tree),
+            runs: muster_host::k3s_process(&tree),
             has_data: has_data(&state_dir),
             starts: starts("k3s.service") || starts("k3s-agent.service"),
         };
@@ -84,13 +87,13 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
         }
     }
     let mut machine = LocalMachine::at(root, &state_dir);
-    let reports = runtime()?.block_on(host::revert(&mut machine))?;
+    let reports = runtime()?.block_on(muster_host::revert(&mut machine))?;
     if ctx.json {
         print_json(&reports)?;
     } else if reports.is_empty() {
         println!("Nothing to undo: Muster has no record of a change here.");
     } else {
-        print!("{}", host::render_reports(&reports));
+        print!("{}", muster_host::render_reports(&reports));
     }
     Ok(if reports.iter().all(StepReport::succeeded) { DONE } else { FAILED })
 }
@@ -171,7 +174,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
             let state_dir = ctx.state_dir();
             let wanted = HostWanted {
                 k3s_runs: has_data(&state_dir),
-                k3s_version: super::status::k3s_release(ctx).unwrap_or_default(),
+                k3s_version: status::k3s_release(ctx).unwrap_or_default(),
                 unprivileged: !is_root(),
                 ..HostWanted::default()
             };
@@ -183,22 +186,22 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
         let harmless = errors.problems.iter().all(|problem| lacks_token(problem, wanted.unprivileged));
         (errors.to_string(), harmless)
     });
-    (wanted.shared, wanted.voters) = super::status::host_warnings(ctx);
-    let aside = discarded::sum(&data_dir).ok().filter(crate::report::Discarded::is_large);
+    (wanted.shared, wanted.voters) = status::host_warnings(ctx);
+    let aside = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
-    let ports: Vec<u16> = host::PEER_PORTS.into_iter().chain([6444]).collect();
-    host::name_owners(&Tree::new(root), &mut facts, &ports);
-    let mut examined = host::examine(&data_dir);
-    host::measure_space(&mut examined, &data_dir, &wanted.limits);
+    let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444]).collect();
+    muster_host::name_owners(&Tree::new(root), &mut facts, &ports);
+    let mut examined = muster_host::examine(&data_dir);
+    muster_host::measure_space(&mut examined, &data_dir, &wanted.limits);
     let ways = path_peers(peers, &state_dir);
     if !peers.is_empty() || !ways.is_empty() {
-        (examined.peers, examined.paths) =
-            runtime()?.block_on(async { tokio::join!(host::check_ports(peers), host::paths(&ways)) });
+        (examined.peers, examined.paths) = runtime()?
+            .block_on(async { tokio::join!(muster_host::check_ports(peers), muster_host::paths(&ways)) });
     }
     facts.examined = Some(examined);
-    let diagnosis = host::diagnose(&facts, &wanted, address);
-    ctx.print(&diagnosis, || host::render_diagnosis(&diagnosis, verbose))?;
+    let diagnosis = muster_host::diagnose(&facts, &wanted, address);
+    ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
     // No verdict on what could not be seen.
     Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })
 }
@@ -249,7 +252,7 @@ fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
 
 /// Prints the kernel's clock state for the agent.
 pub(super) fn clock() -> anyhow::Result<u8> {
-    print_json(&crate::edge::clock::discipline()?)?;
+    print_json(&muster_sys::edge::clock::discipline()?)?;
     Ok(DONE)
 }
 
@@ -280,7 +283,7 @@ fn image(root: &Path) -> anyhow::Result<PathBuf> {
 
 fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
     let scope = if root == Path::new(LIVE_ROOT) { Scope::Live } else { Scope::Image };
-    host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
+    muster_host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
 }
 
 /// The wanted state of the host. A machine and an image are prepared before they have a token; a configuration with an error
@@ -302,9 +305,8 @@ fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)
 pub(super) fn wanted_here(ctx: &Invocation, settings: &Settings) -> HostWanted {
     let wanted = HostWanted::of(settings, has_data(&settings.state_dir), true);
     // Once a cluster is known, its servers decide the release, and the agent reports it.
-    let reported =
-        if wanted.knows_cluster || wanted.k3s_runs { super::status::k3s_release(ctx) } else { None };
-    let to_install = || Some(runtime().ok()?.block_on(host::release_to_install(&settings.k3s)));
+    let reported = if wanted.knows_cluster || wanted.k3s_runs { status::k3s_release(ctx) } else { None };
+    let to_install = || Some(runtime().ok()?.block_on(muster_host::release_to_install(&settings.k3s)));
     HostWanted {
         k3s_version: reported.or_else(to_install).unwrap_or_else(|| settings.k3s.version.clone()),
         unprivileged: !is_root(),
@@ -337,16 +339,18 @@ mod tests {
         assert_eq!(image(place.path()).unwrap(), place.path().canonicalize().unwrap());
         assert_eq!(image(Path::new("/proc/self/root/")).unwrap(), Path::new("/"));
 
-        let plan =
-            host::plan(&host::probe_as(&Tree::new(place.path()), Scope::Image), &HostWanted::default());
+        let plan = muster_host::plan(
+            &muster_host::probe_as(&Tree::new(place.path()), Scope::Image),
+            &HostWanted::default(),
+        );
         let report = |outcome| StepReport {
             row: "swap".into(),
-            level: crate::profile::Level::Wished,
+            level: muster_core::profile::Level::Wished,
             what: "mask x".into(),
             outcome,
         };
-        let bad = || report(host::StepOutcome::Failed("Read-only file system".into()));
-        let good = || report(host::StepOutcome::Done);
+        let bad = || report(muster_host::StepOutcome::Failed("Read-only file system".into()));
+        let good = || report(muster_host::StepOutcome::Done);
         for (reports, image, live) in
             [(vec![], 0, 0), (vec![good()], 0, 0), (vec![bad(), good()], 1, 0), (vec![bad(), bad()], 2, 2)]
         {

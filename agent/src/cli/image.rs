@@ -1,8 +1,10 @@
 //! `muster image seal`, `verify`: for image builders.
 
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, FAILED};
+use muster_host::image::{self, ImageOptions};
+
 use super::args::ImageArgs;
-use super::{DONE, FAILED, Invocation};
-use crate::image::{self, ImageOptions};
 
 impl ImageArgs {
     fn order(&self, this_machine: bool) -> ImageOptions {

@@ -6,20 +6,23 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::Terminal;
+use muster_client::cli::user_data::cloud_config::wrap_invitation;
+use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers, quoted};
+use muster_client::cli::{DONE, FAILED, output};
+use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
+use muster_core::gossip::Role;
+use muster_core::k3s::facts::digest_of;
+use muster_core::types::Secret;
+use muster_k3s::settings::explicit_settings;
+use muster_sys::edge::fs;
 use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
 use super::rollout::{ServingServer, refuse_old_machines};
-use super::user_data::cloud_config::wrap_invitation;
-pub(super) use super::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers, quoted};
-use super::{DONE, FAILED, Invocation, output};
-use crate::cli::terminal::Terminal;
-use crate::config::{Env, ExplicitSetting, Flags, describes_one_machine, explicit_settings, plain_key};
-use crate::edge::fs;
 use crate::engine::upgrade::self_upgrade::store;
-use crate::gossip::Role;
-use crate::k3s::config::config_file::digest_of;
-use crate::types::Secret;
 
 const SCRIPT: &str = include_str!("invite.sh");
 
@@ -79,7 +82,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         files,
         adopts,
     });
-    super::output::hide_from_other_users();
+    muster_client::cli::output::hide_from_other_users();
     print!("{}", *if args.cloud_init { wrap_invitation(&script) } else { script });
     if let Some(cause) = output::lost() {
         eprintln!("muster: cannot write the invitation: {cause}");
@@ -198,11 +201,13 @@ fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
 mod tests {
     use std::time::Duration;
 
+    use muster_core::config::revisions::Revision;
+    use muster_core::config::{FoundingMode, Settings};
+    use muster_core::gossip::WantedRole;
+    use muster_k3s::settings::load;
+    use muster_sys::edge::exec;
+
     use super::*;
-    use crate::config::revisions::Revision;
-    use crate::config::{FoundingMode, Settings, load};
-    use crate::edge::exec;
-    use crate::gossip::WantedRole;
 
     const TOKEN: &str = "correct-horse-battery-staple";
     const SERVERS: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1))];

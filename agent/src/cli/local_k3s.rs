@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use super::Invocation;
-use crate::k3s::{Paths, loopback};
+use muster_client::cli::context::Invocation;
+use muster_k3s::{Paths, loopback};
 
 pub(super) trait LocalK3s {
     /// k3s's files, and where it answers on this machine.

@@ -36,17 +36,17 @@ mod watched;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, TokenCommand};
 use clap::FromArgMatches;
-use muster_client::cli::context::{Invocation, is_root, require_root, required, unconfirmed};
-pub use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, PARKED, USAGE, WAITING};
+use muster_client::cli::context::Invocation;
 use muster_client::cli::{
-    exit_code, kubeconfig, order, output, print_json, reboot, record, remote, runtime, ssh, status, terminal,
+    DONE, FAILED, USAGE, exit_code, kubeconfig, output, reboot, remote, runtime, ssh, status, terminal,
     user_data, wants_json, workstation,
 };
+use muster_config::{Env, with_texts};
+use muster_k3s::settings::K3sOnDisk;
+use muster_sys::edge::http::Http;
 
-use crate::config::{Env, K3sOnDisk, with_texts};
-use crate::edge::http::Http;
+use self::args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, TokenCommand};
 
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
@@ -104,7 +104,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
-    crate::edge::secrecy::no_dumps();
+    muster_sys::edge::secrecy::no_dumps();
     let parsed = parse(std::env::args_os());
     let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_of_a_service());
 

@@ -3,20 +3,21 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::order::{Follow, describe, submit_and_follow};
+use muster_client::cli::status::log::milliseconds;
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{DONE, FAILED, PARKED, WAITING, print_json, status};
+use muster_core::gossip::Role;
+use muster_core::order::check::own;
+use muster_core::order::rollout::read_pause;
+use muster_core::order::{Blocker, Cause};
+use muster_core::status::Status;
+use muster_core::status::pause::{StatusPause, names};
+use muster_core::types::{Pause, span};
+use muster_sys::edge::clock;
 
-use super::order::{Follow, describe, submit_and_follow};
-use super::status::{self, log::milliseconds};
-use super::terminal::screen;
-use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, require_root};
-use crate::edge::clock;
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::order::check::own;
-use crate::order::rollout::read_pause;
-use crate::order::{Blocker, Cause};
-use crate::report::pause::{StatusPause, names};
-use crate::report::{Status, span};
-use crate::types::Pause;
 
 /// A forgotten pause must end.
 const LONGEST_DAYS: u64 = 30;
@@ -44,7 +45,7 @@ fn seconds(text: &str) -> anyhow::Result<u64> {
 
 fn reason_text(text: &str) -> anyhow::Result<String> {
     ensure!(text.chars().count() <= MAX_REASON_CHARS, "give at most {MAX_REASON_CHARS} characters");
-    Ok(crate::types::brief(text))
+    Ok(muster_core::types::brief(text))
 }
 
 pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {

@@ -6,19 +6,21 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use muster_client::cli::context::{Invocation, is_root};
 use muster_client::cli::ssh::files;
 use muster_client::cli::ssh::protocol::{GREETING, Reply, Request, receive, send};
+use muster_client::cli::{FAILED, OutputKind, exit_code, output};
+use muster_core::gossip::Role;
+use muster_k3s::settings::K3sOnDisk;
+use muster_sys::edge::fs;
 use tempfile::TempDir;
 
-use super::args::{Cli, Command, ConfigCommand, OutputKind, TokenCommand};
+use super::args::{Cli, Command, ConfigCommand, TokenCommand};
 use super::backup::BackupCommand;
 use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
-use super::{FAILED, Invocation, execute, exit_code, is_root, output, parse, report_usage, support};
-use crate::config::K3sOnDisk;
-use crate::edge::fs;
-use crate::gossip::Role;
+use super::{execute, parse, report_usage, support};
 
 /// `connection` is ssh's `SSH_CONNECTION`, which ends with the port of sshd.
 pub(super) fn relay(connection: &str) -> ExitCode {

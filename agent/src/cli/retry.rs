@@ -3,15 +3,17 @@
 
 use std::path::Path;
 
-use super::order::reserve_stdout;
-use super::terminal::screen;
-use super::{DONE, Invocation, require_root};
-use crate::decide::change::daily_limit;
-use crate::edge::{clock, fs};
+use muster_client::cli::DONE;
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::order::reserve_stdout;
+use muster_client::cli::terminal::screen;
+use muster_core::decide::change::daily_limit;
+use muster_core::order::{OrderId, OrderKind, Receipt, Step};
+use muster_k3s::config::last_good;
+use muster_sys::edge::{clock, fs};
+
 use crate::engine::restart::{recent_reboots, trial};
 use crate::engine::state_files::REPAIRS;
-use crate::k3s::config::last_good;
-use crate::order::{OrderId, OrderKind, Receipt, Step};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct RetryArgs {

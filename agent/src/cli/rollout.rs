@@ -4,22 +4,24 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use muster_client::cli::cluster::Cluster;
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::order::{Follow, follow_order};
+use muster_client::cli::status::current;
+use muster_client::cli::{record, runtime};
+use muster_core::config::Settings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::quorum;
+use muster_core::gossip::Role;
+use muster_core::ledger::Record;
+use muster_core::order::check::machines::refuse_old;
+use muster_core::order::check::{admit_by_status, own};
+use muster_core::order::rollout::{Rotation, read_rotation};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::ClusterId;
+use muster_sys::edge::http::Http;
 
-use super::order::{Follow, follow_order};
+use super::backup;
 use super::recover::destroyed::ready_api;
-use super::status::current;
-use super::{Invocation, backup, record, require_root, runtime};
-use crate::config::Settings;
-use crate::decide::admission::Operation;
-use crate::decide::heal::quorum;
-use crate::edge::http::Http;
-use crate::gossip::Role;
-use crate::ledger::Record;
-use crate::order::check::machines::refuse_old;
-use crate::order::check::{admit_by_status, own};
-use crate::order::rollout::{Rotation, read_rotation};
-use crate::report::{Status, StatusPeer};
-use crate::types::ClusterId;
 
 pub(super) struct ServingServer<'a> {
     ctx: &'a Invocation,
@@ -104,8 +106,9 @@ pub(super) fn refuse_old_machines(
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+
     use super::*;
-    use crate::report::testing::cluster;
 
     fn refusal(status: &Status) -> Option<String> {
         refuse_old_machines(status, "do it", |_| true).err().map(|error| error.to_string())
@@ -144,13 +147,13 @@ mod tests {
 
     #[test]
     fn a_status_without_refusals_does_not_admit_every_request() {
-        let mut status = crate::report::status::stuck("lab", "node1", Vec::new(), 0);
+        let mut status = muster_core::status::stuck("lab", "node1", Vec::new(), 0);
         let admits = |status: &Status| {
             [Operation::UpgradeMuster, Operation::Recover, Operation::RotateKey]
                 .map(|one| ask_agent(status, one).is_ok())
         };
         assert_eq!(admits(&status), [true, true, false], "the keys are unknown");
-        let claim = crate::types::AdoptionClaim {
+        let claim = muster_core::types::AdoptionClaim {
             order: 0,
             watched: true,
             switching: false,

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, follow_order};
+use muster_core::decide::admission;
+use muster_core::decide::adoption::AdoptRequest;
+use muster_core::k3s::K3sRole;
+use muster_core::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
+use muster_core::types::{Known, Phase};
+use muster_k3s::Paths;
+use muster_sys::edge::fs;
+use muster_sys::ledger;
 
-use super::Invocation;
-use super::order::{Follow, follow_order};
 use crate::adopt::{service, sqlite};
 use crate::cli::local_k3s::LocalK3s;
-use crate::decide::admission;
-use crate::decide::adoption::AdoptRequest;
-use crate::edge::fs;
 use crate::engine::requests;
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger;
-use crate::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
-use crate::types::{Known, Phase};
 
 /// A k3s that has just moved to etcd may be ready for a moment before it stays so.
 const SETTLING: Duration = Duration::from_secs(5);

@@ -6,14 +6,15 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_core::k3s::{K3sRole, lease};
+use muster_core::types::Known;
+use muster_k3s::Paths;
+use muster_kube::{KubeApi, KubeError};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
 use serde::{Deserialize, Serialize};
 
 use super::Gathering;
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::k3s::kube::{KubeApi, KubeError};
-use crate::k3s::{K3sRole, Paths, lease};
-use crate::types::Known;
 
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::decide::heal::quorum::majority;
+use muster_core::decide::heal::quorum::majority;
 
 /// How many servers must stop before the quorum is lost.
 pub fn shortfall(voters: usize) -> usize {

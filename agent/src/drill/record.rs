@@ -3,13 +3,12 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use muster_core::types::{Unread, span};
+use muster_sys::edge::fs::FsError;
+use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
 
 use super::ClientReport;
-use crate::edge::fs::FsError;
-use crate::edge::fs::state::StateFile;
-use crate::report::span;
-use crate::types::Unread;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

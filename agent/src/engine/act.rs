@@ -1,17 +1,18 @@
 //! Carries out the steps of a plan. Each may be repeated without harm.
 
+use muster_core::config::K3sSettings;
+use muster_core::decide::{Act, K3sWanted, TokenStep, token};
+use muster_core::engine::Outcome;
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
+use muster_core::types::{CaHash, lock, url_host};
+use muster_k3s::config::spec::{K3sSpec, NodeNames, SpecError};
+use muster_k3s::etcd::learner;
+use muster_sys::edge::net::netif;
+
 use super::Real;
 use super::host::pods;
-use crate::config::K3sSettings;
-use crate::decide::{Act, K3sWanted, TokenStep, token};
-use crate::edge::net::netif;
-use crate::engine::Outcome;
-use crate::gossip::Role;
-use crate::k3s::K3sRole;
-use crate::k3s::config::spec::{K3sSpec, NodeNames, SpecError};
-use crate::k3s::etcd::learner;
-use crate::ledger::Data;
-use crate::types::{CaHash, lock, url_host};
 
 impl Real {
     pub(super) async fn act(&mut self, act: Act) -> anyhow::Result<Outcome> {
@@ -159,7 +160,7 @@ impl Real {
         let cluster = peers.live();
         let interface = pods::interface_for_k3s(
             netif::interface_of(self.node.address),
-            if is_adopting { Some(false) } else { crate::k3s::config::own::names_interface(&self.k3s.paths) },
+            if is_adopting { Some(false) } else { muster_k3s::config::own::names_interface(&self.k3s.paths) },
             cluster,
         );
         NodeNames {

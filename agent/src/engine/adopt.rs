@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_core::decide::K3sWanted;
+use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen};
+use muster_core::engine::{Outcome, World, tick};
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_core::types::AdoptionStep::{self, Reverting, Switching, Trying, Watching};
+use muster_core::types::{Known, Switch, lock};
+use muster_k3s::config::{own, place};
+use muster_k3s::service::foreign_service;
+use muster_sys::edge::fs;
 
 use super::Real;
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::originals::Originals;
 use crate::adopt::{service, settings, sqlite};
-use crate::decide::K3sWanted;
-use crate::decide::adoption::{AdoptRequest, AdoptionSeen};
-use crate::edge::fs;
-use crate::engine::{Outcome, World, tick};
-use crate::k3s::K3sRole;
-use crate::k3s::config::{own, place};
-use crate::k3s::service::foreign_service;
-use crate::ledger::Record;
-use crate::types::AdoptionStep::{self, Reverting, Switching, Trying, Watching};
-use crate::types::{Known, Switch, lock};
 
 /// The last step whose files this agent has changed, and how that ended.
 pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;

@@ -5,18 +5,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use muster_core::config::{DatastoreSettings, Settings};
+use muster_core::database::{DatabaseSeen, Founder};
+use muster_core::decide::{cluster_of, tasks};
+use muster_core::engine::Outcome;
+use muster_core::ledger::Record;
+use muster_core::status::StatusDatastore;
+use muster_core::types::{ClusterId, Known, Secret, lock};
+use muster_database::DatabaseAddress;
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::StateFile;
 use tokio::sync::Notify;
 
 use super::tasks::{Output, Probe, Sensor};
-use crate::config::{DatastoreSettings, Settings};
-use crate::database::{self, DatabaseAddress, DatabaseSeen, Founder};
-use crate::decide::{cluster_of, tasks};
-use crate::edge::clock;
-use crate::edge::fs::state::StateFile;
-use crate::engine::Outcome;
-use crate::ledger::Record;
-use crate::report::StatusDatastore;
-use crate::types::{ClusterId, Known, Secret, lock};
 
 /// The interval between inspections.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
@@ -61,7 +62,7 @@ impl Revision {
         if cluster.is_none() || cluster != self.cluster {
             return;
         }
-        let other = self.known > 0 && database::is_restored(self.known, now, seen.raised);
+        let other = self.known > 0 && muster_database::is_restored(self.known, now, seen.raised);
         seen.restored = other && self.doubted;
         self.doubted = other;
         if !other {
@@ -158,7 +159,7 @@ impl Database {
 
     /// Inspects the database after a change, so that the next tick sees the change.
     async fn inspect(&self, place: &DatabaseAddress) {
-        let seen = database::inspect(place, self.token.expose()).await;
+        let seen = muster_database::inspect(place, self.token.expose()).await;
         self.probe.output.update(|last| {
             *last = Some(seen);
             false
@@ -182,9 +183,9 @@ impl Database {
         let founder = self.seen(clock::since_boot()).yes().and_then(|seen| seen.founder.clone());
         let place = self.place().context("cannot read the database")?;
         if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == instead) {
-            database::free(&place, &gone).await.into_result()?;
+            muster_database::free(&place, &gone).await.into_result()?;
         }
-        let held = database::hold(&place, me).await;
+        let held = muster_database::hold(&place, me).await;
         self.inspect(&place).await;
         Ok(match held.required("the database did not report who creates the cluster in it")? {
             founder if founder == *me => Outcome::Done,
@@ -196,8 +197,9 @@ impl Database {
     pub(super) async fn raise(&self) -> anyhow::Result<Outcome> {
         let place = self.place()?;
         let known = lock(&self.revision).known;
-        let now =
-            database::raise(&place, known).await.required("the database did not report its revision")?;
+        let now = muster_database::raise(&place, known)
+            .await
+            .required("the database did not report its revision")?;
         lock(&self.revision).record(now);
         self.probe.output.amend(|last| {
             if let Some(Known::Yes(seen)) = last {
@@ -210,7 +212,7 @@ impl Database {
     /// Releases the right to create the cluster.
     pub(super) async fn free(&self, me: &Founder) -> anyhow::Result<Outcome> {
         let place = self.place().context("cannot read the database")?;
-        let freed = database::free(&place, me).await;
+        let freed = muster_database::free(&place, me).await;
         self.inspect(&place).await;
         Ok(freed.into_result().map(|_| Outcome::Done)?)
     }
@@ -218,7 +220,7 @@ impl Database {
     /// The database's address, with the current password.
     pub(super) fn place(&self) -> anyhow::Result<DatabaseAddress> {
         let settings = self.settings.as_ref().context("none is configured")?;
-        crate::config::database_address(settings)
+        muster_database::database_address(settings)
     }
 
     pub(super) fn stop(&mut self) {
@@ -228,8 +230,8 @@ impl Database {
 
 /// Inspects the database with the password that its file has now.
 pub(super) async fn inspect_with(settings: &DatastoreSettings, token: &str) -> Known<DatabaseSeen> {
-    match crate::config::database_address(settings) {
-        Ok(place) => database::inspect(&place, token).await,
+    match muster_database::database_address(settings) {
+        Ok(place) => muster_database::inspect(&place, token).await,
         Err(cause) => Known::unknown("the database", cause.to_string()),
     }
 }
@@ -240,8 +242,9 @@ fn uninspected() -> Known<DatabaseSeen> {
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
 
     #[test]
     fn the_revision_outlasts_a_restart_and_a_damaged_one_is_not_overwritten() {

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use muster_core::decide::heal::{Hold, Off};
+use muster_core::k3s::K3sRole;
+use muster_core::types::chain;
+use muster_sys::edge::{clock, fs};
+
 use super::Real;
-use crate::decide::heal::{Hold, Off};
-use crate::edge::{clock, fs};
 use crate::engine::requests;
-use crate::k3s::K3sRole;
-use crate::types::chain;
 
 /// How often the agent checks for a drill request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

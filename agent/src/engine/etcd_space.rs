@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use muster_core::decide::change::etcd_space::{Alarm, SpaceSeen, SpaceStep, Usage, is_enabled};
+use muster_core::decide::{Observed, tasks};
+use muster_core::engine::Outcome;
 use muster_core::status::{KindSize, StatusVitals};
+use muster_core::types::{Known, brief, mebibytes};
+use muster_host::disk_free;
+use muster_k3s::backup::sizes::find_largest_kinds;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::vitals::etcd_metrics;
+use muster_sys::edge::clock;
 use tokio::sync::Notify;
 
-use super::Outcome;
 use super::heal::survey::Surveyor;
 use super::tasks::{Job, Output, Probe, Sensor};
-use crate::backup::sizes::find_largest_kinds;
-use crate::decide::change::etcd_space::{Alarm, SpaceSeen, SpaceStep, Usage, is_enabled};
-use crate::decide::{Observed, tasks};
-use crate::edge::clock;
-use crate::host::disk_free;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::vitals::etcd_metrics;
-use crate::types::{Known, brief, mebibytes};
 
 const USUAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Under the alarm, k3s may run for only a few seconds at a time.

@@ -6,22 +6,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
+use muster_core::config::Settings;
+use muster_core::decide::group::{self, Answers, GroupSeen};
+use muster_core::decide::{Observed, Plan};
+use muster_core::types::{Known, NodeId};
+use muster_discovery::cloud::Cloud;
+use muster_k3s::{Paths, provider_id};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::http::serve::{Body, response};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use super::neighbours::NeighbourCheck;
 use super::settings_check::SettingsCheck;
 use super::tasks::{Output, Probe, Sensor};
-use crate::config::Settings;
-use crate::decide::group::{self, Answers, GroupSeen};
-use crate::decide::{Observed, Plan};
-use crate::discovery::cloud::Cloud;
-use crate::edge::clock;
-use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
-use crate::edge::fs::{self, FsError};
-use crate::edge::http::serve::{Body, response};
-use crate::k3s::{Paths, provider_id};
-use crate::types::{Known, NodeId};
 
 /// The identity under which this machine has arrived.
 pub(super) const ARRIVED: StateFile<NodeId> = StateFile::json("arrived.json", LEARNED_AGAIN);
@@ -167,13 +167,14 @@ impl Sensor for CloudLink {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::founding::testing::id;
+
     use super::*;
-    use crate::founding::testing::id;
 
     #[test]
     fn the_probe_passes_after_a_restart_but_not_on_a_copy_of_the_disk() {
         let state = tempfile::tempdir().unwrap();
-        let usual = crate::config::testing::settings(&[]);
+        let usual = muster_core::config::testing::settings(&[]);
         let settings = Settings { state_dir: state.path().to_owned(), ..usual };
         let ask = |machine: u8| {
             let group = Group::new(&settings, &id(machine), &Arc::default());

@@ -16,17 +16,18 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use muster_config::HELD_BY_K3S;
+use muster_core::config::Settings;
+use muster_k3s::backup::BackupDir;
+use muster_k3s::backup::exchange::{self, AT_MOST};
+use muster_k3s::release::share::Share;
+use muster_sys::edge::http::serve::{Handler, HttpServer, now};
+
 use super::address::server_list::ServerListEndpoint;
 use super::group::ArrivalProbe;
 use super::report::status_endpoint::StatusEndpoint;
 use super::token::handover::Handover;
-use crate::backup::BackupDir;
-use crate::backup::exchange::{self, AT_MOST};
 use crate::balance::Ready;
-use crate::config::Settings;
-use crate::edge::http::serve::{Handler, HttpServer, now};
-use crate::host::HELD_BY_K3S;
-use crate::k3s::release::share::Share;
 use crate::revisions::exchange::Exchange;
 
 /// Starts the listener. Must be called within a runtime.

@@ -40,26 +40,27 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::config::Settings;
+use muster_core::decide::admission::Admitted;
+use muster_core::decide::guard::{GuardFacts, Question};
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::decide::{Act, Memory, Observed, Standstill};
+use muster_core::engine::{Outcome, OwnFacts, Report, World};
+use muster_core::founding::HashedParameters;
+use muster_core::gossip::{Claim, PeerView, Role, TokenClaim};
+use muster_core::ledger::Record;
+use muster_core::types::{Known, Why, chain, lock};
+use muster_discovery::Discovery;
+use muster_gossip::Gossip;
+use muster_k3s::config::memory_reserve;
+use muster_report::decisions::derive::of_record;
+use muster_sys::edge::http::Http;
+use muster_sys::ledger::Ledger;
 use tokio::sync::{Notify, watch};
 
-pub use muster_core::engine::*;
-pub use start::begin;
-pub(crate) use tasks::record_panics;
-
+pub use self::start::begin;
+pub(crate) use self::tasks::record_panics;
 use crate::balance::Ready;
-use crate::config::Settings;
-use crate::decide::admission::Admitted;
-use crate::decide::guard::{GuardFacts, Question};
-use crate::decide::heal::LeaveRequest;
-use crate::decide::{Act, Memory, Observed, Standstill};
-use crate::discovery::Discovery;
-use crate::edge::http::Http;
-use crate::founding::HashedParameters;
-use crate::gossip::{Claim, Gossip, PeerView, Role, TokenClaim};
-use crate::k3s::config::memory_reserve;
-use crate::ledger::{Ledger, Record};
-use crate::report::decisions::derive::of_record;
-use crate::types::{Known, Why, chain, lock};
 
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
@@ -106,7 +107,7 @@ pub struct Real {
     add_ons: heal::add_ons::AddOns,
     local_volumes: heal::local_volumes::LocalVolumes,
     pruning: prune::Pruning,
-    check: tasks::Job<crate::decide::change::Check>,
+    check: tasks::Job<muster_core::decide::change::Check>,
     pod_tests: pod_test::PodTests,
     decisions: report::decisions::Decisions,
     reporter: report::reporter::Reporter,
@@ -150,7 +151,7 @@ impl World for Real {
         self.steer_tasks(seen);
     }
 
-    fn waits(&mut self) -> &mut crate::decide::Waits {
+    fn waits(&mut self) -> &mut muster_core::decide::Waits {
         &mut self.memory.waits
     }
 

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::group::Neighbours;
+use muster_core::decide::{Observed, tasks};
+use muster_core::types::server_url;
+use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::http::Http;
 use tokio::task::JoinSet;
 
 use super::Real;
 use super::tasks::Job;
-use crate::decide::group::Neighbours;
-use crate::decide::{Observed, tasks};
-use crate::edge::http::Http;
-use crate::k3s::supervisor::SupervisorApi;
-use crate::types::server_url;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 const MOST_AT_ONCE: usize = 64;

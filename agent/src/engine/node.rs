@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use muster_core::database::Founder;
+use muster_core::ledger::Record;
+use muster_core::types::NodeId;
+use muster_sys::edge::net::netif::PeerHints;
+
 use super::Real;
 use super::start::choose_address;
-use crate::database::Founder;
-use crate::edge::net::netif::PeerHints;
-use crate::ledger::Record;
-use crate::types::NodeId;
 
 pub(super) struct Node {
     pub(super) id: NodeId,

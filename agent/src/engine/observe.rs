@@ -4,16 +4,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::heal::{LeaveRequest, Requests};
+use muster_core::decide::{AnnulRequest, Fault, HealReadings, HostSeen, NodeFacts, Obstacle, Readings};
+use muster_core::founding::PermissionSeen;
+use muster_core::gossip::{PeerView, Role};
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{ClusterId, MusterProgress, Why, lock};
+use muster_sys::edge::clock;
+
 use super::Real;
 use super::host::duplicates::same_address;
-use crate::decide::heal::{LeaveRequest, Requests};
-use crate::decide::{AnnulRequest, Fault, HealReadings, HostSeen, NodeFacts, Obstacle, Readings};
-use crate::edge::clock;
 use crate::engine::requests::{current, reported};
-use crate::founding::PermissionSeen;
-use crate::gossip::{PeerView, Role};
-use crate::ledger::{Data, Record};
-use crate::types::{ClusterId, MusterProgress, Why, lock};
 
 impl Real {
     pub(super) async fn read(&mut self) -> Readings {
@@ -140,7 +141,7 @@ impl Real {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
         let store = self.backups.read_store();
-        (annul, PermissionSeen { today: super::permission::today(), opened, store })
+        (annul, PermissionSeen { today: muster_sys::edge::date::today(), opened, store })
     }
 
     /// Reads the other requests of operators. `notice` is the cloud's termination notice.

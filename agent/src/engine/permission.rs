@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::edge::clock;
-pub(crate) use crate::edge::date::today;
+use muster_core::founding::OpenRequest;
+use muster_sys::edge::clock;
+
 use crate::engine::requests;
-use crate::founding::OpenRequest;
 
 /// How long an operator's request holds. Machines that take part by then finish the founding.
 pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
@@ -35,9 +35,10 @@ pub(crate) struct OrderedRestore {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::founding::testing::certificate;
+    use muster_core::ledger::Record;
+
     use super::*;
-    use crate::founding::testing::certificate;
-    use crate::ledger::Record;
 
     #[test]
     fn a_request_holds_for_its_time_and_for_one_founding() {

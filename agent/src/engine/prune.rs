@@ -7,22 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use muster_core::decide::redundant::Prunable;
+use muster_core::decide::{Act, Observed, redundant};
+use muster_core::engine::Outcome;
+use muster_core::ledger::Lineage;
+use muster_core::types::{Known, lock};
+use muster_k3s::Paths;
+use muster_k3s::data::discard::resolved;
+use muster_k3s::data::reset::kept_snapshots;
+use muster_report::discarded;
+use muster_sys::edge::fs::mounts::Mounts;
+use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
+use super::Real;
 use super::tasks::{Job, Output, Probe, Sensor};
-use super::{Outcome, Real};
-use crate::decide::redundant::Prunable;
-use crate::decide::{Act, Observed, redundant};
-use crate::edge::fs::mounts::Mounts;
-use crate::edge::{clock, fs};
-use crate::k3s::Paths;
-use crate::k3s::data::discard::resolved;
-use crate::k3s::data::reset::kept_snapshots;
-use crate::ledger::Lineage;
-use crate::report::discarded;
-use crate::types::{Known, lock};
 
 const MARK: &str = "muster-redundant.json";
 /// How long the newest redundant data stays, for a person who looks for the cause.

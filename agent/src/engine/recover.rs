@@ -9,27 +9,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::K3sSettings;
+use muster_core::decide::heal::RestoreSeen;
+use muster_core::decide::recover::ResetSeen;
+use muster_core::decide::{Binary, K3sSeen, K3sWanted, tasks};
+use muster_core::engine::Outcome;
+use muster_core::gossip::{PeerView, Role};
+use muster_core::k3s::step::step;
+use muster_core::ledger::{Data, Record, RecoveryStep};
+use muster_core::types::{Known, LogEnd, brief, chain, lock};
+use muster_k3s::Paths;
+use muster_k3s::backup::snapshot;
+use muster_k3s::config::place;
+use muster_k3s::data::reset::{self, ResetFiles, unfinished, wal};
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
 use super::Real;
 use super::k3s::K3s;
 use super::state_files::RESTORED_RELEASE;
 use super::tasks::Job;
-use crate::backup::snapshot;
-use crate::config::K3sSettings;
-use crate::decide::heal::RestoreSeen;
-use crate::decide::recover::ResetSeen;
-use crate::decide::{Binary, K3sSeen, K3sWanted, tasks};
-use crate::edge::systemd::Init;
-use crate::edge::{clock, fs};
-use crate::engine::Outcome;
-use crate::gossip::{PeerView, Role};
-use crate::k3s::Paths;
-use crate::k3s::config::place;
-use crate::k3s::data::reset::{self, ResetFiles, unfinished, wal};
-use crate::k3s::step::step;
-use crate::ledger::{Data, Record, RecoveryStep};
-use crate::types::{Known, LogEnd, brief, chain, lock};
 
 /// How often etcd's log is read while its member does not vote.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -266,7 +266,7 @@ impl Real {
                     fs::remove(left)?;
                 }
                 if let Some(snapshot) = restores.filter(|_| spec.encrypts()) {
-                    crate::k3s::secrets::key_file::before_restore(&paths, &snapshot)?;
+                    muster_k3s::secrets::key_file::before_restore(&paths, &snapshot)?;
                 }
                 place::put(&rendered)?;
                 anyhow::Ok(())

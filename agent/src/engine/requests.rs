@@ -5,22 +5,20 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use muster_core::decide::adoption::AdoptRequest;
+use muster_core::decide::change::KeysRequest;
+use muster_core::decide::heal::{Hold, LeaveRequest};
+use muster_core::decide::recover::{FoldRequest, RecoverRequest};
+use muster_core::decide::requests::{Expires, ReadAt};
+use muster_core::decide::{AnnulRequest, Fault};
+use muster_core::founding::OpenRequest;
+use muster_core::ledger::Record;
+use muster_core::types::{Known, MusterProgress, Pause, Upgrade, chain};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::fs::{self, FsError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::decide::AnnulRequest;
-use crate::decide::Fault;
-use crate::decide::adoption::AdoptRequest;
-use crate::decide::change::KeysRequest;
-use crate::decide::heal::{Hold, LeaveRequest};
-use crate::decide::recover::{FoldRequest, RecoverRequest};
-use crate::decide::requests::{Expires, ReadAt};
-use crate::edge::clock;
-use crate::edge::fs::state::StateFile;
-use crate::edge::fs::{self, FsError};
-use crate::founding::OpenRequest;
-use crate::ledger::Record;
-use crate::types::{Known, MusterProgress, Pause, Upgrade, chain};
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.

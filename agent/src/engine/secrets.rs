@@ -1,18 +1,18 @@
 //! Gives k3s the flags that its cluster needs where the settings differ, `secrets-encryption` above all.
 
 use anyhow::Context as _;
+use muster_core::config::K3sSettings;
+use muster_core::decide::K3sWanted;
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
+use muster_core::types::{lock, server_url};
+use muster_k3s::config::own;
+use muster_k3s::config::spec::K3sSpec;
+use muster_k3s::secrets::{encryption, key_file};
+use muster_k3s::supervisor::SupervisorApi;
 
-use crate::config::K3sSettings;
-use crate::decide::K3sWanted;
 use crate::engine::Real;
-use crate::gossip::Role;
-use crate::k3s::K3sRole;
-use crate::k3s::config::own;
-use crate::k3s::config::spec::K3sSpec;
-use crate::k3s::secrets::{encryption, key_file};
-use crate::k3s::supervisor::SupervisorApi;
-use crate::ledger::Data;
-use crate::types::{lock, server_url};
 
 impl Real {
     /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.

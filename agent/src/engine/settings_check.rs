@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Revisions;
+use muster_core::database::DatabaseSeen;
+use muster_core::decide::Observed;
+use muster_core::decide::new_settings::{
+    CheckResult, DueChecks, find_database_fault, gives_up_rehearsal, list_due_checks,
+};
+use muster_core::types::{CaHash, ClusterId, Known, Secret, server_url};
+use muster_k3s::backup::drill;
+use muster_k3s::backup::rehearsal::Rehearsal;
+use muster_k3s::source_check::check_named_release;
+use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::systemd::{Init, InitKind};
 use tokio::sync::watch;
 
 use super::Real;
 use super::tasks::{Output, Sensor};
-use crate::backup::drill;
-use crate::backup::rehearsal::Rehearsal;
-use crate::config::Settings;
-use crate::config::revisions::Revisions;
-use crate::database::DatabaseSeen;
-use crate::decide::Observed;
-use crate::decide::new_settings::{
-    CheckResult, DueChecks, find_database_fault, gives_up_rehearsal, list_due_checks,
-};
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::edge::systemd::{Init, InitKind};
-use crate::k3s::source_check::check_named_release;
-use crate::k3s::supervisor::SupervisorApi;
-use crate::types::{CaHash, ClusterId, Known, Secret, server_url};
 
 /// The pause after a failure that a mirror or a person may end.
 const RETRY_DELAY: Duration = Duration::from_secs(15);

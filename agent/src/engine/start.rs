@@ -5,6 +5,28 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_config::ShownSetting;
+use muster_core::config::discovery::SweepNetwork;
+use muster_core::config::{FoundingMode, Seed, Settings};
+use muster_core::decide::standstill::unfit_name;
+use muster_core::decide::{Memory, Standstill, gossips_at_start};
+use muster_core::gossip::Signer;
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::k3s::ConfigFile;
+use muster_core::k3s::trouble::Trouble;
+use muster_core::ledger::Data;
+use muster_core::types::{Known, Unread, Why, chain, lock};
+use muster_discovery::{Discovery, DiscoveryInputs, GroupSize, SourceInputs};
+use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, UdpNetwork};
+use muster_k3s::Paths;
+use muster_k3s::config::{own, unreadable};
+use muster_k3s::passwords::PasswordHistory;
+use muster_report::decisions::derive::of_start;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif;
+use muster_sys::edge::net::netif::AddressError;
+use muster_sys::edge::{clock, fs, systemd};
+use muster_sys::ledger::{Ledger, LedgerError};
 use ring::signature::Ed25519KeyPair;
 use tokio::sync::Notify;
 
@@ -28,25 +50,6 @@ use super::token::rotation::Rotation;
 use super::upgrade::self_upgrade::SelfUpgrade;
 use super::{Real, SharedLedger, host, listen};
 use crate::adopt::settings::ADDRESSES;
-use crate::config::{FoundingMode, Seed, Settings, ShownSetting, SweepNetwork};
-use crate::decide::standstill::unfit_name;
-use crate::decide::{Memory, Standstill, gossips_at_start};
-use crate::discovery::{self, Discovery, DiscoveryInputs, GroupSize, SourceInputs};
-use crate::edge::http::Http;
-use crate::edge::net::netif;
-use crate::edge::net::netif::AddressError;
-use crate::edge::{clock, fs, systemd};
-use crate::gossip::{
-    DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, Signer, UdpNetwork,
-};
-use crate::identity::keys::ClusterKeys;
-use crate::k3s::config::{own, unreadable};
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::trouble::Trouble;
-use crate::k3s::{ConfigFile, Paths};
-use crate::ledger::{Data, Ledger, LedgerError};
-use crate::report::decisions::derive::of_start;
-use crate::types::{Known, Unread, Why, chain, lock};
 
 /// Opens the ledger, and starts gossip and the background work.
 ///
@@ -248,15 +251,15 @@ pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
 /// A file that does not parse may name this node, so the host name must not take its place.
 fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
     let path = paths.config();
-    let parse = |text: String| Known::of_result(path.display().to_string(), crate::k3s::parse_config(&text));
+    let parse = |text: String| Known::of_result(path.display().to_string(), muster_k3s::parse_config(&text));
     if is_member {
         fs::known_text(&path).and_then(parse).into_result()?;
     }
     unreadable::of_users_file(paths).map_or(Ok(()), Err)
 }
 
-fn saved_record(settings: &Settings) -> Option<crate::ledger::Record> {
-    crate::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
+fn saved_record(settings: &Settings) -> Option<muster_core::ledger::Record> {
+    muster_sys::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
 }
 
 /// k3s's configuration as Muster wrote it, where the ledger has such data.
@@ -267,7 +270,7 @@ fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<Confi
     }
     let text = fs::known_text(&Paths::of(settings).config());
     let text = text.assume_absent("a member does not start while it cannot be read")?;
-    crate::k3s::parse_config(&text).ok().filter(|file| file.by_muster)
+    muster_k3s::parse_config(&text).ok().filter(|file| file.by_muster)
 }
 
 /// The addresses at which the configuration expects peers. Names are resolved to find the route to them.
@@ -331,7 +334,7 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
             .to_string_lossy()
             .into_owned(),
     };
-    crate::config::node_name_of_host(&name)
+    muster_config::node_name_of_host(&name)
         .map_err(|reason| Standstill::HostNameUnfit.why(unfit_name(&name, &reason.to_string())))
 }
 
@@ -406,7 +409,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
     };
     // Only jitter depends on this. A kernel without randomness fails the start elsewhere.
     let dice = || clock::random().map_or(0, u64::from_be_bytes);
-    let joins = !settings.may_found(gossip.address().ip()) && role != Some(crate::gossip::Role::Server);
+    let joins = !settings.may_found(gossip.address().ip()) && role != Some(muster_core::gossip::Role::Server);
     let around = DiscoveryInputs {
         own: gossip.address(),
         size: GroupSize {
@@ -420,7 +423,7 @@ fn discover(settings: &Settings, gossip: &Gossip, ledger: &SharedLedger, changed
         dice: Arc::new(dice),
         changed: Arc::clone(changed),
     };
-    Discovery::start(discovery::sources(settings, means), around)
+    Discovery::start(muster_discovery::sources(settings, means), around)
 }
 
 /// The keys for messages between members and machines that do not gossip.
@@ -441,15 +444,16 @@ fn network(address: IpAddr) -> Arc<dyn Network> {
     if address.is_ipv6()
         && let Ok((_, interface)) = netif::network_of(address)
     {
-        return Arc::new(GroupNetwork { group: discovery::sweep::GROUP, interface });
+        return Arc::new(GroupNetwork { group: muster_discovery::sweep::GROUP, interface });
     }
     Arc::new(UdpNetwork)
 }
 
 #[cfg(test)]
 mod tests {
+    use muster_core::identity::{GroupToken, successor};
+
     use super::*;
-    use crate::identity::{GroupToken, successor};
 
     #[test]
     fn the_host_name_does_not_replace_a_name_in_a_file_that_does_not_parse() {
@@ -463,7 +467,7 @@ mod tests {
         let broken = "node-name: db1\ntls-san: [a\n";
         assert_eq!(starts("node-name: db1\n"), [true, true]);
         assert_eq!(starts(broken), [false, false]);
-        let musters = format!("{}\n{broken}", crate::k3s::config::config_file::MARK);
+        let musters = format!("{}\n{broken}", muster_k3s::config::config_file::MARK);
         assert_eq!(starts(&musters), [true, false], "a new machine writes it again");
     }
 
@@ -471,8 +475,8 @@ mod tests {
     fn a_missing_address_names_the_line_that_asks_for_it() {
         let root = tempfile::tempdir().unwrap();
         let text = "servers = 1\nnode-ip = \"192.0.2.7\"\n";
-        crate::host::testing::put(root.path(), "/etc/muster/conf.d/40-adopt.toml", text);
-        let loaded = crate::config::load(root.path(), &Default::default(), &Default::default());
+        muster_host::testing::put(root.path(), "/etc/muster/conf.d/40-adopt.toml", text);
+        let loaded = muster_k3s::settings::load(root.path(), &Default::default(), &Default::default());
         let message = with_origins("gone", &loaded.map_or_else(|errors| errors.shown, |loaded| loaded.shown));
         assert!(
             message.starts_with("gone; node-ip is set in /") && message.ends_with("40-adopt.toml:2"),
@@ -483,7 +487,7 @@ mod tests {
     #[test]
     fn only_a_token_with_new_passwords_raises_the_version_of_the_ledger() {
         let state = tempfile::tempdir().unwrap();
-        let mut settings = crate::config::testing::settings(&[]);
+        let mut settings = muster_core::config::testing::settings(&[]);
         settings.state_dir = state.path().to_owned();
         let first = settings.token.cluster().unwrap().clone();
         let with_passwords = successor::next_with_passwords(&first, [7; 32]).unwrap();

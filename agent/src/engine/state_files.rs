@@ -1,13 +1,14 @@
 //! The state files whose damage the agent reports. The ledger and the requests have rules of their own.
 
-pub(crate) use super::k3s::repair::REPAIRS;
 use std::path::Path;
 
-use crate::config::token::next_token_file;
-use crate::edge::fs::state::{AnyStateFile, StateFile};
-use crate::k3s::config::{last_good, permanent, started};
-use crate::k3s::data::data_mounts;
-use crate::types::Why;
+use muster_config::token::next_token_file;
+use muster_core::types::Why;
+use muster_k3s::config::{last_good, permanent, started};
+use muster_k3s::data::data_mounts;
+use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
+
+pub(crate) use super::k3s::repair::REPAIRS;
 
 /// The release that a restore has needed instead of the one in this machine's image.
 pub(super) const RESTORED_RELEASE: StateFile<String> =
@@ -18,8 +19,8 @@ const ALL: &[&dyn AnyStateFile] = &[
     &super::token::old_tokens::FILE,
     &permanent::FILE,
     &super::k3s::revisions::APPLIED,
-    &crate::k3s::config::cluster_files::REPLACED,
-    &crate::k3s::config::cluster_files::PLACED,
+    &muster_k3s::config::cluster_files::REPLACED,
+    &muster_k3s::config::cluster_files::PLACED,
     &last_good::GOOD,
     &last_good::FAILED,
     &started::FILE,
@@ -31,9 +32,9 @@ const ALL: &[&dyn AnyStateFile] = &[
     &super::group::ARRIVED,
     &super::restart::trial::WORKING,
     &super::restart::recent_reboots::FILE,
-    &crate::backup::drill::LAST,
+    &muster_k3s::backup::drill::LAST,
     &crate::drill::record::LAST,
-    &crate::config::sources::inherited::FILE,
+    &muster_config::sources::inherited::FILE,
     &crate::adopt::originals::FILE,
     &crate::adopt::settings::ADDRESSES,
     &crate::adopt::originals::BEFORE,
@@ -51,15 +52,16 @@ pub(super) fn damage(state_dir: &Path) -> impl Iterator<Item = Why> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::change::SettingsVerdict;
+    use muster_core::k3s::K3sRole;
+    use muster_k3s::Paths;
+    use muster_k3s::config::render::config_text;
+    use muster_k3s::config::spec::K3sSpec;
+    use muster_k3s::config::started::Started;
+    use muster_sys::edge::fs;
     use serde_json::json;
 
     use super::*;
-    use crate::decide::change::SettingsVerdict;
-    use crate::edge::fs;
-    use crate::k3s::config::render::config_text;
-    use crate::k3s::config::spec::K3sSpec;
-    use crate::k3s::config::started::Started;
-    use crate::k3s::{K3sRole, Paths};
 
     fn spec(pods: u8) -> K3sSpec {
         let keys = [("kubelet-arg".to_owned(), json!([format!("max-pods={pods}")]))].into();
@@ -93,7 +95,7 @@ mod tests {
         // configuration does not load, and the files between them and their commands.
         const ELSEWHERE: [&str; 4] =
             ["edge/fs/state.rs", "engine/requests.rs", "sources/revision.rs", "revisions/mod.rs"];
-        let files = crate::manual::sources();
+        let files = muster_sys::manual::sources();
         let mut declared = Vec::new();
         for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {
             let text = fs::read_text(file).unwrap().unwrap();
@@ -106,7 +108,7 @@ mod tests {
 
     #[test]
     fn each_damaged_file_is_reported_and_kept_and_changes_no_setting() {
-        let ca = crate::founding::testing::certificate(1).ca_hash.clone();
+        let ca = muster_core::founding::testing::certificate(1).ca_hash.clone();
         for (file, content) in
             ALL.iter().flat_map(|file| ["", "{\"half", "\0\0"].map(|content| (file, content)))
         {

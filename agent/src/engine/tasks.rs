@@ -38,12 +38,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::decide::Fault;
+use muster_core::types::{Why, lock};
+use muster_sys::edge::clock;
+use muster_sys::edge::task::{Task, spawn};
 use tokio::sync::{Notify, oneshot, watch};
-
-use crate::decide::Fault;
-use crate::edge::clock;
-use crate::edge::task::{Task, spawn};
-use crate::types::{Why, lock};
 
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long a panic is reported.
@@ -224,8 +223,9 @@ impl<T: Send + 'static> Job<T> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Rule;
+
     use super::*;
-    use crate::types::Rule;
 
     #[tokio::test]
     async fn a_job_wakes_the_loop_and_gives_its_result_once() {

@@ -1,14 +1,15 @@
 //! Saves facts and steers the background tasks after every observation, whatever the plan.
 
+use muster_core::decide::change::{KeysRequest, first_key_request, keys_are_rotated, passwords, wants_turn};
+use muster_core::decide::heal::{ended, instances_to_look_up, is_missed};
+use muster_core::decide::{Observed, add_ons, bar, tasks, token};
+use muster_core::types::chain;
+use muster_k3s::service::permit;
+
 use super::Real;
 use super::heal::survey::Questions;
 use super::report::vitals::Vitals;
-use crate::decide::change::{KeysRequest, first_key_request, keys_are_rotated, passwords, wants_turn};
-use crate::decide::heal::{ended, instances_to_look_up, is_missed};
-use crate::decide::{Observed, add_ons, bar, tasks, token};
 use crate::engine::requests;
-use crate::k3s::service::permit;
-use crate::types::chain;
 
 impl Real {
     pub(super) fn save_facts(&mut self, seen: &Observed) {

@@ -2,16 +2,16 @@
 
 use Field::{Annotation, Condition, ConfiguredLabels, Label, Spec};
 use Verb::{Create, Delete, Patch, Update};
-
-use super::Purpose;
-use crate::engine::report::events::CONDITION;
-use crate::k3s::kube::{
+use muster_core::types::labels::{
+    CORDONED, DESTROYED, IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED,
+};
+use muster_kube::{
     CONTROL_PLANE, ENCRYPTION_HASH, ETCD_ADDRESS, ETCD_NAME, add_ons, former_server, local_volumes, orders,
     test_pod,
 };
-use crate::types::labels::{
-    CORDONED, DESTROYED, IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED,
-};
+
+use super::Purpose;
+use crate::engine::report::events::CONDITION;
 
 /// The verbs of Kubernetes's audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,7 +147,7 @@ pub const WRITES: &[Write] = &[
         },
     },
     Write {
-        requests: &[patch("nodes", "*", &[Label(crate::types::zones::LABEL), ConfiguredLabels])],
+        requests: &[patch("nodes", "*", &[Label(muster_core::types::zones::LABEL), ConfiguredLabels])],
         purpose: Purpose {
             why: "A kubelet may not set every label itself",
             stopped_by: NO_HEALING,

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_config::files::file_kinds::FileKind;
+use muster_core::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
+use muster_k3s::Paths;
+
 use super::Purpose;
-use crate::k3s::Paths;
-use crate::k3s::config::file_kinds::FileKind;
-use crate::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
 
 const UNINSTALL: &str = "`muster uninstall`";
 const REVERT: &str = "`muster revert`";

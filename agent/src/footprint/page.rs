@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
+use muster_sys::edge::fs;
+use muster_sys::manual::{sources, stands};
+
 use super::api::{Field, Request, WRITES};
 use super::{Purpose, host};
-use crate::edge::fs;
-use crate::manual::{sources, stands};
 
 fn render_table(rows: Vec<(String, Purpose)>) -> String {
     let mut text = String::from("| what | why | stopped by | undone |\n|---|---|---|---|\n");

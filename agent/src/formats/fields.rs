@@ -3,19 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_core::decide::AnnulRequest;
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::decide::recover::{FoldRequest, RecoverRequest};
+use muster_core::founding::Parameters;
+use muster_core::gossip::Claim;
+use muster_core::status::Status;
+use muster_report::decisions::chain::Entry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{FIRST, SECOND, sample};
-use crate::decide::AnnulRequest;
-use crate::decide::heal::LeaveRequest;
-use crate::decide::recover::{FoldRequest, RecoverRequest};
-use crate::founding::Parameters;
-use crate::gossip::Claim;
-use crate::report::Status;
-use crate::report::decisions::chain::Entry;
-use crate::{host, ledger};
 
 /// Reads a value as its format's type, and writes it again.
 type Through = fn(&Value) -> Result<Value, serde_json::Error>;
@@ -32,9 +31,9 @@ const FORMATS: [(&str, Through); 10] = [
     ("claim", through::<Claim>),
     ("decision", through::<Entry>),
     ("fold", through::<FoldRequest>),
-    ("host-journal", through::<host::JournalRecord>),
+    ("host-journal", through::<muster_host::JournalRecord>),
     ("leave", through::<LeaveRequest>),
-    ("ledger", through::<ledger::Record>),
+    ("ledger", through::<muster_core::ledger::Record>),
     ("parameters", through::<Parameters>),
     ("recover", through::<RecoverRequest>),
     ("status", through::<Status>),

@@ -2,18 +2,22 @@
 
 use std::path::Path;
 
+use muster_config::{Env, Flags};
+use muster_core::config::Settings;
+use muster_core::gossip::Role;
+use muster_core::identity::Fingerprint;
+use muster_core::k3s::gate::GateLedger;
+use muster_core::ledger::Data;
+use muster_core::status::StatusSummary;
+use muster_core::types;
+use muster_k3s::backup::pack;
+use muster_k3s::settings::load;
+use muster_report::decisions::chain::{ChainFile, walk};
+use muster_sys::edge::fs;
+use muster_sys::ledger::{Ledger, peek};
+
 use super::fields::missing;
 use super::{FIRST, SECOND, sample, samples};
-use crate::backup::pack;
-use crate::config::{Env, Flags, Settings, load};
-use crate::edge::fs;
-use crate::gossip::Role;
-use crate::identity::Fingerprint;
-use crate::k3s::gate::GateLedger;
-use crate::ledger::{Data, Ledger, peek};
-use crate::report::decisions::chain::{ChainFile, walk};
-use crate::report::status::StatusSummary;
-use crate::{host, report, types};
 
 fn put(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::create_directory(directory, 0o755).unwrap();
@@ -143,7 +147,7 @@ fn a_released_host_journal_still_undoes_what_was_done() {
 }
 
 fn undoes(text: &str) {
-    let mut journal = host::Journal::parse(text).unwrap();
+    let mut journal = muster_host::Journal::parse(text).unwrap();
     let changes: Vec<String> = journal.entries().map(|entry| entry.change.to_string()).collect();
     assert_eq!(
         changes,
@@ -154,7 +158,7 @@ fn undoes(text: &str) {
         ]
     );
     assert!(!journal.is_unsettled() && journal.next() == 4 && journal.newer() == 0);
-    let again = host::Journal::parse(&journal.rewritten().unwrap()).unwrap();
+    let again = muster_host::Journal::parse(&journal.rewritten().unwrap()).unwrap();
     assert!(again.entries().eq(journal.entries()));
 }
 
@@ -162,7 +166,7 @@ fn undoes(text: &str) {
 fn a_released_decision_log_is_whole() {
     for (release, last) in [(FIRST, "founding-elsewhere"), (SECOND, "nominated")] {
         let text = sample(release, "decisions.jsonl");
-        let part = ChainFile { name: report::decisions::files::NEWER, bytes: text.as_bytes() };
+        let part = ChainFile { name: muster_report::decisions::files::NEWER, bytes: text.as_bytes() };
         let mut rules = Vec::new();
         let walked = walk(None, part, |_, entry| rules.push(entry.decision.rule));
         assert_eq!((walked.lines, walked.faults.len(), walked.torn), (8, 0, 0), "{release}");
@@ -174,7 +178,7 @@ fn a_released_decision_log_is_whole() {
 fn a_released_status_is_read() {
     for (release, written) in [(FIRST, 1_797_535_098), (SECOND, 1_798_111_961)] {
         let text = sample(release, "status.json");
-        let status: report::Status = serde_json::from_str(&text).unwrap();
+        let status: muster_core::status::Status = serde_json::from_str(&text).unwrap();
         assert_eq!(
             (status.phase, status.peers.len(), status.k3s.voters.len()),
             (types::Phase::Serving, 4, 3)
@@ -209,7 +213,7 @@ fn the_command_lines_of_released_units_hold() {
 fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
         for release in [FIRST, SECOND] {
-            let config = crate::k3s::parse_config(&sample(release, name)).unwrap();
+            let config = muster_k3s::parse_config(&sample(release, name)).unwrap();
             assert!(config.server.is_some() && !config.cluster_init && config.argument.is_none(), "{role}");
             assert_eq!(config.data_dir.as_deref(), Some(Path::new("/var/lib/rancher/k3s")));
         }
@@ -222,7 +226,7 @@ fn every_sample_is_opened_by_a_test() {
     let tests = [
         include_str!("released.rs"),
         include_str!("fields.rs"),
-        include_str!("../../config/src/config/keys/mod.rs"),
+        include_str!("../../config/src/keys/mod.rs"),
     ]
     .concat();
     let names = [FIRST, SECOND].map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());

@@ -5,13 +5,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::founding::Parameters;
-use crate::gossip::seal::Sealer;
-use crate::gossip::{GossipKeys, signed, testing};
-use crate::identity::hashes::IdentityHashKey;
-use crate::identity::keys::ClusterKeys;
-use crate::identity::{Fingerprint, IdentityHashes};
-use crate::types::Secret;
+use muster_core::founding::Parameters;
+use muster_core::gossip::signed;
+use muster_core::identity::hashes::IdentityHashKey;
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::identity::{Fingerprint, IdentityHashes};
+use muster_core::types::Secret;
+use muster_gossip::GossipKeys;
+use muster_gossip::seal::Sealer;
 
 fn token() -> Secret {
     Secret::new("correct-horse-battery-staple".into())
@@ -47,7 +48,7 @@ fn a_value_is_signed_as_it_was() {
         "_cPon-OU2lahlZCb3ucJVdmE2yLsOFSLmxnqoKZQ_kJpSVhrtMd5EhB9eJm3zQ5xZVvFtjILq5biYqSgSh2vDQ.",
         r#"{"v":1}"#
     );
-    assert_eq!(testing::signer(1).sign("lab", "c", r#"{"v":1}"#), value);
+    assert_eq!(muster_core::gossip::testing::signer(1).sign("lab", "c", r#"{"v":1}"#), value);
     let (owner, text) = signed::open("lab", "c", value).unwrap();
     assert_eq!((owner.as_str(), text), ("34750f98bd59fcfc946da45aaabe933b", r#"{"v":1}"#));
 }

@@ -5,11 +5,12 @@
 
 use std::path::PathBuf;
 
+use muster_core::identity::Fingerprint;
+use muster_core::ledger::Data;
+use muster_sys::ledger::Ledger;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
 
 use super::TARGETS;
-use crate::identity::Fingerprint;
-use crate::ledger::{Data, Ledger};
 
 fn keep(target: &str, name: &str, bytes: &[u8]) {
     let known = TARGETS.iter().find(|known| known.name == target).unwrap();
@@ -28,13 +29,13 @@ fn messages_of_real_gossip() {
     // This runtime ends before the targets run, because they make their own.
     let messages = {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-        runtime.unwrap().block_on(crate::gossip::fuzz::real_messages())
+        runtime.unwrap().block_on(muster_gossip::fuzz::real_messages())
     };
     // The number of messages varies, but the number that the target replays is fixed.
     let (mut tape, mut on_it) = (Vec::new(), 0);
     for (n, message) in messages.into_iter().enumerate() {
         keep("message", &format!("real-{n}"), &message);
-        if on_it == crate::gossip::fuzz::MEMBER_SAYS {
+        if on_it == muster_gossip::fuzz::MEMBER_SAYS {
             (tape, on_it) = (Vec::new(), 0);
         }
         tape.push(50);
@@ -51,14 +52,17 @@ fn ledgers() {
     let here =
         Fingerprint { machine_id: Some("0123456789abcdef0123456789abcdef".into()), product_uuid: None };
     let mut ledger = Ledger::open(state.path(), "lab", &here).unwrap();
-    for (name, certificate) in [("new", None), ("certified", Some(crate::founding::testing::certificate(1)))]
+    for (name, certificate) in
+        [("new", None), ("certified", Some(muster_core::founding::testing::certificate(1)))]
     {
         let mut record = ledger.record().clone();
         if let Some(certificate) = certificate {
             record.ever_certified = true;
             record.heard.insert(certificate.founder.clone());
-            record.data =
-                Data::Member { role: crate::gossip::Role::Server, cluster: certificate.cluster_id.clone() };
+            record.data = Data::Member {
+                role: muster_core::gossip::Role::Server,
+                cluster: certificate.cluster_id.clone(),
+            };
             record.certificate = Some(certificate);
         }
         ledger.commit(record).unwrap();
@@ -75,7 +79,7 @@ fn ledgers() {
 
 #[test]
 fn backups() {
-    use crate::backup::{pack, snapshot};
+    use muster_k3s::backup::{pack, snapshot};
     keep("backup", "archive", &pack::testing::archive());
     let about = serde_json::to_string(&pack::testing::about("one", 5)).unwrap();
     keep("backup", "beginning", format!("muster-backup 1\n{about}\n").as_bytes());

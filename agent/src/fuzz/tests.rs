@@ -3,8 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
+use muster_gossip::fuzz::Tape;
+
 use super::{TARGETS, Target};
-use crate::gossip::fuzz::Tape;
 
 /// The inputs in the repository, by name.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {

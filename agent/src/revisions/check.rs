@@ -3,18 +3,21 @@
 use std::net::IpAddr;
 
 use anyhow::{bail, ensure};
+use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_config::{Env, Flags, Loaded, texts};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Revision;
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_core::types::Why;
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::musters_keys;
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::config::{cluster_files, held, own};
+use muster_k3s::settings::{explicit_settings, load};
 
 use super::named_files::list_missing;
-use crate::config::revisions::Revision;
-use crate::config::{Env, Flags, Loaded, Settings, explicit_settings, load, texts};
-use crate::decide::K3sFileFault;
-use crate::k3s::config::config_file::musters_keys;
-use crate::k3s::config::file_kinds::{FileKind, path_of};
-use crate::k3s::config::permanent::Permanent;
-use crate::k3s::config::{cluster_files, held, own};
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger::Record;
-use crate::types::Why;
 
 pub(crate) struct Checker<'a> {
     pub(crate) paths: &'a Paths,
@@ -127,9 +130,10 @@ pub(crate) fn check_floating_address(
 
 #[cfg(test)]
 mod tests {
+    use muster_config::sources::revision::list_cluster_keys;
+    use muster_core::config::revisions::Revisions;
+
     use super::super::testing::{Server, revision};
-    use crate::config::revisions::Revisions;
-    use crate::config::sources::revision::list_cluster_keys;
 
     /// The lab's `config-harmful` plays the same file on a cluster.
     const HARMFUL: &str = include_str!("../../testdata/harmful-values.txt");

@@ -15,20 +15,19 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
 use hyper::{Request, Response};
+use muster_config::files::file_kinds::agents_need;
+use muster_config::sources::revision::{FILE, is_for_workers};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Revisions;
+use muster_core::gossip::{Signer, signed};
+use muster_core::identity::keys::SealingKey;
+use muster_core::types::{NodeId, lock};
+use muster_sys::edge::http::serve::Body;
+use muster_sys::edge::http::{Http, HttpRequest};
+use muster_sys::edge::{clock, fs};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::signature::Ed25519KeyPair;
-
-use crate::config::Settings;
-use crate::config::revisions::Revisions;
-use crate::config::sources::revision::{FILE, is_for_workers};
-use crate::edge::http::serve::Body;
-use crate::edge::http::{Http, HttpRequest};
-use crate::edge::{clock, fs};
-use crate::gossip::{Signer, signed};
-use crate::identity::keys::SealingKey;
-use crate::k3s::config::file_kinds::agents_need;
-use crate::types::{NodeId, lock};
 
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -131,16 +130,17 @@ impl Exchange {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::revisions::Revision;
+    use muster_core::founding::testing::certificate;
+    use muster_core::gossip::testing::signer;
+
     use super::*;
-    use crate::config::revisions::Revision;
-    use crate::founding::testing::certificate;
-    use crate::gossip::testing::signer;
 
     #[test]
     fn a_worker_gets_only_its_part_and_cannot_make_a_revision() {
         let state = tempfile::tempdir().unwrap();
         let settings =
-            Settings { state_dir: state.path().to_owned(), ..crate::config::testing::settings(&[]) };
+            Settings { state_dir: state.path().to_owned(), ..muster_core::config::testing::settings(&[]) };
         let server = Exchange::new(&settings);
         let keys = [None, server.keys[1].clone()];
         let worker = Exchange { keys, signer: Some(signer(9)), ..Exchange::new(&settings) };

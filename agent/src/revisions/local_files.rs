@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_config::Loaded;
+use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind};
+use muster_core::k3s::facts::digest_of;
+use muster_k3s::Paths;
+use muster_sys::edge::fs;
+
 use super::named_files::{is_carried, list_named};
-use crate::config::Loaded;
-use crate::edge::fs;
-use crate::k3s::Paths;
-use crate::k3s::config::config_file::digest_of;
-use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind};
 
 /// The most files in a claim, and the digits for each.
 const MOST_FILES: usize = 24;

@@ -11,10 +11,9 @@ pub(crate) mod restored;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub(crate) use crate::order::revision::{Machine, Overview};
-
-use crate::config::revisions::Revisions;
-use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use muster_core::config::revisions::Revisions;
+use muster_core::order::revision::Overview;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 
 /// The next copy, from a command or a restored backup.
 pub(crate) const REQUEST: StateFile<Revisions> =

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use muster_config::Loaded;
+use muster_config::files::file_kinds::{DROP_INS, FileKind, REGISTRIES, path_of};
+use muster_config::flag_files::{named_by_flags, named_by_registries};
+use muster_config::sources::revision::{check_key, is_for_workers};
+use muster_core::config::k3s_flags::is_for_agents;
+use muster_core::config::revisions::Revision;
+use muster_core::gossip::WantedRole;
+use muster_k3s::Paths;
+use muster_k3s::config::cluster_files::REPLACED;
+use muster_k3s::config::config_file::read_mapping;
+use muster_k3s::config::extra_files::text_for_k3s;
+use muster_k3s::config::own;
+use muster_sys::edge::fs;
 use serde_json::Value;
-
-use crate::config::flag_files::{named_by_flags, named_by_registries};
-use crate::config::revisions::Revision;
-use crate::config::sources::revision::{check_key, is_for_workers};
-use crate::config::{Loaded, is_for_agents};
-use crate::edge::fs;
-use crate::gossip::WantedRole;
-use crate::k3s::Paths;
-use crate::k3s::config::cluster_files::REPLACED;
-use crate::k3s::config::config_file::read_mapping;
-use crate::k3s::config::extra_files::text_for_k3s;
-use crate::k3s::config::file_kinds::{DROP_INS, FileKind, REGISTRIES, path_of};
-use crate::k3s::config::own;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NamedFile {

@@ -3,19 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use muster_config::files::content::list_objects;
+use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_config::{Loaded, items};
+use muster_core::config::DatastoreSettings;
+use muster_core::config::revisions::Revision;
+use muster_core::k3s::K3sRole;
+use muster_core::types::{CaHash, url_host};
+use muster_k3s::Paths;
+use muster_k3s::config::own;
+use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
+use muster_k3s::config::started::is_read_at_start;
 use serde_json::{Value, json};
 
 use super::named_files::{read_drop_ins, read_registries};
-use crate::config::files::content::list_objects;
-use crate::config::revisions::Revision;
-use crate::config::{DatastoreSettings, Loaded};
-use crate::k3s::config::config_file::items;
-use crate::k3s::config::file_kinds::{FileKind, path_of};
-use crate::k3s::config::own;
-use crate::k3s::config::spec::{K3sSpec, NodeNames, Passwords};
-use crate::k3s::config::started::is_read_at_start;
-use crate::k3s::{K3sRole, Paths};
-use crate::types::{CaHash, url_host};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Effects {
@@ -72,8 +73,9 @@ impl Effects {
 
 /// The file that a revision has under a name, or else this machine's own file in that place.
 pub(crate) fn read_placed(paths: &Paths, revision: &Revision, name: &str) -> Option<String> {
-    let own =
-        || crate::edge::fs::known_text(&path_of(paths, name).ok()?).assume_absent("it is not replaced then");
+    let own = || {
+        muster_sys::edge::fs::known_text(&path_of(paths, name).ok()?).assume_absent("it is not replaced then")
+    };
     revision.files.get(name).cloned().or_else(own)
 }
 

@@ -6,17 +6,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_config::sources::revision::FILE;
+use muster_config::{Env, Flags};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Revisions;
+use muster_core::ledger::Record;
+use muster_core::types::Known;
+use muster_k3s::settings::load;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::ledger;
 use tokio::task::JoinSet;
 
 use super::REQUEST;
 use super::exchange::Exchange;
-use crate::config::revisions::Revisions;
-use crate::config::sources::revision::FILE;
-use crate::config::{Env, Flags, Settings, load};
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::ledger::{self, Record};
-use crate::types::Known;
 
 const MOST_ASKED: usize = 7;
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);

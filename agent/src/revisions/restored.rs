@@ -5,15 +5,17 @@
 
 use std::path::Path;
 
+use muster_config::Loaded;
+use muster_config::files::file_kinds::path_of;
+use muster_config::sources::revision::check_key;
+use muster_core::config::K3sSettings;
+use muster_core::config::revisions::{Revision, Revisions};
+use muster_k3s::config::cluster_files;
+use muster_sys::edge::fs;
+
 use super::REQUEST;
 use super::check::Checker;
 use super::named_files::{list_missing, list_named};
-use crate::config::revisions::{Revision, Revisions};
-use crate::config::sources::revision::check_key;
-use crate::config::{K3sSettings, Loaded};
-use crate::edge::fs;
-use crate::k3s::config::cluster_files;
-use crate::k3s::config::file_kinds::path_of;
 
 /// Saves the settings of a backup and places its files, instead of those of an earlier attempt.
 pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
@@ -65,8 +67,9 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
 
 #[cfg(test)]
 mod tests {
+    use muster_core::founding::testing::certificate;
+
     use super::*;
-    use crate::founding::testing::certificate;
     use crate::revisions::testing::{Server, revision};
 
     const PROVIDER: &str =

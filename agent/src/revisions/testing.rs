@@ -2,15 +2,17 @@
 
 use std::path::Path;
 
+use muster_config::sources::revision::values_of;
+use muster_config::{Env, Flags, Loaded};
+use muster_core::config::revisions::Revision;
+use muster_core::founding::testing::certificate;
+use muster_core::gossip::Role;
+use muster_core::ledger::{Data, Record};
+use muster_k3s::Paths;
+use muster_sys::edge::fs;
+use muster_sys::ledger::Ledger;
+
 use super::check::Checker;
-use crate::config::revisions::Revision;
-use crate::config::sources::revision::values_of;
-use crate::config::{Env, Flags, Loaded};
-use crate::edge::fs;
-use crate::founding::testing::certificate;
-use crate::gossip::Role;
-use crate::k3s::Paths;
-use crate::ledger::{Data, Ledger, Record};
 
 pub(crate) struct Server {
     pub(crate) paths: Paths,

@@ -11,7 +11,3 @@ pub mod ledger;
 pub mod manual;
 pub mod template;
 pub mod wrap;
-
-#[cfg(any(test, feature = "testing", fuzzing))]
-use muster_core::founding;
-use muster_core::{decide, gossip, identity, types};

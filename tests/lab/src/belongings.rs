@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use muster::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
-use muster::types::Secret;
+use muster_core::types::Secret;
+use muster_sys::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

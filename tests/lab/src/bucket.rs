@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use muster::types::{Secret, lock};
+use muster_core::types::{Secret, lock};
 
 use crate::net::{GATEWAY, Net};
 use crate::outage::{Outage, Outages};
@@ -271,7 +271,7 @@ fn date(at: SystemTime) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let unix = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let text = muster::edge::clock::utc_short(i64::try_from(unix).unwrap_or_default());
+    let text = muster_sys::edge::clock::utc_short(i64::try_from(unix).unwrap_or_default());
     let month = text[4..6].parse::<usize>().map_or("Jan", |month| MONTHS[month - 1]);
     format!(
         "{}, {} {month} {} {}:{}:{} GMT",
@@ -309,7 +309,8 @@ pub(crate) fn forged(request: &Request, service: &str) -> Option<&'static str> {
         request.query.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let near = |ago: i64| {
-        muster::edge::clock::utc_short(i64::try_from(unix).unwrap_or_default() - ago) == header("x-amz-date")
+        muster_sys::edge::clock::utc_short(i64::try_from(unix).unwrap_or_default() - ago)
+            == header("x-amz-date")
     };
     let Some(ago) = (-900..900).find(|ago| near(*ago)) else { return Some("RequestTimeTooSkewed") };
     let secret = Secret::new(SECRET.to_owned());
@@ -464,7 +465,7 @@ fn listed(state: &State, prefix: &str, after: Option<&str>) -> Answer {
         "<?xml version=\"1.0\"?><ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">",
     );
     for (key, object) in &page {
-        let written = muster::edge::clock::utc(unix_seconds(object.written));
+        let written = muster_sys::edge::clock::utc(unix_seconds(object.written));
         let size = object.body.len();
         text.push_str(&format!(
             "<Contents><Key>{key}</Key><LastModified>{written}Z</LastModified><Size>{size}</Size></Contents>"
@@ -480,16 +481,17 @@ fn listed(state: &State, prefix: &str, after: Option<&str>) -> Answer {
 mod tests {
     use std::collections::BTreeSet;
 
-    use muster::backup::rule::name;
-    use muster::backup::store::{ClaimResult, Restorer, Roster, Store, StoreError, StoredBackup, folder};
-    use muster::backup::{About, Reason};
-    use muster::config::{StoreService, StoreSettings};
-    use muster::edge::http::web::Web;
-    use muster::identity::BackupKey;
-    use muster::types::{CaHash, ClusterId};
-
+    use muster_core::backup::{Restorer, Roster, folder};
     use muster_core::config::testing::restoring_store;
+    use muster_core::config::{StoreService, StoreSettings};
     use muster_core::founding::testing::certificate;
+    use muster_core::identity::BackupKey;
+    use muster_core::types::{CaHash, ClusterId};
+    use muster_k3s::backup::rule::name;
+    use muster_k3s::backup::store::{ClaimResult, Store, StoredBackup};
+    use muster_k3s::backup::{About, Reason};
+    use muster_sys::edge::http::web::Web;
+    use muster_sys::edge::store::StoreError;
 
     use super::*;
 

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster::types::lock;
+use muster_core::types::lock;
 
 /// With this many hosts of the stand-in, a core is 60 to 75 % busy.
 const HOSTS_PER_CORE: usize = 8;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use muster::types::lock;
+use muster_core::types::lock;
 
 use crate::host::Host;
 use crate::probe;

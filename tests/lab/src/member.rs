@@ -7,12 +7,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use muster::founding::{Certificate, Parameters};
-use muster::gossip::{
-    Claim, DirectoryKeys, Fitness, Gossip, GossipConfig, GossipKeys, Role, Signer, UdpNetwork, WantedRole,
-};
-use muster::identity::keys::ClusterKeys;
-use muster::types::{NodeId, ParametersHash, Phase, Secret};
+use muster_core::founding::{Certificate, Parameters};
+use muster_core::gossip::{Claim, Fitness, Role, Signer, WantedRole};
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::types::{NodeId, ParametersHash, Phase, Secret};
+use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, UdpNetwork};
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
-use muster::types::lock;
+use muster_core::types::lock;
 
 use crate::bucket::{Answer, HANG_UP, answer, error};
 

@@ -5,9 +5,9 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use muster::edge::http::{ClientCertificate, Credentials};
-use muster::k3s::CaBundle;
-use muster::types::Secret;
+use muster_core::types::Secret;
+use muster_k3s::CaBundle;
+use muster_sys::edge::http::{ClientCertificate, Credentials};
 use serde_json::Value;
 
 use crate::host::Host;

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use memchr::memmem::Finder;
-use muster::identity::keys::ClusterKeys;
-use muster::types::Secret;
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::types::Secret;
 
 use crate::conf;
 use crate::host::Host;

@@ -1,8 +1,8 @@
 //! AWS Signature Version 4, with which the mocks check what Muster's signer sends. Checked against AWS's
 //! published test suite.
 
-use muster::edge::clock;
-use muster::types::{Secret, url_encoded};
+use muster_core::types::{Secret, url_encoded};
+use muster_sys::edge::clock;
 use ring::{digest, hmac};
 
 /// The credentials, scope and time of a signature.

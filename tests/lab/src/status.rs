@@ -2,8 +2,8 @@
 //!
 //! Every field has a default, so a status with missing fields is still shown.
 
-use muster::gossip::GossipCounters;
-use muster::report::StatusK3s;
+use muster_core::gossip::GossipCounters;
+use muster_core::status::StatusK3s;
 use serde::{Deserialize, Serialize};
 
 /// The whole file.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
-use muster::edge::http::{Credentials, Http, HttpRequest, Trust};
+use muster_sys::edge::http::{Credentials, Http, HttpRequest, Trust};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{

@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use muster::edge::http::ClientCertificate;
-use muster::k3s::kube::KubeApi;
-use muster::types::Secret;
+use muster_core::types::Secret;
+use muster_kube::KubeApi;
+use muster_sys::edge::http::ClientCertificate;
 use serde_json::json;
 
 use crate::host::Host;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::founding::{Certificate, Parameters};
+use muster_core::gossip::{Claim, Role, SPARES};
 use muster_core::types::{CaHash, ClusterId, Phase};
-use muster_gossip::{Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Role, SPARES};
+use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork};
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use muster_core::identity::access::{AccessFile, AccessKey};
+use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
+
 use super::{Authority, COMPLETE, DIRECTORY};
-use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, Trust};
-use crate::identity::access::{AccessFile, AccessKey};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_FILE_BYTES: usize = 256 * 1024;

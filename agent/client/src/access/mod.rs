@@ -24,10 +24,9 @@ mod tests;
 use std::path::Path;
 
 use anyhow::Context;
+use muster_sys::edge::fs;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
-
-use crate::edge::fs;
 
 /// The directory in `server/static`.
 const DIRECTORY: &str = "muster";

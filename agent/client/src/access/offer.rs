@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use muster_core::identity::access::{AccessFile, AccessKey};
+use muster_core::types::Secret;
+use muster_sys::edge::{clock, fs};
 use zeroize::Zeroizing;
 
 use super::{Authority, COMPLETE, DIRECTORY};
-use crate::edge::{clock, fs};
-use crate::identity::access::{AccessFile, AccessKey};
-use crate::types::Secret;
 
 /// How often the files are written again. The CAs may have changed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);

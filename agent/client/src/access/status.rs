@@ -8,13 +8,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-
-use crate::edge::clock;
-use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse};
-use crate::gossip::Role;
-use crate::identity::{ClusterKeys, GroupToken, StatusKey};
-use crate::report::Status;
-use crate::types::{Secret, brief};
+use muster_core::gossip::Role;
+use muster_core::identity::{ClusterKeys, GroupToken, StatusKey};
+use muster_core::status::Status;
+use muster_core::types::{Secret, brief};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, HttpResponse};
 
 pub const PATH: &str = "/status";
 pub const SCHEME: &str = "Muster ";
@@ -154,8 +153,9 @@ fn describe_failure(error: HttpError) -> StatusError {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+
     use super::*;
-    use crate::report::testing::cluster;
 
     #[test]
     fn an_address_is_read_as_meant() {

@@ -1,11 +1,12 @@
 use std::time::Duration;
 
+use muster_core::identity::ClusterKeys;
+use muster_core::identity::access::{AccessFile, AccessKey};
+use muster_core::types::Secret;
+use muster_sys::edge::http::testing::{Authority as Ca, Server, reply};
+
 use super::fetch::{FetchError, fetch_authority};
 use super::offer::Offer;
-use crate::edge::http::testing::{Authority as Ca, Server, reply};
-use crate::identity::ClusterKeys;
-use crate::identity::access::{AccessFile, AccessKey};
-use crate::types::Secret;
 
 const CA_KEY: &str = "the key of the clients' CA";
 

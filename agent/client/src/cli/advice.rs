@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use muster_sys::edge::fs;
+
 use super::terminal::Terminal;
-use crate::edge::fs;
 
 /// Commands that messages recommend, and that need a machine of the cluster.
 const RECOMMENDED: &str = "backup config discarded doctor fold founding health leave log pause reboot recover remove reset resume \

@@ -1,6 +1,7 @@
 //! The command line of the client. The machines' program has these commands, too.
 
 use clap::{CommandFactory, Parser, Subcommand};
+use muster_config::{Flags, with_texts};
 
 use super::OutputKind;
 use super::kubeconfig::KubeconfigArgs;
@@ -10,7 +11,6 @@ use super::status::StatusArgs;
 use super::status::by_token::ServerArg;
 use super::status::log::LogArgs;
 use super::user_data::UserDataArgs;
-use crate::config::{Flags, with_texts};
 
 /// Creates and runs Muster clusters from a workstation.
 #[derive(Parser)]
@@ -78,7 +78,7 @@ pub(super) enum TokenCommand {
     /// Print a new random cluster token.
     New {
         /// For how many days after today it can create a cluster, such as 90d.
-        #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = crate::identity::birth::parse_days)]
+        #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = muster_core::identity::birth::parse_days)]
         founds_for: u16,
     },
     /// Print the worker token of the cluster token in --token-file.

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::FromArgMatches;
 use clap::error::ErrorKind;
+use muster_config::{Env, NoK3sFiles};
 
 use super::args::{self, Cli, Command, TokenCommand};
 use super::remote::{self, Remote};
@@ -12,7 +13,6 @@ use super::{
     DONE, Invocation, USAGE, exit_code, kubeconfig, reboot, remove, ssh, status, user_data, wants_json,
     workstation,
 };
-use crate::config::{Env, NoK3sFiles};
 
 pub fn main() -> ExitCode {
     if let Some(code) = ssh::run_if_asked(Env::of_process().ssh()) {

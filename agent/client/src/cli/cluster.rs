@@ -1,11 +1,12 @@
 //! The cluster to which a command gives an order through its API.
 
+use muster_core::ledger::Record;
+use muster_core::status::Status;
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::task::Runtime;
+
 use super::remote::Remote;
-use crate::edge::http::Http;
-use crate::edge::task::Runtime;
-use crate::kube::KubeApi;
-use crate::ledger::Record;
-use crate::report::Status;
 
 /// A cluster as one of its servers sees it.
 pub struct Cluster<'a> {

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
+use muster_config::{Env, Flags, K3sFiles, Loaded, load_with};
+use muster_core::config::Settings;
+use muster_core::ledger::Record;
+use muster_core::status::Status;
+use muster_core::types::Known;
 
 use super::remote::Remote;
 use super::{FAILED, advice, print_json, record, status};
-use crate::config::{Env, Flags, K3sFiles, Loaded, Settings, load_with};
-use crate::ledger::Record;
-use crate::report::Status;
-use crate::types::Known;
 
 /// One run of a command. Nothing is cached, because the agent and the command itself change the files.
 pub struct Invocation {
@@ -58,7 +59,7 @@ impl Invocation {
     }
 
     pub fn status_path(&self) -> PathBuf {
-        crate::report::file::status_path(&self.run_dir())
+        muster_report::file::status_path(&self.run_dir())
     }
 
     pub fn status(&self) -> anyhow::Result<Status> {
@@ -83,7 +84,7 @@ impl Invocation {
 }
 
 pub fn is_root() -> bool {
-    crate::edge::os::is_root()
+    muster_sys::edge::os::is_root()
 }
 
 pub fn require_root(reason: &str) -> anyhow::Result<()> {

@@ -22,11 +22,12 @@ pub mod workstation;
 
 use std::process::ExitCode;
 
-use context::Invocation;
+use muster_config::Env;
+use muster_core::ledger::Record;
+use muster_sys::edge::task::Runtime;
+use muster_sys::ledger;
 
-use crate::config::Env;
-use crate::edge::task::Runtime;
-use crate::ledger::{self, Record};
+use self::context::Invocation;
 
 /// The command succeeded.
 pub const DONE: u8 = 0;

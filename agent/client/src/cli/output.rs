@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
+use muster_core::types::lock;
+use muster_sys::edge::os;
+
 use super::advice::recommends_command;
-use crate::edge::os;
-use crate::types::lock;
 
 /// The first reason why something could not be printed.
 static LOST: OnceLock<String> = OnceLock::new();

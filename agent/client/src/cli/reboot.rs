@@ -4,6 +4,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use muster_core::order::check::machines::reboots;
+use muster_core::order::reboot::{RebootNode, read_receipt};
+use muster_core::order::{Blocker, Cause, Receipt, State};
+use muster_core::status::Status;
+use muster_core::types::labels::{CORDONED, ORDER};
+use muster_core::types::{brief, listed};
+use muster_kube::NodeInfo;
+use muster_kube::orders::{REBOOT, has_open_reboot};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
 use serde_json::json;
 
 use super::cluster::Cluster;
@@ -11,16 +21,6 @@ use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::remote::Remote;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::kube::NodeInfo;
-use crate::kube::orders::{REBOOT, has_open_reboot};
-use crate::order::check::machines::reboots;
-use crate::order::reboot::{RebootNode, read_receipt};
-use crate::order::{Blocker, Cause, Receipt, State};
-use crate::report::{Status, listed};
-use crate::types::brief;
-use crate::types::labels::{CORDONED, ORDER};
 
 /// How often the Nodes are listed while the command waits.
 const LIST_INTERVAL: Duration = Duration::from_secs(3);
@@ -158,8 +158,9 @@ fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) ->
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing;
+
     use super::*;
-    use crate::report::testing;
 
     fn cluster() -> Status {
         let mut status = Status { version: "0.3.0".to_owned(), ..testing::cluster() };

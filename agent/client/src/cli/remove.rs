@@ -5,6 +5,20 @@
 //! ```
 
 use anyhow::{anyhow, bail};
+use muster_core::decide::admission::wipe::admit_removal;
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::gossip::Role;
+use muster_core::ledger::Record;
+use muster_core::order::check::removal::{self, Removal, SilentNode, machine};
+use muster_core::order::leave::LeaveOrder;
+use muster_core::order::{Receipt, State};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::{Known, counted};
+use muster_kube::orders::{LEAVE, write_leave_order};
+use muster_kube::{KubeApi, NodeInfo};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
 use serde_json::json;
 
 use super::cluster::Cluster;
@@ -13,20 +27,6 @@ use super::order::{Follow, reserve_stdout, submit_and_follow};
 use super::remote::Remote;
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation};
-use crate::decide::admission::wipe::admit_removal;
-use crate::decide::admission::{Admitted, to};
-use crate::decide::heal::LeaveRequest;
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::gossip::Role;
-use crate::kube::orders::{LEAVE, write_leave_order};
-use crate::kube::{KubeApi, NodeInfo};
-use crate::ledger::Record;
-use crate::order::check::removal::{self, Removal, SilentNode, machine};
-use crate::order::leave::LeaveOrder;
-use crate::order::{Receipt, State};
-use crate::report::{Status, StatusPeer, counted};
-use crate::types::Known;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RemoveArgs {
@@ -63,7 +63,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let name = machine.map_or(&*args.name, |one| &one.name);
 
     // The name becomes part of a URL.
-    crate::config::node_name(name)
+    muster_config::node_name(name)
         .map_err(|cause| anyhow!("{name:?} is not the name of a machine: {cause}"))?;
     let node = match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node,
@@ -208,9 +208,10 @@ fn describe_node<'a>(status: &Status, node: &'a NodeInfo, has_volumes: bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::{cluster, peer};
+    use muster_core::types::NodeReady;
+
     use super::*;
-    use crate::report::testing::{cluster, peer};
-    use crate::types::NodeReady;
 
     fn node(number: u8, ready: NodeReady) -> NodeInfo {
         NodeInfo {

@@ -4,17 +4,17 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use muster_config::token::token_file::{self, Around};
+use muster_config::{Env, TokenText, read_token};
+use muster_core::identity::birth::FOUNDS_FOR;
+use muster_core::identity::{Birth, ClusterKeys, GroupToken};
+use muster_core::types::{Known, Secret};
+use muster_sys::edge::date::today;
+use muster_sys::edge::{clock, fs, os};
 use zeroize::Zeroizing;
 
 use super::terminal::Terminal;
 use super::{DONE, Invocation};
-use crate::config::token::token_file::{self, Around};
-use crate::config::{Env, TokenText, read_token};
-use crate::edge::date::today;
-use crate::edge::{clock, fs, os};
-use crate::identity::birth::FOUNDS_FOR;
-use crate::identity::{Birth, ClusterKeys, GroupToken};
-use crate::types::{Known, Secret};
 
 /// Reads a token of either kind. `None` if the file does not exist.
 pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
@@ -52,7 +52,7 @@ pub fn is_stream(path: &Path) -> bool {
 
 fn read_stream(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     /// Room for the longest token in UTF-16.
-    const MAX_BYTES: usize = 2 * (crate::identity::token::LONGEST + 16);
+    const MAX_BYTES: usize = 2 * (muster_core::identity::token::LONGEST + 16);
 
     let stream: Box<dyn Read> = if path == Path::new("-") {
         ensure!(!Terminal::current().stdin, "--token-file - reads the token from a pipe, and there is none");
@@ -103,9 +103,9 @@ pub fn print_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
     };
 
     let token = read_cluster_token(Path::new(path))?;
-    let flags = crate::config::Flags { token_file: None, ..ctx.flags.clone() };
+    let flags = muster_config::Flags { token_file: None, ..ctx.flags.clone() };
     let settings =
-        crate::config::load_without_token_with(ctx.k3s_files, Path::new("/"), &Env::of_command(), &flags)?;
+        muster_config::load_without_token_with(ctx.k3s_files, Path::new("/"), &Env::of_command(), &flags)?;
     print_token(ctx, ClusterKeys::derive(&settings.cluster, &token).worker_token.expose())
 }
 

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use muster_core::gossip::{GossipCounters, MOST_MEMBERS};
+use muster_core::types::NodeId;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -19,8 +21,6 @@ use crate::quiet::messages::PollReply;
 use crate::seal::ping::{Incarnation, mark};
 use crate::state::{Ended, GossipCommand, Run};
 use crate::system;
-use crate::{GossipCounters, MOST_MEMBERS};
-use muster_core::types::NodeId;
 
 /// The same for all clusters. They are distinguished by their keys, not by this ID.
 const CLUSTER_ID: &str = "muster";

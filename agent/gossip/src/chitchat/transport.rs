@@ -12,6 +12,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use muster_core::gossip::{GossipCounters, MOST_MEMBERS};
+use muster_core::types::lock;
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::Instant;
 
@@ -21,8 +23,6 @@ use crate::quiet::messages::is_poll_message;
 use crate::seal::ping::Incarnation;
 use crate::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
 use crate::system;
-use crate::{GossipCounters, MOST_MEMBERS};
-use muster_core::types::lock;
 
 /// Maximum number of replies waiting to be sent. More are dropped, as on a network.
 const MAX_OUTBOX: usize = 512;

@@ -1,8 +1,8 @@
+use muster_core::gossip::Role;
+use muster_core::gossip::testing::{claim, parameters, signer};
 use proptest::prelude::*;
 
-use super::super::testing::{claim, parameters, signer};
 use super::*;
-use crate::Role;
 
 fn knowledge() -> Knowledge {
     Knowledge::new("lab", signer(1).node_id().clone())

@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::founding::{Certificate, PermissionClaim};
+use muster_core::gossip::{Claim, Peer, PeerView, Role, WantedRole, signed};
+use muster_core::types::NodeId;
 use tokio::time::Instant;
 
 use super::messages::{PollRequest, name_of};
 use crate::chitchat::transport::{Lane, PollMessage};
-use crate::signed;
-use crate::{Claim, Role, WantedRole};
-use crate::{Peer, PeerView};
-use muster_core::founding::{Certificate, PermissionClaim};
-use muster_core::types::NodeId;
 
 /// Maximum number of machines to remember.
 const MAX_CLIENTS: usize = 10_000;
@@ -255,8 +253,9 @@ fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::{claim, signer};
+
     use super::*;
-    use crate::testing::{claim, signer};
 
     fn at(host: u8) -> SocketAddr {
         ([10, 0, 0, host], 7846).into()

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::SPARES;
+use muster_core::gossip::SPARES;
 use muster_core::types::NodeId;
+use tokio::time::Instant;
 
 /// How long an invitation stays valid for a machine that is about to gossip.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(20);
@@ -31,8 +30,9 @@ impl Invited {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::signer;
+
     use super::*;
-    use crate::testing::signer;
 
     #[tokio::test(start_paused = true)]
     async fn no_more_are_invited_than_places_are_free() {

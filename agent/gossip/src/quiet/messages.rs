@@ -11,11 +11,10 @@
 
 use std::net::SocketAddr;
 
+use muster_core::gossip::signed::{self, Signer};
+use muster_core::types::NodeId;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-
-use crate::signed::{self, Signer};
-use muster_core::types::NodeId;
 
 const ASKS: &[u8] = b"muster?1";
 const ANSWERS: &[u8] = b"muster!1";
@@ -132,8 +131,9 @@ pub(crate) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<He
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::signer;
+
     use super::*;
-    use crate::testing::signer;
 
     #[test]
     fn an_answer_counts_only_with_the_signature_of_the_directory_key() {

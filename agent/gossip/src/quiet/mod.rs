@@ -14,11 +14,11 @@ pub(super) mod responder;
 #[cfg(test)]
 mod tests;
 
+use muster_core::gossip::signed::Signer;
+use muster_core::types::NodeId;
 use ring::signature::Ed25519KeyPair;
 
 use super::keys::GossipKeys;
-use super::signed::Signer;
-use muster_core::types::NodeId;
 
 /// The keys for polls and their replies.
 pub struct DirectoryKeys {

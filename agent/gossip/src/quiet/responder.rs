@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use muster_core::gossip::{Claim, Role, SPARES, WantedRole};
+use muster_core::types::NodeId;
 use tokio::time::Instant;
 
 use super::clients::Recognition;
@@ -10,8 +12,6 @@ use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
 use crate::chitchat::transport::{Lane, PollMessage};
 use crate::knowledge::{CLAIM, PARAMETERS};
 use crate::state::GossipState;
-use crate::{Claim, Role, SPARES, WantedRole};
-use muster_core::types::NodeId;
 
 /// Maximum number of members listed, servers first.
 const MAX_LISTED_MEMBERS: usize = 12;

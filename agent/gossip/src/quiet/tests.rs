@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_core::founding::testing::certificate;
+use muster_core::gossip::testing::{claim, parameters, signer};
+use muster_core::gossip::{Claim, PeerView, Role, SPARES};
+use muster_core::types::Phase;
 use tokio::time::Instant;
 
-use super::super::testing::{claim, parameters, signer};
-use super::super::{Claim, Gossip, GossipConfig, GossipKeys, MemoryNetwork, PeerView, Role, SPARES};
+use super::super::{Gossip, GossipConfig, GossipKeys, MemoryNetwork};
 use super::DirectoryKeys;
-use muster_core::founding::testing::certificate;
-use muster_core::types::Phase;
 
 fn at(seed: u8) -> SocketAddr {
     ([10, 0, 0, seed], 7846).into()

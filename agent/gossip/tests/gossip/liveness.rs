@@ -41,7 +41,7 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
     })
     .await;
     until(&returned, "it sees everybody", |view| sees(view, 4)).await;
-    let echo = Some(muster_gossip::Echo { generation: 1, counter: 1 });
+    let echo = Some(muster_core::gossip::Echo { generation: 1, counter: 1 });
     assert!([None, echo].contains(&returned.view().borrow().echo), "its earlier run at most");
 }
 

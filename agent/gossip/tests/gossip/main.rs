@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::gossip::testing::{claim, parameters, signer};
+use muster_core::gossip::{Claim, PeerView};
 use muster_core::types::{NodeId, lock};
 use muster_gossip::network::Wire;
 use muster_gossip::seal::{Datagram, Opened, Sealer};
-use muster_gossip::testing::{Dice, MAX_VALUE, claim, parameters, signer};
+use muster_gossip::testing::{Dice, MAX_VALUE};
 use muster_gossip::{
-    Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, PeerView, PublishError,
-    UdpNetwork,
+    DirectoryKeys, Gossip, GossipConfig, GossipKeys, MemoryNetwork, Network, PublishError, UdpNetwork,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::edge::fs;
+use muster_sys::edge::fs;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Runner {

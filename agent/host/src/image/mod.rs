@@ -20,17 +20,16 @@ mod tree;
 
 use std::path::{Path, PathBuf};
 
+use muster_core::types::chain;
+use muster_sys::edge::fs;
 use serde::Serialize;
 
-use crate::edge::fs;
-use crate::types::chain;
-
-pub use live::{Runner, refusal, runners};
-pub use mounts::ImageMounts;
-pub use render::{render_sealed, render_verified};
-pub use rows::{Class, ImageRow, PathPattern, ROWS, document_table};
-pub use scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
-pub use tree::{EntryKind, ImageTree, TreeEntry, TreeError};
+pub use self::live::{Runner, refusal, runners};
+pub use self::mounts::ImageMounts;
+pub use self::render::{render_sealed, render_verified};
+pub use self::rows::{Class, ImageRow, PathPattern, ROWS, document_table};
+pub use self::scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
+pub use self::tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
 /// The most scans in one sealing.
 const SCAN_LIMIT: usize = 16;

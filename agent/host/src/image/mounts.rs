@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::edge::fs::mounts::Mount;
+use muster_sys::edge::fs::mounts::Mount;
 
 /// File systems that are not part of an image: every boot creates them.
 const VOLATILE: [&str; 13] = [

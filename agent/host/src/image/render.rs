@@ -2,8 +2,9 @@
 
 use std::fmt::Write;
 
+use muster_core::types::brief;
+
 use crate::image::{ImageFinding, SealReport, Verified};
-use crate::types::brief;
 
 pub fn render_verified(verified: &Verified) -> String {
     let mut text = String::new();

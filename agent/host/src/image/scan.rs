@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use muster_config::sources::inherited;
+use muster_k3s::config::config_file::MARK;
+use muster_k3s::config::permanent;
 
-use crate::config::sources::inherited;
 use crate::image::rows::{Class, ImageRow, K3S_STAYS, PathPattern, ROWS};
 use crate::image::secrets::{self, Configured};
 use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
-use crate::k3s::config::{config_file::MARK, permanent};
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;

@@ -472,5 +472,5 @@ fn images_stay_when_a_directory_that_is_emptied_links_to_them() {
 
 #[test]
 fn the_document_holds_the_generated_table() {
-    crate::manual::stands("images.md", "seal", &document_table());
+    muster_sys::manual::stands("images.md", "seal", &document_table());
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use muster_core::types::{CaHash, ClusterId, Known, try_known};
+use muster_sys::edge::fs::{self, FsError};
 use tempfile::TempDir;
 
 use super::pack::{self, About, PackError};
 use super::rule;
-use crate::edge::fs::{self, FsError};
-use crate::types::{CaHash, ClusterId, Known, try_known};
 
 /// File extension of a backup.
 const END: &str = ".muster-backup";
@@ -32,7 +32,7 @@ impl BackupDir {
 
     /// The path of a backup. None if the name is not that of a backup.
     pub fn path(&self, id: &str) -> Option<PathBuf> {
-        rule::made_at(id).map(|_| self.0.join(format!("{id}{END}")))
+        muster_core::backup::made_at(id).map(|_| self.0.join(format!("{id}{END}")))
     }
 
     /// A new directory for unfinished backups, deleted when it is dropped. One that a crash left behind is
@@ -152,7 +152,7 @@ pub fn proven(
     path: &Path,
     id: &str,
     cluster: &ClusterId,
-    key: &crate::identity::BackupKey,
+    key: &muster_core::identity::BackupKey,
 ) -> Result<About, PackError> {
     let (about, _) = pack::open(path, key, None)?;
     if about.id == id && about.cluster_id == *cluster {

@@ -10,6 +10,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
+use muster_core::config::Settings;
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, Rule, SUPERVISOR_PORT, Secret};
+use muster_kube::KubeApi;
+use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::systemd::{Init, InitKind};
+use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -19,20 +27,12 @@ use super::sandbox_flags::SandboxFlags;
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
 use super::{Finder, sandbox_limits, snapshot};
-use crate::config::Settings;
-use crate::edge::fs::state::StateFile;
-use crate::edge::http::Http;
-use crate::edge::systemd::{Init, InitKind};
-use crate::edge::{clock, fs};
-use crate::k3s::config::place;
-use crate::k3s::config::render::{UNSET, WantedFile, unit_path};
-use crate::k3s::config::spec::SUPERVISOR_PORT;
-use crate::k3s::etcd::bootstrap;
-use crate::k3s::kube::KubeApi;
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::service::logtext;
-use crate::k3s::{K3sRole, Paths, loopback};
-use crate::types::{Known, Rule, Secret};
+use crate::config::place;
+use crate::config::render::{UNSET, WantedFile, unit_path};
+use crate::etcd::bootstrap;
+use crate::passwords::PasswordHistory;
+use crate::service::logtext;
+use crate::{Paths, loopback};
 
 /// Name of the service. It must not begin with `k3s`, or k3s's own scripts would treat it as theirs.
 pub const SERVICE: &str = "muster-drill";

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
+use muster_core::identity::BackupKey;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::challenge::{self, Challenges};
+use muster_sys::edge::http::serve::{Body, Handler, now, response};
+use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 
 use super::BackupDir;
-use crate::edge::clock;
-use crate::edge::http::challenge::{self, Challenges};
-use crate::edge::http::serve::{Body, Handler, now, response};
-use crate::edge::http::{Credentials, Http, HttpRequest};
-use crate::identity::BackupKey;
 
 /// The URL path of the backups.
 const PATH: &str = "/backups/";
@@ -92,11 +92,13 @@ pub async fn fetch(
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::fs;
+    use muster_sys::edge::http::serve::HttpServer;
+
+    use super::super::dir::proven;
     use super::super::pack::testing::{about, backup, key};
-    use super::super::{dir::proven, rule};
+    use super::super::rule;
     use super::*;
-    use crate::edge::fs;
-    use crate::edge::http::serve::HttpServer;
 
     #[tokio::test]
     async fn a_machine_with_the_token_gets_the_backup_and_nobody_else() {

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
+use muster_core::identity::BackupKey;
+use muster_sys::edge::fs;
+use muster_sys::edge::http::Http;
 
 use super::store::Store;
 use super::{BackupDir, exchange};
-use crate::edge::fs;
-use crate::edge::http::Http;
-use crate::identity::BackupKey;
 
 /// Looks for backups.
 #[derive(Clone)]

@@ -5,23 +5,24 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use muster_config::sources::revision;
+use muster_core::config::revisions::{Failure, Stage};
+use muster_core::config::{DatastoreSettings, Settings};
+use muster_core::founding::Certificate;
+use muster_core::identity::BackupKey;
+use muster_core::identity::successor::ages;
+use muster_core::types::{Known, Secret, try_yes};
+use muster_database::DatabaseAddress;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, fs};
+
 use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
-use crate::config::revisions::{Failure, Stage};
-use crate::config::sources::revision;
-use crate::config::{DatastoreSettings, Settings};
-use crate::database::DatabaseAddress;
-use crate::edge::http::Http;
-use crate::edge::{clock, fs};
-use crate::founding::Certificate;
-use crate::identity::BackupKey;
-use crate::identity::successor::ages;
-use crate::k3s::Paths;
-use crate::k3s::config::memory_reserve;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::passwords::PasswordHistory;
-use crate::types::{Known, Secret, try_yes};
+use crate::Paths;
+use crate::config::memory_reserve;
+use crate::etcd::EtcdApi;
+use crate::passwords::PasswordHistory;
 
 /// Limits for configuration files.
 const MAX_BYTES: u64 = 1 << 20;
@@ -94,7 +95,7 @@ impl BackupMaker {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
         let taken_unix = clock::wall_seconds();
-        let recovery = crate::ledger::peek(&self.paths.state_dir)?
+        let recovery = muster_sys::ledger::peek(&self.paths.state_dir)?
             .map(|record| record.recovery.map_or(0, |last| last.number));
         let file = match self.datastore {
             Some(_) => None,
@@ -171,7 +172,7 @@ impl BackupMaker {
         let mut secrets = self.secrets.clone();
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
-        let place = self.datastore.as_ref().map(crate::config::database_address).transpose()?;
+        let place = self.datastore.as_ref().map(muster_database::database_address).transpose()?;
         secrets.extend(place.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
             place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())

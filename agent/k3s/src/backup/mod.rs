@@ -26,5 +26,4 @@ pub mod store;
 pub use dir::BackupDir;
 pub use find::Finder;
 pub use make::BackupMaker;
-pub use muster_core::backup::BackupsSeen;
 pub use pack::{About, Manifest, PackError, Reason};

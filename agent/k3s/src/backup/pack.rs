@@ -19,14 +19,14 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
 use muster_core::backup::{BackupInfo, DataVersion};
+use muster_core::identity::BackupKey;
+use muster_core::types::{CaHash, ClusterId};
+use muster_sys::edge::fs;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::edge::fs;
-use crate::identity::BackupKey;
-use crate::k3s::passwords::PasswordHistory;
-use crate::types::{CaHash, ClusterId};
+use crate::passwords::PasswordHistory;
 
 /// How a backup begins.
 const MAGIC: &str = "muster-backup 1\n";
@@ -460,8 +460,9 @@ pub fn fuzz(input: &[u8]) {
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "it is for tests")]
 pub mod testing {
+    use muster_core::types::Secret;
+
     use super::*;
-    use crate::types::Secret;
 
     pub fn key(token: &str) -> BackupKey {
         BackupKey::derive("muster", &Secret::new(token.to_owned()))
@@ -521,9 +522,10 @@ pub mod testing {
     reason = "the tests damage files on purpose, and call the manual's reader"
 )]
 mod tests {
+    use muster_core::types::Secret;
+
     use super::testing::{about as sample, backup, key};
     use super::*;
-    use crate::types::Secret;
 
     const TOKEN: &str = "correct-horse-battery-staple";
 
@@ -531,7 +533,7 @@ mod tests {
     fn a_backup_tells_which_password_of_k3s_it_needs() {
         let mut manifest = Manifest::default();
         let passwords = |password: &str| {
-            let mut settings = crate::config::testing::settings(&[]);
+            let mut settings = muster_core::config::testing::settings(&[]);
             settings.k3s.token = Some(Secret::new(password.to_owned()));
             PasswordHistory::of(&settings)
         };

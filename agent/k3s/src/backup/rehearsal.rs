@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use muster_config::files::file_kinds::DROP_INS;
+use muster_config::texts;
+use muster_core::config::Settings;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::Revision;
 use serde_json::Value;
 
 use super::sandbox_flags::PROVIDER;
-use crate::config::revisions::Revision;
-use crate::config::{Settings, plain_key, texts};
-use crate::k3s::Paths;
-use crate::k3s::config::config_file::read_mapping;
-use crate::k3s::config::file_kinds::DROP_INS;
-use crate::k3s::config::own;
+use crate::Paths;
+use crate::config::config_file::read_mapping;
+use crate::config::own;
 
 const API: &str = "kube-apiserver-arg";
 /// The flags that work without a kubelet, and without the machine's files and network.

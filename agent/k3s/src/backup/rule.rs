@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use muster_core::backup::DAY;
-pub use muster_core::backup::made_at;
+use muster_core::backup::{DAY, made_at};
+use muster_sys::edge::clock;
 
 use super::pack::{About, Reason};
-use crate::edge::clock;
 
 /// The name of a backup that is made now.
 pub fn name(unix: i64, chance: [u8; 3]) -> String {

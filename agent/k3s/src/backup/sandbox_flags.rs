@@ -8,19 +8,21 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use muster_config::files::file_kinds::FileKind;
+use muster_config::files::yaml;
+use muster_config::sources::revision;
+use muster_core::k3s::K3sRole;
+use muster_core::types::Secret;
+use muster_sys::edge::fs;
 use serde_json::{Value, json};
 
 use super::pack::Manifest;
 use super::snapshot::Encryption;
-use crate::config::sources::revision;
-use crate::edge::fs;
-use crate::k3s::config::config_file::musters_keys;
-use crate::k3s::config::file_kinds::FileKind;
-use crate::k3s::config::render::WantedFile;
-use crate::k3s::config::{held, own, yaml};
-use crate::k3s::secrets::{encryption, key_file};
-use crate::k3s::{K3sRole, Paths};
-use crate::types::Secret;
+use crate::Paths;
+use crate::config::config_file::musters_keys;
+use crate::config::render::WantedFile;
+use crate::config::{held, own};
+use crate::secrets::{encryption, key_file};
 
 const API: &str = "kube-apiserver-arg";
 pub(super) const PROVIDER: &str = "encryption-provider-config";
@@ -122,9 +124,10 @@ fn read_file(server: &Paths, manifest: &Manifest, path: &Path) -> anyhow::Result
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::revisions::{Revision, Revisions};
+    use muster_core::founding::testing::certificate;
+
     use super::*;
-    use crate::config::revisions::{Revision, Revisions};
-    use crate::founding::testing::certificate;
 
     const CONFIG: &str = "etc/rancher/k3s/config.yaml";
     const DROP_IN: &str = "etc/rancher/k3s/config.yaml.d/10.yaml";

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use muster_sys::edge::fs;
+use muster_sys::edge::systemd::UnitState;
+
 use super::snapshot;
-use crate::edge::fs;
-use crate::edge::systemd::UnitState;
 
 const QUOTA: &str = "quota-backend-bytes=";
 /// etcd's default quota. The sandbox has this much room in addition to the snapshot.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::edge::{clock, fs};
+use muster_sys::edge::{clock, fs};
 
 /// A drill that fails sooner has not run into one of k3s's timeouts.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(60);

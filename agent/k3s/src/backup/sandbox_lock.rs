@@ -5,7 +5,7 @@ use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::edge::fs::{self, FsError};
+use muster_sys::edge::fs::{self, FsError};
 
 const WAIT_SECONDS: u32 = 300;
 

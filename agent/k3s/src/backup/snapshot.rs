@@ -10,12 +10,13 @@ use std::io::{BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::protobuf::{Field, take_field};
+
 use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
 use super::pack::HashingReader;
-use crate::edge::fs::{self, FsError};
-use crate::edge::protobuf::{Field, take_field};
-use crate::k3s::etcd::bootstrap::{self, Entries};
-use crate::k3s::secrets::key_file::ENCRYPTED;
+use crate::etcd::bootstrap::{self, Entries};
+use crate::secrets::key_file::ENCRYPTED;
 
 /// Length of the checksum at the end.
 const SUM: u64 = 32;
@@ -502,7 +503,7 @@ mod tests {
         assert_eq!(seen.tokens, ["0123456789ab".to_owned()].into());
         let again = |gone: &dyn Fn(&[u8]) -> bool| {
             let _ = std::fs::remove_file(&two);
-            let file = crate::edge::fs::create_new(&two).unwrap();
+            let file = muster_sys::edge::fs::create_new(&two).unwrap();
             assert_eq!(raised(&one, length, RAISE, gone, &Ok, file).unwrap(), 11 + RAISE);
             summary(&two, checked(&two).unwrap()).unwrap()
         };

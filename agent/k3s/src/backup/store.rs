@@ -18,19 +18,18 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
-use credentials::CredentialSource;
-use muster_core::backup::{BackupInfo, FolderSeen, StoreContents};
-pub use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat, Restorer, Roster, folder};
+use muster_core::backup::{BackupInfo, FolderSeen, Heartbeat, Restorer, Roster, StoreContents, folder};
+use muster_core::config::discovery::CloudSettings;
+use muster_core::config::{Settings, StoreSettings};
+use muster_core::identity::BackupKey;
+use muster_core::types::{CaHash, ClusterId};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::web::Web;
+use muster_sys::edge::store::{Bucket, PutResult, StoreError, Version, WriteIf, failed};
 
+use self::credentials::CredentialSource;
 use super::pack::{self, About, PackError};
 use super::rule;
-use crate::config::{CloudSettings, Settings, StoreSettings};
-use crate::edge::fs;
-use crate::edge::http::web::Web;
-pub use crate::edge::store::StoreError;
-use crate::edge::store::{Bucket, PutResult, Version, WriteIf, failed};
-use crate::identity::BackupKey;
-use crate::types::{CaHash, ClusterId};
 
 const END: &str = ".muster-backup";
 const RESTORED: &str = "restored";
@@ -152,7 +151,7 @@ impl Store {
             .into_iter()
             .filter_map(|object| {
                 let (cluster, name) = object.key.strip_prefix(&prefix)?.split_once('/')?;
-                let id = name.strip_suffix(END).filter(|id| rule::made_at(id).is_some())?;
+                let id = name.strip_suffix(END).filter(|id| muster_core::backup::made_at(id).is_some())?;
                 Some(StoredBackup { id: id.to_owned(), cluster: cluster.to_owned(), bytes: object.bytes })
             })
             .collect();

@@ -4,6 +4,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::{Invocation, required};
+use muster_client::cli::terminal::screen::Detail;
+use muster_client::cli::{DONE, runtime};
+use muster_config::{Env, Flags, TokenSource};
+use muster_core::decide::adoption::AdoptRequest;
+use muster_core::gossip::Role;
+use muster_core::identity::token;
+use muster_core::k3s::K3sRole;
+use muster_core::types::{CaHash, Known, Secret};
+use muster_k3s::settings::{load, load_without_token};
+use muster_k3s::{CaBundle, Paths};
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::systemd::{self, InitKind};
+use muster_sys::edge::{clock, fs};
 use serde_json::Value;
 
 use super::{FIRST_SERVER_LEASE, undo};
@@ -11,19 +26,8 @@ use crate::adopt::flags::K3sFlags;
 use crate::adopt::look::{explain_silent_api, local_api, look, with_its_data};
 use crate::adopt::{Storage, refusals, running, service, settings, sqlite};
 use crate::cli::local_k3s::LocalK3s;
-use crate::cli::terminal::screen::Detail;
-use crate::cli::{DONE, Invocation, required, runtime, up};
-use crate::config::{Env, Flags, TokenSource, load, load_without_token};
-use crate::decide::adoption::AdoptRequest;
-use crate::edge::http::Http;
-use crate::edge::systemd::{self, InitKind};
-use crate::edge::{clock, fs};
+use crate::cli::up;
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::identity::token;
-use crate::k3s::kube::KubeApi;
-use crate::k3s::{CaBundle, K3sRole, Paths};
-use crate::types::{CaHash, Known, Secret};
 
 const TOKEN_FILE: &str = "/etc/muster/token";
 
@@ -79,7 +83,7 @@ fn refuse(reasons: &[String]) -> anyhow::Result<()> {
 }
 
 pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8> {
-    if let Some(record) = crate::ledger::peek(&ctx.state_dir())?.filter(|record| !record.is_new()) {
+    if let Some(record) = muster_sys::ledger::peek(&ctx.state_dir())?.filter(|record| !record.is_new()) {
         ensure!(
             record.adopting().is_some(),
             "this machine is in a cluster of Muster already. See: muster status"
@@ -192,7 +196,7 @@ async fn become_first(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
             (written, _) => return Ok(written?),
         };
     }
-    match lease.map(|lease| crate::types::brief(&lease.holder)) {
+    match lease.map(|lease| muster_core::types::brief(&lease.holder)) {
         Some(other) if other != name => bail!(
             "the adoption of this cluster has begun on {other}. Nothing was changed. To follow, run there: muster invite | \
              ssh root@{name} sh. Only if Muster runs on no machine of this cluster: kubectl -n kube-system delete lease \

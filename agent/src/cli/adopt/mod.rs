@@ -5,8 +5,8 @@ mod report;
 mod take_over;
 mod undo;
 
-use super::{Invocation, require_root};
-use crate::types::CaHash;
+use muster_client::cli::context::{Invocation, require_root};
+use muster_core::types::CaHash;
 
 /// The Lease that names the one server on which an adoption may begin. It is never renewed.
 const FIRST_SERVER_LEASE: &str = "muster-adoption";

@@ -1,20 +1,22 @@
 //! `muster adopt`: reports on a k3s cluster that another tool has installed. Changes nothing.
 
 use anyhow::ensure;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{DONE, PARKED, WAITING, runtime};
+use muster_core::k3s::K3sRole;
+use muster_core::types::{columns, counted, yes_or_no};
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::is_musters;
+use muster_k3s::config::extra_files::text_for_k3s;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::wrap::wrap;
 
 use crate::adopt::look::{look, with_its_data};
 use crate::adopt::risks::Assessment;
 use crate::adopt::{Found, Storage, only_on_servers, refusals, service, sqlite};
 use crate::cli::local_k3s::LocalK3s;
-use crate::cli::terminal::screen;
-use crate::cli::{DONE, Invocation, PARKED, WAITING, runtime};
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::k3s::config::config_file::is_musters;
-use crate::k3s::config::extra_files::text_for_k3s;
-use crate::k3s::{K3sRole, Paths};
-use crate::report::{counted, wrap, yes_or_no};
-use crate::types::columns;
 
 pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     let paths = with_its_data(ctx.local_k3s().0, K3sRole::Server);

@@ -1,21 +1,22 @@
 //! `muster adopt --take-over`: orders every machine to replace k3s's unit and settings in its turn.
 
 use anyhow::{Context, anyhow, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, reserve_stdout, submit_and_follow};
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{FAILED, runtime};
+use muster_core::decide::admission::adoption::TakeOverFacts;
+use muster_core::decide::adoption::AdoptRequest;
+use muster_core::order::rollout::read_take_over;
+use muster_core::types::listed;
+use muster_kube::NodeInfo;
+use muster_sys::edge::http::Http;
 
 use super::AdoptArgs;
 use crate::adopt::flags::K3sFlags;
-use crate::cli::order::{Follow, reserve_stdout, submit_and_follow};
 use crate::cli::recover::destroyed::ready_api;
 use crate::cli::rollout::ServingServer;
-use crate::cli::terminal::screen;
-use crate::cli::{FAILED, Invocation, runtime};
-use crate::decide::admission::adoption::TakeOverFacts;
-use crate::decide::adoption::AdoptRequest;
-use crate::edge::http::Http;
 use crate::engine::requests;
-use crate::k3s::kube::NodeInfo;
-use crate::order::rollout::read_take_over;
-use crate::report::listed;
 
 pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     ensure!(

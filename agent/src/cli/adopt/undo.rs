@@ -6,6 +6,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_client::cli::context::{Invocation, required};
+use muster_client::cli::{DONE, runtime};
+use muster_core::decide::admission::adoption::{OldFiles, admit_undo};
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::lease::LeaseSeen;
+use muster_core::ledger::Record;
+use muster_core::status::Status;
+use muster_core::types::{Known, NodeReady, try_yes};
+use muster_host::LocalMachine;
+use muster_k3s::Paths;
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::systemd::{self, Init};
+use muster_sys::edge::{clock, fs};
 
 use super::FIRST_SERVER_LEASE;
 use crate::adopt::flags::K3sFlags;
@@ -15,20 +31,6 @@ use crate::adopt::service;
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::stop_installed;
 use crate::cli::uninstall::installed::of_muster;
-use crate::cli::{DONE, Invocation, required, runtime};
-use crate::decide::admission::adoption::{OldFiles, admit_undo};
-use crate::decide::admission::{Admitted, to};
-use crate::edge::http::Http;
-use crate::edge::systemd::{self, Init};
-use crate::edge::{clock, fs};
-use crate::gossip::Role;
-use crate::host::{self, LocalMachine};
-use crate::k3s::kube::KubeApi;
-use crate::k3s::lease::LeaseSeen;
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger::Record;
-use crate::report::Status;
-use crate::types::{Known, NodeReady, try_yes};
 
 /// The suffix under which an invitation keeps a file that it replaces.
 const KEPT_BY_INVITATION: &str = ".before-invite";
@@ -73,7 +75,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
         stop_installed(&*init, &["muster"]).await?;
         let http = Http::new();
         let checks = async {
-            let record = match crate::ledger::peek(&ctx.state_dir()) {
+            let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
                 Ok(record) => Ok(record.unwrap_or_default()),
                 // No file of k3s is put back, so the ledger is needed only to name the other servers.
                 Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
@@ -233,13 +235,13 @@ async fn remove(
 ) -> anyhow::Result<()> {
     Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
-    crate::k3s::data::damage::forget_password(paths)?;
-    fs::remove(&crate::k3s::config::containerd::drop_in(paths))?;
+    muster_k3s::data::damage::forget_password(paths)?;
+    fs::remove(&muster_k3s::config::containerd::drop_in(paths))?;
     init.reload().await?;
-    let mut reports = host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
+    let mut reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
     reports.retain(|report| !report.succeeded());
     if !reports.is_empty() {
-        eprintln!("These changes to the host were not undone:\n{}", host::render_reports(&reports));
+        eprintln!("These changes to the host were not undone:\n{}", muster_host::render_reports(&reports));
     }
     for path in
         musters_files(paths)?.into_iter().filter(|path| !existing.contains(path) && *path != paths.muster)
@@ -262,7 +264,7 @@ async fn remove(
             .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
     }
     fs::remove(&BEFORE.path(&paths.state_dir))?;
-    if !existing.contains(&paths.muster) && paths.muster != Path::new(crate::k3s::PACKAGED) {
+    if !existing.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED) {
         fs::remove(&paths.muster)?;
     }
     Ok(())
@@ -270,9 +272,10 @@ async fn remove(
 
 #[cfg(test)]
 mod tests {
+    use muster_core::founding::testing::id;
+    use muster_core::ledger::Remembered;
+
     use super::*;
-    use crate::founding::testing::id;
-    use crate::ledger::Remembered;
 
     #[tokio::test]
     async fn the_lease_is_freed_only_when_no_other_server_can_have_muster() {
@@ -285,7 +288,7 @@ mod tests {
         };
         assert_eq!(holder(None, Known::Yes(true)).await.as_deref(), Some("node2"), "without a status");
 
-        let mut status = crate::report::testing::cluster();
+        let mut status = muster_core::status::testing::cluster();
         status.peers.iter_mut().for_each(|peer| peer.live = peer.name != "node2");
         assert_eq!(holder(Some(&status), Known::Yes(false)).await.as_deref(), Some("node3"));
         status.peers.iter_mut().for_each(|peer| peer.live = false);

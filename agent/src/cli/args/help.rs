@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::cli::DONE;
+use muster_client::cli::DONE;
 
 /// Each task with its commands. The texts fit 80 columns; `muster COMMAND --help` has the full ones.
 const TASKS: &[(&str, &[(&str, &str)])] = &[

@@ -8,22 +8,22 @@ pub(super) mod unknown;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-pub(super) use muster_client::cli::OutputKind;
+use muster_client::cli::status::metrics::MetricsCommand;
+use muster_client::cli::status::{self, log};
+use muster_client::cli::terminal::follow::Wait;
+use muster_client::cli::terminal::screen::Detail;
+use muster_client::cli::{OutputKind, kubeconfig, reboot, remote, user_data};
+use muster_config::Flags;
 
 use super::address::AddressCommand;
 use super::backup::BackupCommand;
 use super::drill::DrillCommand;
 use super::recover::RecoverArgs;
-use super::remove::{self, discarded, reset};
+use super::remove::{discarded, reset};
 use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
-use super::status::metrics::MetricsCommand;
-use super::status::{self, log};
-use super::terminal::follow::Wait;
-use super::terminal::screen::Detail;
 use super::upgrade::UpgradeCommand;
-use super::{invite, kubeconfig, support, uninstall};
-use crate::config::Flags;
+use super::{invite, support, uninstall};
 
 /// Turns machines into one highly available k3s cluster, and keeps it running.
 #[derive(Parser)]
@@ -48,7 +48,7 @@ pub(super) struct Cli {
     pub(super) _ssh: Option<String>,
     /// The flags that `remote::add_flags` gives to some commands.
     #[arg(skip)]
-    pub(super) kubeconfig: Option<super::remote::Target>,
+    pub(super) kubeconfig: Option<remote::Target>,
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -79,7 +79,7 @@ pub(super) enum Command {
     #[command(after_help = "Examples:\n  \
         muster user-data --token-file token --from https://example.com/VERSION/muster \\\n      --floating-address 10.0.0.100 > user-data.yaml\n  \
         muster user-data --token-file token --cloud aws --worker > workers.yaml")]
-    UserData(super::user_data::UserDataArgs),
+    UserData(user_data::UserDataArgs),
     /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
     ///
     /// The script downloads Muster from this server, checks it, writes the settings and the token, and runs muster up. It contains the
@@ -128,7 +128,7 @@ pub(super) enum Command {
     Doctor {
         /// Also test whether the ports of this other machine can be reached: 6443, 2379, 2380 and 10250, or the one given.
         #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
-        peers: Vec<crate::host::ProbeTarget>,
+        peers: Vec<muster_host::ProbeTarget>,
         /// Also list the checks that passed.
         #[arg(short, long)]
         verbose: bool,
@@ -179,7 +179,7 @@ pub(super) enum Command {
     ///
     /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
     #[command(after_help = "Example:\n  muster remove node4")]
-    Remove(remove::RemoveArgs),
+    Remove(muster_client::cli::remove::RemoveArgs),
     /// Remove Muster and k3s from this machine: leave the cluster, stop the pods, undo the changes to the host, and delete the files.
     ///
     /// k3s's data, the token and the backups on this machine are deleted. Local volumes stay. Refused where this machine may have the only
@@ -290,7 +290,7 @@ pub(super) enum Command {
     #[command(
         after_help = "Examples:\n  muster reboot node2\n  muster reboot --all\n  muster reboot --cancel"
     )]
-    Reboot(super::reboot::RebootArgs),
+    Reboot(reboot::RebootArgs),
     /// Try again what this machine has given up: settings that failed, or a reboot above the daily limit. Needs root.
     #[command(after_help = "Examples:\n  muster retry\n  muster retry --skip-workloads")]
     Retry(super::retry::RetryArgs),
@@ -351,7 +351,7 @@ pub(super) enum Command {
     },
     /// End all pods of a stopped k3s: the service calls this outside its sandbox, before a repair.
     #[command(hide = true)]
-    EndPods(crate::k3s::service::end_pods::EndPods),
+    EndPods(muster_k3s::service::end_pods::EndPods),
     /// Probe addresses from a pod's network namespace: the service calls this outside its sandbox.
     #[command(hide = true)]
     ProbeNetwork {
@@ -458,7 +458,7 @@ pub(super) enum FoundingCommand {
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
     /// Show the settings, and who set them. Secrets are masked.
-    #[command(after_help = "Example:\n  muster config show", after_long_help = crate::config::all_keys())]
+    #[command(after_help = "Example:\n  muster config show", after_long_help = muster_config::all_keys())]
     Show(Detail),
     /// Check the settings and the token without starting anything.
     #[command(
@@ -478,7 +478,7 @@ pub(super) enum TokenCommand {
                       muster token new --founds-for 90d     for images that are switched on later")]
     New {
         /// For how many days after today it can create a cluster, such as 90d.
-        #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = crate::identity::birth::parse_days)]
+        #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = muster_core::identity::birth::parse_days)]
         founds_for: u16,
     },
     /// Give the cluster a new token, and print it at once. Run it on a server, as root.
@@ -591,7 +591,7 @@ mod tests {
     fn a_new_token_founds_for_the_days_that_the_docs_say() {
         let cli = Cli::try_parse_from(["muster", "token", "new"]).unwrap();
         let Command::Token(TokenCommand::New { founds_for }) = cli.command else { panic!("another command") };
-        assert_eq!(founds_for, crate::identity::birth::FOUNDS_FOR);
+        assert_eq!(founds_for, muster_core::identity::birth::FOUNDS_FOR);
     }
 
     #[test]
@@ -599,7 +599,9 @@ mod tests {
         let parse = |name| crate::cli::command().try_get_matches_from(["muster", name, "--kubeconfig", "a"]);
 
         assert_eq!(
-            crate::cli::remote::read_flags(&parse("status").unwrap(), &Default::default()).unwrap().file,
+            muster_client::cli::remote::read_flags(&parse("status").unwrap(), &Default::default())
+                .unwrap()
+                .file,
             PathBuf::from("a")
         );
         assert!(parse("leave").is_err() && parse("uninstall").is_err() && parse("health").is_err());

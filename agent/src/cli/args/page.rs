@@ -6,9 +6,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use clap::{Arg, Command};
-
-use crate::edge::fs;
-use crate::manual;
+use muster_sys::edge::fs;
 
 fn generated() -> String {
     let root = crate::cli::command();
@@ -70,7 +68,7 @@ fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Com
 #[test]
 fn the_page_of_commands_is_what_the_program_takes() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    manual::stands("commands.md", "commands", &generated());
+    muster_sys::manual::stands("commands.md", "commands", &generated());
     let path = root.join("tests/commands.txt");
     if std::env::var_os("MUSTER_BLESS").is_some() {
         fs::write_volatile(&path, grammar().as_bytes(), 0o644).unwrap();

@@ -1,8 +1,7 @@
 //! Maps commands of other tools to their equivalents here.
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
-
-use crate::config::key_of_flag;
+use muster_config::key_of_flag;
 
 const KNOWN: [(&[&str], &str); 17] = [
     (

@@ -1,12 +1,13 @@
 //! `muster backup check`: tries the store with this machine's credentials.
 
 use anyhow::Context;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, FAILED, print_json, runtime};
 use muster_core::backup::{Lack, Outcome, StoreCheck};
+use muster_core::config::{Settings, StoreSettings};
+use muster_core::types::columns;
 
 use super::{WORKS_ONLY, store};
-use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
-use crate::config::{Settings, StoreSettings};
-use crate::types::columns;
 
 pub(super) fn check(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let wanted = settings.backups.store.as_ref();

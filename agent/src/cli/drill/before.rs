@@ -1,13 +1,14 @@
 //! The notice that a drill prints before it begins, and the checks that can refuse it.
 
+use muster_client::cli::status::cluster::ClusterHealth;
+use muster_core::decide::admission::requirements::{DrillHealth, DrillOutage};
+use muster_core::decide::heal::Off;
+use muster_core::order::check::own::{address_drill, drill_place};
+use muster_core::status::Status;
+use muster_core::status::findings::FixedBy;
+
 use super::{Drill, DrillCommand};
-use crate::cli::status::cluster::ClusterHealth;
-use crate::decide::admission::requirements::{DrillHealth, DrillOutage};
-use crate::decide::heal::Off;
 use crate::drill::shortfall;
-use crate::order::check::own::{address_drill, drill_place};
-use crate::report::Status;
-use crate::report::findings::FixedBy;
 
 /// Why the cluster is not healthy enough for a drill.
 pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {

@@ -6,27 +6,28 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Display, Follow, Watcher};
+use muster_client::cli::status::cluster::check_cluster;
+use muster_client::cli::{DONE, FAILED, print_json, runtime};
+use muster_core::config::Settings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::{Hold, Off};
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::order::check::admit_by_status;
+use muster_core::order::drill::read_stop;
+use muster_core::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
+use muster_core::status::Status;
+use muster_core::types::{Known, Phase, counted, server_url};
+use muster_k3s::Paths;
+use muster_sys::edge::{clock, exec, fs, systemd};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use before::hindered;
-
-use super::order::{Display, Follow, Watcher};
-use super::status::cluster::check_cluster;
-use super::{DONE, FAILED, Invocation, backup, print_json, runtime};
-use crate::config::Settings;
-use crate::decide::admission::Operation;
-use crate::decide::heal::{Hold, Off};
+use self::before::hindered;
+use super::backup;
 use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
-use crate::edge::{clock, exec, fs, systemd};
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::k3s::config::spec::server_url;
-use crate::k3s::{K3sRole, Paths};
-use crate::order::check::admit_by_status;
-use crate::order::drill::read_stop;
-use crate::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use crate::report::{Status, counted};
-use crate::types::{Known, Phase};
 
 /// How long the agent may take to stop k3s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);

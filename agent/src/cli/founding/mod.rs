@@ -5,16 +5,17 @@ pub(super) mod open;
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout};
+use muster_client::cli::{DONE, FAILED, print_json, record, status};
+use muster_core::decide::AnnulRequest;
+use muster_core::decide::founding::annul::Objectors;
+use muster_core::order::check::own;
+use muster_core::order::recover::read_annulment;
+use muster_core::order::{OrderId, OrderKind};
+use muster_core::types::Rule;
 
-use super::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout};
-use super::{DONE, FAILED, Invocation, print_json, record, status};
-use crate::decide::AnnulRequest;
-use crate::decide::founding::annul::Objectors;
 use crate::engine::requests;
-use crate::order::check::own;
-use crate::order::recover::read_annulment;
-use crate::order::{OrderId, OrderKind};
-use crate::types::Rule;
 
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let record = ctx.record()?;
@@ -37,7 +38,8 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         None => println!("certificate: none known"),
     }
-    let ballot = |ballot: &crate::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
+    let ballot =
+        |ballot: &muster_core::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
     println!("promised: {}", record.register.promised.as_ref().map_or_else(|| "nothing".to_owned(), ballot));
     match &record.register.accepted {
         Some(vote) => {
@@ -48,7 +50,7 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {
-            let most = crate::founding::quorum::most_voters(loaded.settings.founders);
+            let most = muster_core::founding::quorum::most_voters(loaded.settings.founders);
             println!("voters heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
         }
         Err(_) => println!("voters heard: {} ({})", heard.len(), heard.join(", ")),

@@ -3,20 +3,22 @@
 use std::sync::Arc;
 
 use anyhow::bail;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Wait, reserve_stdout};
+use muster_client::cli::{DONE, FAILED, runtime};
+use muster_core::config::Settings;
+use muster_core::database::Keys;
+use muster_core::founding::Permission;
+use muster_core::order::OrderKind;
+use muster_core::order::check::own;
+use muster_core::types::{Known, Rule, Why};
+use muster_k3s::config::spec::Passwords;
+use muster_sys::edge::date::today;
 
 use crate::cli::backup::{read_contents, store};
-use crate::cli::order::{Wait, reserve_stdout};
 use crate::cli::up::arrival::follow_founding;
-use crate::cli::{DONE, FAILED, Invocation, runtime};
-use crate::config::Settings;
-use crate::database::{self, Keys};
-use crate::engine::permission::{REQUEST_LIFETIME, request_opening, today};
+use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
 use crate::engine::start::node_name;
-use crate::founding::Permission;
-use crate::k3s::config::spec::Passwords;
-use crate::order::OrderKind;
-use crate::order::check::own;
-use crate::types::{Known, Rule, Why};
 
 /// Why this machine creates no cluster without a person.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
@@ -41,10 +43,10 @@ fn find_other_cluster(reasons: Vec<Why>) -> Option<Why> {
 /// Another machine that is creating the cluster in the external database and has not saved it yet.
 fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
-    let place = crate::config::database_address(datastore)?;
+    let place = muster_database::database_address(datastore)?;
     let token = Passwords::of(settings).server;
     let own = node_name(settings).ok();
-    let seen = runtime()?.block_on(database::inspect(&place, token.expose())).into_result()?;
+    let seen = runtime()?.block_on(muster_database::inspect(&place, token.expose())).into_result()?;
     let founder = seen.filter(|seen| seen.keys != Keys::Saved).and_then(|seen| seen.founder);
     Ok(founder.map(|founder| founder.name).filter(|name| Some(name) != own.as_ref()))
 }

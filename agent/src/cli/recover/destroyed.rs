@@ -4,19 +4,19 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, follow_order};
+use muster_client::cli::{FAILED, runtime};
+use muster_core::k3s::K3sRole;
+use muster_core::order::check::removal::sign_of_life;
+use muster_core::order::recover::read_destroyed;
+use muster_core::types::labels::{DESTROYED, OUT_OF_SERVICE};
+use muster_core::types::{Known, span};
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
 
 use super::RecoverArgs;
 use crate::cli::local_k3s::LocalK3s;
-use crate::cli::order::{Follow, follow_order};
-use crate::cli::{FAILED, Invocation, runtime};
-use crate::edge::http::Http;
-use crate::k3s::K3sRole;
-use crate::k3s::kube::KubeApi;
-use crate::order::check::removal::sign_of_life;
-use crate::order::recover::read_destroyed;
-use crate::report::span;
-use crate::types::Known;
-use crate::types::labels::{DESTROYED, OUT_OF_SERVICE};
 
 /// Returns `None` if this machine reaches no API with a quorum.
 pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {

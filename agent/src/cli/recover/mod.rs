@@ -11,29 +11,33 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_client::cli::context::{Invocation, unconfirmed};
+use muster_client::cli::order::{
+    Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow,
+};
+use muster_client::cli::{DONE, FAILED, record, runtime, status};
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::quorum::majority;
+use muster_core::decide::recover::{FoldRequest, Outlook, RecoverRequest};
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::{Data, Record};
+use muster_core::order::check::own::{RecoverySource, keeps_cluster};
+use muster_core::order::recover::{read_fold, read_recovery};
+use muster_core::order::{OrderId, OrderKind};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::recovery::number;
+use muster_core::types::{Known, Rule, yes_or_no};
+use muster_k3s::Paths;
+use muster_k3s::data::reset::wal;
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, fs};
 
 use super::backup;
-use super::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow};
 use super::rollout::ask_agent;
-use super::{DONE, FAILED, Invocation, record, runtime, status, unconfirmed};
 use crate::cli::local_k3s::LocalK3s;
-use crate::decide::admission::Operation;
-use crate::decide::heal::quorum::majority;
-use crate::decide::recover::{FoldRequest, Outlook, RecoverRequest};
-use crate::edge::http::Http;
-use crate::edge::{clock, fs};
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::k3s::data::reset::wal;
-use crate::k3s::kube::KubeApi;
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger::{Data, Record};
-use crate::order::check::own::{RecoverySource, keeps_cluster};
-use crate::order::recover::{read_fold, read_recovery};
-use crate::order::{OrderId, OrderKind};
-use crate::report::{Status, StatusPeer, yes_or_no};
-use crate::types::recovery::number;
-use crate::types::{Known, Rule};
 
 /// How long `muster fold` waits for the machine that stays, and how often it checks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
@@ -396,10 +400,11 @@ async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_config::Flags;
+    use muster_core::status::stuck;
+    use muster_report::file::{status_path, write_status};
+
     use super::*;
-    use crate::config::Flags;
-    use crate::report::file::{status_path, write_status};
-    use crate::report::status::stuck;
 
     #[test]
     fn a_machine_that_is_not_heard_yet_is_waited_for() {
@@ -414,7 +419,7 @@ mod tests {
         later.peers.push(serde_json::from_value(node2).unwrap());
         write_status(&status_path(run_dir.path()), &later);
         let found = heard(
-            &Invocation { flags, json: false, remote: None, k3s_files: &crate::config::K3sOnDisk },
+            &Invocation { flags, json: false, remote: None, k3s_files: &muster_k3s::settings::K3sOnDisk },
             alone,
             "node2",
         )

@@ -5,31 +5,31 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{FAILED, runtime};
 use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, Heartbeat, StoreContents};
+use muster_core::config::Settings;
+use muster_core::decide::admission::requirements::Restore;
+use muster_core::decide::recover::RecoverRequest;
+use muster_core::ledger::Record;
+use muster_core::order::OrderKind;
+use muster_core::status::Status;
+use muster_core::types::recovery::number;
+use muster_k3s::Paths;
+use muster_k3s::backup::pack::SNAPSHOT;
+use muster_k3s::backup::snapshot;
+use muster_k3s::backup::store::Store;
+use muster_k3s::data::reset::restored;
+use muster_k3s::etcd::{EtcdApi, bootstrap};
+use muster_k3s::passwords::PasswordHistory;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
 
 use super::{RecoverArgs, follow_recovery};
-use crate::backup::pack::SNAPSHOT;
-use crate::backup::snapshot;
-use crate::backup::store::Store;
 use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, read_contents, store};
 use crate::cli::up::arrival::follow_founding;
-use crate::cli::{FAILED, Invocation, runtime};
-use crate::config::Settings;
-use crate::decide::admission::requirements::Restore;
-use crate::decide::recover::RecoverRequest;
-use crate::edge::clock;
-use crate::edge::http::Http;
 use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
-use crate::k3s::Paths;
-use crate::k3s::data::reset::restored;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::etcd::bootstrap;
-use crate::k3s::passwords::PasswordHistory;
-use crate::ledger::Record;
-use crate::order::OrderKind;
-use crate::report::Status;
-use crate::types::recovery::number;
 
 /// Restores a backup on a server of the existing cluster.
 pub(super) fn living(

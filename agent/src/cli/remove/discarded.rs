@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use anyhow::bail;
-
-use crate::cli::{DONE, FAILED, Invocation, print_json, required, status};
-use crate::decide::admission::wipe::admit_deletion;
-use crate::decide::admission::{Admitted, to};
-use crate::edge::fs;
-use crate::edge::fs::mounts::Mounts;
-use crate::report::Status;
-use crate::report::discarded::{DiscardedDir, list, words};
-use crate::types::Known;
+use muster_client::cli::context::{Invocation, required};
+use muster_client::cli::{DONE, FAILED, print_json, status};
+use muster_core::decide::admission::wipe::admit_deletion;
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::status::Status;
+use muster_core::types::Known;
+use muster_report::discarded::{DiscardedDir, list, words};
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::mounts::Mounts;
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiscardedArgs {
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn only_a_current_status_of_a_voter_shows_that_a_server_serves() {
-        let mut status = crate::report::testing::cluster();
+        let mut status = muster_core::status::testing::cluster();
         assert!(serves(&status).is_unknown());
-        status.written_unix = crate::edge::clock::wall_seconds();
+        status.written_unix = muster_sys::edge::clock::wall_seconds();
         assert_eq!(serves(&status), Known::Yes(true));
         status.k3s.voter = None;
         assert_eq!(serves(&status), Known::Yes(false));

@@ -4,18 +4,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use muster_client::cli::context::{Invocation, unconfirmed};
+use muster_client::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::{DONE, FAILED, record, runtime};
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::gossip::Role;
+use muster_core::ledger::Data;
+use muster_core::order::leave::LeaveOrder;
+use muster_core::types::{Known, brief};
+use muster_sys::edge::{clock, exec, fs};
 
 use crate::cli::local_k3s::LocalK3s;
-use crate::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::uninstall::installed::VOLUMES;
-use crate::cli::{DONE, FAILED, Invocation, record, runtime, unconfirmed};
-use crate::decide::heal::LeaveRequest;
-use crate::edge::{clock, exec, fs};
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::ledger::Data;
-use crate::order::leave::LeaveOrder;
-use crate::types::{Known, brief};
 
 /// The timeout of systemd's answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,14 +5,14 @@ pub(super) mod leave;
 pub(super) mod reset;
 pub(super) mod wipe_check;
 
-pub(super) use muster_client::cli::remove::RemoveArgs;
-use muster_client::cli::remove::{self, consequence, remove_by_kubeconfig};
+use muster_client::cli::FAILED;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Wait, reserve_stdout};
+use muster_client::cli::remove::{self, RemoveArgs, consequence, remove_by_kubeconfig};
+use muster_client::cli::terminal::screen;
+use muster_sys::edge::http::Http;
 
-use super::order::{Wait, reserve_stdout};
 use super::rollout::ServingServer;
-use super::terminal::screen;
-use super::{FAILED, Invocation};
-use crate::edge::http::Http;
 
 pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> {
     if let Some(remote) = &ctx.remote {

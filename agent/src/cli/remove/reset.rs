@@ -11,25 +11,27 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_client::cli::context::{Invocation, require_root, required, unconfirmed};
+use muster_client::cli::terminal::Terminal;
+use muster_client::cli::{DONE, FAILED};
+use muster_config::sources::revision;
+use muster_core::config::{FoundingMode, Settings};
+use muster_core::decide::admission::wipe::Wipe;
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::gossip::WantedRole;
+use muster_core::k3s::K3sRole;
+use muster_k3s::Paths;
+use muster_k3s::config::own;
+use muster_k3s::config::spec::Passwords;
+use muster_k3s::data::data_mounts;
+use muster_k3s::data::discard::{self, Rename};
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::mounts::Mounts;
+use muster_sys::edge::net::netif;
+use muster_sys::edge::systemd::{self, Init};
 
 use super::wipe_check::WipeCheck;
-use crate::cli::terminal::Terminal;
-use crate::cli::{DONE, FAILED, Invocation, require_root, required, unconfirmed};
-use crate::config::sources::revision;
-use crate::config::{FoundingMode, Settings};
-use crate::decide::admission::wipe::Wipe;
-use crate::decide::admission::{Admitted, to};
-use crate::edge::fs;
-use crate::edge::fs::mounts::Mounts;
-use crate::edge::net::netif;
-use crate::edge::systemd::{self, Init};
 use crate::engine::requests;
-use crate::gossip::WantedRole;
-use crate::k3s::config::own;
-use crate::k3s::config::spec::Passwords;
-use crate::k3s::data::data_mounts;
-use crate::k3s::data::discard::{self, Rename};
-use crate::k3s::{K3sRole, Paths};
 
 /// How long a service may take to stop; k3s's own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);
@@ -146,7 +148,7 @@ fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted<to::WipeMachine>) -> a
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
     // A copy of a machine must not be able to take the original's Node.
-    crate::k3s::data::damage::forget_password(paths)?;
+    muster_k3s::data::damage::forget_password(paths)?;
     discard::perform(&moves)?;
     Ok(moves)
 }

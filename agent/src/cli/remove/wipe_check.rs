@@ -7,22 +7,24 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_client::cli::context::Invocation;
+use muster_core::decide::admission::wipe::{Wipe, WipeFacts};
+use muster_core::decide::admission::{Admitted, Operation, Verdict, to};
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::token::{TokenFile, TokenForm};
+use muster_core::types::{CaHash, Datastore, KeyState, Known, Secret, server_url, try_yes, url_host};
+use muster_k3s::facts::ListedMember;
+use muster_k3s::secrets::key_file;
+use muster_k3s::supervisor::SupervisorApi;
+use muster_k3s::{Paths, probe};
+use muster_kube::{KubeApi, NodeInfo};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif;
+use muster_sys::ledger;
 
-use crate::cli::{Invocation, watched};
-use crate::decide::admission::wipe::{Wipe, WipeFacts};
-use crate::decide::admission::{Admitted, Operation, Verdict, to};
-use crate::edge::fs;
-use crate::edge::http::Http;
-use crate::edge::net::netif;
-use crate::gossip::Role;
-use crate::k3s::config::spec::server_url;
-use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::k3s::secrets::key_file;
-use crate::k3s::supervisor::SupervisorApi;
-use crate::k3s::{K3sRole, Paths, TokenFile, TokenForm, probe};
-use crate::ledger;
-use crate::types::{CaHash, Datastore, KeyState, Known, Secret, try_yes, url_host};
+use crate::cli::watched;
 
 /// How often a slow server is asked before a refusal, and the pause in between.
 const ATTEMPTS: usize = 4;

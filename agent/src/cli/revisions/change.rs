@@ -3,34 +3,37 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::order::reserve_stdout;
+use muster_client::cli::status::current;
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{DONE, FAILED, print_json};
+use muster_config::compare::describe_differences;
+use muster_config::files::file_kinds::{FileKind, is_known_to_0_3, path_of};
+use muster_config::{Env, Loaded};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Revisions;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::quorum::restart_stops_api;
+use muster_core::gossip::Role;
+use muster_core::order::check::admit_by_status;
+use muster_core::order::check::machines::refuse_revision;
+use muster_core::order::revision::{Machine, Overview};
+use muster_core::order::{OrderId, OrderKind, Receipt, State};
+use muster_core::status::Status;
+use muster_core::types::{Phase, Rule, Why, counted, listed};
+use muster_k3s::Paths;
+use muster_k3s::backup::rehearsal::Rehearsal;
+use muster_sys::edge::clock;
 
 use super::edit::Draft;
 use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
-use crate::backup::rehearsal::Rehearsal;
-use crate::cli::order::reserve_stdout;
-use crate::cli::status::current;
-use crate::cli::terminal::screen;
-use crate::cli::{DONE, FAILED, Invocation, backup, print_json, require_root};
-use crate::config::compare::describe_differences;
-use crate::config::revisions::Revisions;
-use crate::config::{Env, Loaded, Settings};
-use crate::decide::admission::Operation;
-use crate::decide::heal::quorum::restart_stops_api;
-use crate::edge::clock;
-use crate::gossip::Role;
-use crate::k3s::Paths;
-use crate::k3s::config::file_kinds::{FileKind, is_known_to_0_3, path_of};
-use crate::order::check::admit_by_status;
-use crate::order::check::machines::refuse_revision;
-use crate::order::{OrderId, OrderKind, Receipt, State};
-use crate::report::{Status, counted, listed};
+use crate::cli::backup;
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::MAX_BYTES;
 use crate::revisions::named_files::list_named;
 use crate::revisions::preview::Effects;
-use crate::revisions::{Machine, Overview};
-use crate::types::{Phase, Rule, Why};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct ChangeArgs {

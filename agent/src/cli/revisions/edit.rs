@@ -3,17 +3,18 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
+use muster_config::compare::find_value;
+use muster_config::files::content::{Flaw, check_content, check_shared_flag, detect_kind, list_objects};
+use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
+use muster_config::sources::revision::{check_key, typed, values_of};
+use muster_config::{Loaded, argument_name, items};
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::Revision;
+use muster_k3s::config::cluster_files::MAX_BYTES;
+use muster_k3s::settings::explicit_settings;
+use muster_sys::edge::fs::{self, text};
 use serde_json::Value;
 
-use crate::config::compare::find_value;
-use crate::config::files::content::{Flaw, check_content, check_shared_flag, detect_kind, list_objects};
-use crate::config::revisions::Revision;
-use crate::config::sources::revision::{check_key, typed, values_of};
-use crate::config::{Loaded, argument_name, explicit_settings, plain_key};
-use crate::edge::fs::{self, text};
-use crate::k3s::config::cluster_files::MAX_BYTES;
-use crate::k3s::config::config_file::items;
-use crate::k3s::config::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
 use crate::revisions::check::Checker;
 use crate::revisions::named_files::{is_carried, list_named};
 use crate::revisions::preview::read_placed;
@@ -34,7 +35,7 @@ impl PutArgs {
     /// The file's full path where the user has it. With `--ssh`, `file` is only a copy.
     fn origin(&self) -> std::io::Result<PathBuf> {
         let path = std::path::absolute(&self.file)?.display().to_string();
-        Ok(crate::cli::output::with_users_names(path).into())
+        Ok(muster_client::cli::output::with_users_names(path).into())
     }
 }
 
@@ -286,7 +287,7 @@ mod tests {
         server.write("copy", "text");
         let file = server.paths.root.join("copy");
         let origin = server.paths.root.join("etc/kubernetes/policy");
-        crate::cli::output::rename_file(&file, origin.display().to_string());
+        muster_client::cli::output::rename_file(&file, origin.display().to_string());
 
         let put = PutArgs { file, kind: Some(FileKind::ServerFile), name: None };
         edit(&server, |draft| {

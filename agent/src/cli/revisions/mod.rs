@@ -10,13 +10,14 @@ mod undo;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use muster_client::cli::DONE;
+use muster_client::cli::context::Invocation;
+use muster_config::Flags;
+use muster_core::order::revision::Machine;
 
-use super::{DONE, Invocation};
-use crate::config::Flags;
-use crate::revisions::Machine;
-use change::{ChangeArgs, change};
-use edit::PutArgs;
-use state::read_overview;
+use self::change::{ChangeArgs, change};
+use self::edit::PutArgs;
+use self::state::read_overview;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum RevisionCommand {

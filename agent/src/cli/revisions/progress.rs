@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Answer, Follow, submit_and_follow};
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{WAITING, print_json};
+use muster_core::config::revisions::{Revisions, Stage};
+use muster_core::order::revision::Snapshot;
+use muster_core::order::{Blocker, Cause, Receipt, State};
+use muster_sys::edge::fs;
+
 use super::state::{read_overview, read_stored};
-use crate::cli::order::{Answer, Follow, submit_and_follow};
-use crate::cli::terminal::screen;
-use crate::cli::{Invocation, WAITING, print_json};
-use crate::config::revisions::{Revisions, Stage};
-use crate::edge::fs;
-use crate::order::revision::Snapshot;
-use crate::order::{Blocker, Cause, Receipt, State};
 use crate::revisions::REQUEST;
 
 /// Machines that do not gossip hear of a change within a minute.

@@ -2,22 +2,23 @@
 
 use std::path::Path;
 
+use muster_client::cli::DONE;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::screen;
+use muster_config::compare::{describe_differences, find_value};
+use muster_config::sources::revision::check_name;
+use muster_config::{Env, Loaded, SetBy};
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::{Change, Revision, Revisions};
+use muster_core::order::revision::{Machine, describe_progress};
+use muster_core::types::{brief, span};
+use muster_k3s::settings::load;
+use muster_sys::edge::clock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::state::{read_overview, read_stored};
 use super::undo::describe_target;
-use crate::cli::terminal::screen;
-use crate::cli::{DONE, Invocation};
-use crate::config::compare::{describe_differences, find_value};
-use crate::config::revisions::{Change, Revision, Revisions};
-use crate::config::sources::revision::check_name;
-use crate::config::{Env, Loaded, SetBy, load, plain_key};
-use crate::edge::clock;
-use crate::order::revision::describe_progress;
-use crate::report::span;
-use crate::revisions::Machine;
-use crate::types::brief;
 
 pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
     check_name(key)?;

@@ -1,12 +1,13 @@
 //! What the commands read from this machine's agent.
 
 use anyhow::{bail, ensure};
+use muster_client::cli::context::{Invocation, require_root, required};
+use muster_config::sources::revision::FILE;
+use muster_core::config::revisions::{Revisions, Stage};
+use muster_core::gossip::Role;
+use muster_core::order::revision::Overview;
 
-use crate::cli::{Invocation, require_root, required};
-use crate::config::revisions::{Revisions, Stage};
-use crate::config::sources::revision::FILE;
-use crate::gossip::Role;
-use crate::revisions::{OVERVIEW, Overview};
+use crate::revisions::OVERVIEW;
 
 pub(super) fn read_stored(ctx: &Invocation) -> anyhow::Result<Option<Revisions>> {
     require_root("the cluster's settings may hold secrets")?;

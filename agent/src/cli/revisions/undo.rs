@@ -2,19 +2,20 @@
 //! settings that load, and no running agent.
 
 use anyhow::Context;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::reserve_stdout;
+use muster_client::cli::status::current;
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{DONE, FAILED};
+use muster_config::Env;
+use muster_config::compare::describe_differences;
+use muster_core::config::revisions::{Revision, Revisions, Stage};
+use muster_sys::edge::clock;
 
 use super::change::{ChangeArgs, add_unchanged, back_up_result, is_healthy, print_effects, require_server};
 use super::progress::roll_out;
 use super::state::{find_highest_number, read_overview, read_stored};
 use crate::cli::local_k3s::LocalK3s;
-use crate::cli::order::reserve_stdout;
-use crate::cli::status::current;
-use crate::cli::terminal::screen;
-use crate::cli::{DONE, FAILED, Invocation};
-use crate::config::Env;
-use crate::config::compare::describe_differences;
-use crate::config::revisions::{Revision, Revisions, Stage};
-use crate::edge::clock;
 use crate::revisions::check::Checker;
 use crate::revisions::preview::Effects;
 

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_config::{Flags, ToFetch, to_fetch};
+use muster_core::decide::Standstill;
+use muster_core::types::Why;
+use muster_sys::edge::{fs, http};
 
 use super::parked::{Parking, ready_and_alive};
-use crate::config::{Flags, ToFetch, to_fetch};
-use crate::decide::Standstill;
-use crate::edge::{fs, http};
 use crate::engine::report::metrics::Metrics;
-use crate::types::Why;
 
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -91,8 +91,9 @@ mod tests {
     use std::net::TcpListener;
     use std::os::unix::fs::PermissionsExt;
 
+    use muster_config::to_fetch;
+
     use super::*;
-    use crate::config::to_fetch;
 
     /// Starts a boot server that answers once with these bytes. Returns its port.
     fn server(answer: &'static [u8]) -> (u16, std::thread::JoinHandle<()>) {

@@ -3,17 +3,20 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, FAILED};
+use muster_core::decide::gate::{may_start, may_start_watched};
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::gate::GateLedger;
+use muster_core::types::{Known, chain};
+use muster_k3s::config::containerd;
+use muster_k3s::config::started::Started;
+use muster_k3s::service::logtext::GATE_OPENED;
+use muster_k3s::service::proxy;
+use muster_k3s::{Paths, probe};
+use muster_sys::ledger;
+
 use crate::cli::args::GateRole;
-use crate::cli::{DONE, FAILED, Invocation};
-use crate::decide::gate::{may_start, may_start_watched};
-use crate::k3s::config::containerd;
-use crate::k3s::config::started::Started;
-use crate::k3s::gate::GateLedger;
-use crate::k3s::service::logtext::GATE_OPENED;
-use crate::k3s::service::proxy;
-use crate::k3s::{K3sRole, Paths, probe};
-use crate::ledger;
-use crate::types::{Known, chain};
 
 pub(crate) fn gate(
     ctx: &Invocation,

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::config::Flags;
-use crate::edge::clock;
+use muster_config::Flags;
+use muster_core::status::stuck;
+use muster_core::types::Why;
+use muster_sys::edge::clock;
+
 use crate::engine::report::console::Console;
 use crate::engine::report::metrics::Metrics;
-use crate::report::status::stuck;
-use crate::types::Why;
 
 /// Reports a node that cannot tick in the status file, in the log and to systemd.
 pub(crate) struct Parking<'a> {
@@ -45,7 +46,7 @@ impl<'a> Parking<'a> {
         status.commit = crate::COMMIT.map(str::to_owned);
         status.since_seconds = now.saturating_sub(*self.since.get_or_insert(now)).as_secs_f64();
         status.notes.extend(metrics.why());
-        crate::report::file::write_status(&crate::report::file::status_path(self.run_dir), &status);
+        muster_report::file::write_status(&muster_report::file::status_path(self.run_dir), &status);
         if let Some(console) = &mut self.console {
             console.show(now, &status);
         }
@@ -62,9 +63,10 @@ pub(crate) fn ready_and_alive() {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Rule;
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
-    use crate::types::Rule;
 
     #[test]
     fn a_node_that_cannot_tick_says_for_how_long() {
@@ -73,7 +75,7 @@ mod tests {
         let since = |since: Option<Duration>| {
             let mut parking = Parking { since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
             parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::begin(None));
-            let text = fs::read_text(&crate::report::file::status_path(run_dir.path())).unwrap().unwrap();
+            let text = fs::read_text(&muster_report::file::status_path(run_dir.path())).unwrap().unwrap();
             let status: serde_json::Value = serde_json::from_str(&text).unwrap();
             status["since_seconds"].as_f64().unwrap()
         };

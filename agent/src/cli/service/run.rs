@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::time::Duration;
 
+use muster_client::cli::DONE;
+use muster_config::{ConfigWatcher, Env, Flags, Loaded, for_older};
+use muster_core::types::Rule;
+use muster_k3s::settings::{K3sOnDisk, load_making_token};
+use muster_sys::edge::clock;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
 use super::restart;
-use crate::cli::DONE;
-use crate::config::for_older;
-use crate::config::{ConfigWatcher, Env, Flags, K3sOnDisk, Loaded, load_making_token};
-use crate::edge::clock;
 use crate::engine;
 use crate::engine::report::console;
 use crate::engine::report::metrics::Metrics;
 use crate::engine::report::status_endpoint::serve_while_parked;
 use crate::revisions::rescue::Rescue;
-use crate::types::Rule;
 
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -31,11 +31,11 @@ enum Ending {
 }
 
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<u8> {
-    crate::report::log::begin();
+    muster_report::log::begin();
     engine::record_panics();
     restart::reap_children();
 
-    let runtime = crate::cli::runtime()?;
+    let runtime = muster_client::cli::runtime()?;
     let ending = runtime.block_on(serve_until_stopped(flags));
     runtime.shut_down(LAST_WORK);
 
@@ -137,7 +137,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     world.watch(watch);
     world.started_with(flags, &loaded);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
-    engine::run(world, &settings).await;
+    muster_core::engine::run(world, &settings).await;
     tracing::info!(
         "the service restarts to take up a new token, a new Muster, or other settings or addresses"
     );

@@ -9,13 +9,14 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::{DONE, print_json, runtime, ssh};
+use muster_config::Env;
+use muster_core::types::{Known, chain};
+use muster_sys::edge::systemd::{self, InitKind};
+use muster_sys::edge::{clock, exec, fs};
 
-use super::{DONE, Invocation, print_json, require_root, runtime};
-use crate::config::Env;
-use crate::edge::systemd::{self, InitKind};
-use crate::edge::{clock, exec, fs};
-use crate::types::{Known, chain};
-use redact::Redactor;
+use self::redact::Redactor;
 
 /// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs
 /// costs only its file.
@@ -77,7 +78,7 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
 }
 
 pub(super) fn name_archive() -> String {
-    format!("{}{}", super::ssh::SUPPORT_ARCHIVE, clock::utc(clock::wall_seconds()).replace([':', '-'], ""))
+    format!("{}{}", ssh::SUPPORT_ARCHIVE, clock::utc(clock::wall_seconds()).replace([':', '-'], ""))
 }
 
 async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
@@ -142,13 +143,15 @@ fn pack(directory: &str, files: &[(String, String)], redactor: &Redactor) -> std
 mod tests {
     use std::io::Read;
 
+    use muster_config::Flags;
+    use muster_core::config::next_token::{NextToken, Stage};
+    use muster_core::config::revisions::{Revision, Revisions};
+    use muster_core::identity::successor;
+    use muster_core::types::Secret;
+    use muster_k3s::config::spec::Passwords;
+    use muster_k3s::settings::load;
+
     use super::*;
-    use crate::config::Flags;
-    use crate::config::revisions::{Revision, Revisions};
-    use crate::config::{NextToken, Stage, load};
-    use crate::identity::successor;
-    use crate::k3s::config::spec::Passwords;
-    use crate::types::Secret;
 
     const TOKEN: &str = "planted-cluster-token-0123456789";
     const CONFIG: &str = "token-file = \"/etc/muster/token\"\nprevious-token-file = \"/etc/muster/previous\"\n\
@@ -225,7 +228,7 @@ mod tests {
         put(root.path(), "var/lib/muster/next-token.json", std::str::from_utf8(&next.text()).unwrap());
         let values = [("k3s.server-config.etcd-s3-secret-key".to_owned(), "planted-value".into())].into();
         let files = [("registries.yaml".to_owned(), "password: planted-file\n".to_owned())].into();
-        let ca = crate::founding::testing::certificate(1).ca_hash.clone();
+        let ca = muster_core::founding::testing::certificate(1).ca_hash.clone();
         let proposal =
             Revisions::propose(None, &ca, "a", Revision { values, files, ..Revision::default() }, 0);
         put(root.path(), "var/lib/muster/revisions.json", &serde_json::to_string(&proposal).unwrap());

@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use muster_config::files::file_kinds::agents_need;
+use muster_config::sources::revision;
+use muster_config::token::next_token_file;
+use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::types::Secret;
+use muster_k3s::config::config_file::read_mapping;
+use muster_k3s::config::spec::Passwords;
+use muster_k3s::settings::{explicit_settings, load};
+use muster_sys::edge::fs;
 use serde_json::Value as Json;
 
 use super::shapes;
-use crate::config::sources::revision;
-use crate::config::token::next_token_file;
-use crate::config::{Env, ExplicitSetting, Flags, explicit_settings, load};
-use crate::edge::fs;
-use crate::k3s::config::config_file::read_mapping;
-use crate::k3s::config::file_kinds::agents_need;
-use crate::k3s::config::spec::Passwords;
-use crate::types::Secret;
 
 const MASK: &str = "***";
 /// A shorter text would match ordinary words.

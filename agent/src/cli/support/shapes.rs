@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use crate::image::secrets::token_in;
-use crate::types::Rule;
+use muster_core::types::Rule;
+use muster_host::image::secrets::token_in;
 
 /// How the names of secret values end.
 const SECRET_NAMES: [&str; 15] = [

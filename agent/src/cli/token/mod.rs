@@ -6,21 +6,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::Terminal;
+use muster_client::cli::workstation::print_token;
+use muster_client::cli::{DONE, FAILED, output};
+use muster_config::token::next_token_file;
+use muster_core::config::next_token::{NextToken, Stage};
+use muster_core::decide::admission::Operation;
+use muster_core::decide::admission::requirements::token_rotation;
+use muster_core::gossip::Role;
+use muster_core::identity::successor;
+use muster_core::order::rollout::Rotation;
+use muster_core::status::StatusPeer;
+use muster_core::types::Secret;
+use muster_sys::edge::clock;
 
+use super::backup;
 use super::rollout::{ServingServer, ask_agent, refuse_old_machines};
-use super::workstation::print_token;
-use super::{DONE, FAILED, Invocation, backup, output};
-use crate::cli::terminal::Terminal;
-use crate::config::token::next_token_file;
-use crate::config::{NextToken, Stage};
-use crate::decide::admission::Operation;
-use crate::decide::admission::requirements::token_rotation;
-use crate::edge::clock;
-use crate::gossip::Role;
-use crate::identity::successor;
-use crate::order::rollout::Rotation;
-use crate::report::StatusPeer;
-use crate::types::Secret;
 
 /// How long the command waits for all machines.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);

@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
+use muster_client::cli::runtime;
+use muster_core::config::Settings;
+use muster_core::decide::admission::requirements::PasswordChange;
+use muster_core::order::rollout::Rotation;
+use muster_core::status::StatusPeer;
+use muster_k3s::Paths;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::passwords::PasswordHistory;
+use muster_sys::edge::http::Http;
+
 use crate::cli::rollout::ServingServer;
-use crate::cli::runtime;
-use crate::config::Settings;
-use crate::decide::admission::requirements::PasswordChange;
-use crate::edge::http::Http;
-use crate::k3s::Paths;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::passwords::PasswordHistory;
-use crate::order::rollout::Rotation;
-use crate::report::StatusPeer;
 
 /// Enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);

@@ -3,13 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
-
-use crate::edge::fs;
-use crate::edge::fs::mounts::Mounts;
-use crate::k3s::Paths;
-use crate::k3s::config::render::is_musters_service;
-use crate::report::discarded;
-use crate::types::Unread;
+use muster_core::types::Unread;
+use muster_k3s::Paths;
+use muster_k3s::config::render::is_musters_service;
+use muster_report::discarded;
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::mounts::Mounts;
 
 /// Where k3s keeps local volumes, in its data directory.
 pub(crate) const VOLUMES: &str = "storage";

@@ -14,28 +14,31 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_client::cli::context::{Invocation, require_root, required};
+use muster_client::cli::order::Follow;
+use muster_client::cli::terminal::screen;
+use muster_client::cli::{DONE, FAILED, runtime, status};
+use muster_config::Env;
+use muster_core::decide::admission::wipe::Wipe;
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::gossip::Role;
+use muster_core::ledger::Data;
+use muster_core::order::check::own::Exit;
+use muster_core::types::Known;
+use muster_host::{LocalMachine, StepReport, Tree};
+use muster_k3s::service::leftovers;
+use muster_k3s::settings::explicit_settings;
+use muster_k3s::{PACKAGED, Paths};
+use muster_sys::edge::fs::mounts::Mounts;
+use muster_sys::edge::systemd::{self, Init};
+use muster_sys::edge::{clock, fs};
+use muster_sys::ledger;
 
-use super::order::Follow;
 use super::remove::wipe_check::WipeCheck;
 use super::remove::{leave, reset};
-use super::terminal::screen;
-use super::{DONE, FAILED, Invocation, require_root, required, runtime, status};
-use crate::config::{Env, explicit_settings};
-use crate::decide::admission::wipe::Wipe;
-use crate::decide::admission::{Admitted, to};
-use crate::decide::heal::LeaveRequest;
-use crate::edge::fs::mounts::Mounts;
-use crate::edge::systemd::{self, Init};
-use crate::edge::{clock, fs};
 use crate::engine::address::fallback;
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::host::{self, LocalMachine, StepReport, Tree};
-use crate::k3s::service::leftovers;
-use crate::k3s::{PACKAGED, Paths};
-use crate::ledger::{self, Data};
-use crate::order::check::own::Exit;
-use crate::types::Known;
 
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
@@ -134,7 +137,7 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
         let is_empty = ["server/db", "agent/containerd"]
             .iter()
             .all(|name| fs::known_there(&paths.data_dir.join(name)).is_absent());
-        is_empty && host::k3s_process(&Tree::new(&paths.root)).is_absent()
+        is_empty && muster_host::k3s_process(&Tree::new(&paths.root)).is_absent()
     };
     Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| has_data || is_unused()))
 }
@@ -186,7 +189,7 @@ impl Uninstall {
             state_dir.display()
         ));
         for (number, step) in steps.iter().enumerate() {
-            print!("{}", crate::report::wrap(step, &format!("{}. ", number + 1), "   ", screen::width()));
+            print!("{}", muster_sys::wrap::wrap(step, &format!("{}. ", number + 1), "   ", screen::width()));
         }
         if self.args.give_up_cluster && self.owns_k3s {
             paragraph!("Danger: if this is the last server, the cluster and its data are lost for good.");
@@ -239,13 +242,13 @@ impl Uninstall {
                 let _ = fs::remove_directory(directory);
             }
             println!("[x] Delete k3s");
-            let reports = host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
+            let reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
             let unfinished: Vec<StepReport> =
                 reports.into_iter().filter(|report| !report.succeeded()).collect();
             if !unfinished.is_empty() {
                 eprintln!(
                     "These changes to the host were not undone:\n{}",
-                    host::render_reports(&unfinished)
+                    muster_host::render_reports(&unfinished)
                 );
             }
             println!("[x] Undo the changes to this host");
@@ -270,17 +273,18 @@ fn delete(files: &[PathBuf]) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Phase;
+
     use super::*;
-    use crate::types::Phase;
 
     #[test]
     fn a_member_leaves_first_although_its_status_is_missing_or_old() {
-        let mut status = crate::report::testing::cluster();
+        let mut status = muster_core::status::testing::cluster();
         assert_eq!(Exit::of(true, None, true), Exit::Leave);
         assert_eq!(Exit::of(true, status::current(&status), true), Exit::Leave);
         assert_eq!(Exit::of(true, None, false), Exit::Stop, "an interrupted uninstall has disabled Muster");
         assert_eq!(Exit::of(false, None, true), Exit::None);
-        (status.written_unix, status.phase) = (crate::edge::clock::wall_seconds(), Phase::Parked);
+        (status.written_unix, status.phase) = (muster_sys::edge::clock::wall_seconds(), Phase::Parked);
         assert_eq!(Exit::of(true, status::current(&status), true), Exit::Stop);
     }
 }

@@ -2,17 +2,20 @@
 
 use std::time::Duration;
 
-use crate::cli::order::{Answer, Follow, Wait, follow_order};
-use crate::cli::{DONE, Invocation};
-use crate::edge::clock;
+use muster_client::cli::DONE;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Answer, Follow, Wait, follow_order};
+use muster_core::founding::OpenRequest;
+use muster_core::gossip::Role;
+use muster_core::ledger::Record;
+use muster_core::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_parked_blocker};
+use muster_core::status::Status;
+use muster_core::status::findings::{FindingContext, FixedBy, findings};
+use muster_core::status::headline::awaited_founders;
+use muster_core::types::{Phase, Rule, columns};
+use muster_sys::edge::clock;
+
 use crate::engine::requests;
-use crate::founding::OpenRequest;
-use crate::gossip::Role;
-use crate::ledger::Record;
-use crate::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_parked_blocker};
-use crate::report::findings::{FindingContext, FixedBy, findings};
-use crate::report::{Status, awaited_founders};
-use crate::types::{Phase, Rule, columns};
 
 const STEPS: [&str; 5] = [
     "Install Muster as a service",
@@ -135,10 +138,11 @@ fn next_steps(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::order::Stage;
+    use muster_core::status::testing::cluster;
+    use muster_core::types::Why;
+
     use super::*;
-    use crate::order::Stage;
-    use crate::report::testing::cluster;
-    use crate::types::Why;
 
     fn in_phase(phase: Phase, rule: Rule) -> Status {
         Status { phase, why: vec![Why::new(rule, "a detail", "a step")], ..cluster() }

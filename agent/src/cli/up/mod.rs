@@ -8,20 +8,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-
-use super::terminal::screen::Detail;
-use super::{DONE, Invocation, require_root, runtime};
-use crate::config::{Env, load_making_token};
-use crate::edge::clock;
-use crate::edge::fs::{self, text};
-use crate::edge::systemd::{self, InitKind};
-use crate::k3s::{PACKAGED, program};
-use crate::report::Status;
+use muster_client::cli::context::{Invocation, require_root};
+use muster_client::cli::terminal::screen::Detail;
+use muster_client::cli::{DONE, runtime, user_data};
+use muster_config::Env;
+use muster_core::status::Status;
+use muster_k3s::settings::load_making_token;
+use muster_k3s::{PACKAGED, program};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::systemd::{self, InitKind};
 
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
 const LEAVE_UNIT: &str = include_str!("../../../../images/systemd/muster-leave.service");
-pub(super) const METADATA_UNIT: &str = super::user_data::new_machine::METADATA_UNIT;
+pub(super) const METADATA_UNIT: &str = user_data::new_machine::METADATA_UNIT;
 const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
@@ -43,7 +44,7 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
     super::revisions::set_servers(ctx)?;
     keep(ctx, verbose)?;
     install_binary(verbose)?;
-    let status_file = crate::report::file::status_path(&loaded.settings.run_dir);
+    let status_file = muster_report::file::status_path(&loaded.settings.run_dir);
     // An old status must not be taken for the new agent's.
     fs::remove(&status_file)?;
     runtime()?.block_on(start_service(verbose))?;

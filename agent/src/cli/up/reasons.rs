@@ -4,14 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
-
-use crate::cli::PARKED;
-use crate::cli::order::{Display, Follow, Watcher};
-use crate::cli::status::{explain, read_at};
-use crate::edge::clock;
-use crate::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
-use crate::report::Status;
-use crate::types::Phase;
+use muster_client::cli::PARKED;
+use muster_client::cli::order::{Display, Follow, Watcher};
+use muster_client::cli::status::{explain, read_at};
+use muster_core::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
+use muster_core::status::Status;
+use muster_core::types::Phase;
+use muster_sys::edge::clock;
 
 /// How long a reason must persist before its advice is printed.
 const ADVICE_DELAY: Duration = Duration::from_secs(10);

@@ -2,15 +2,17 @@
 //! that asks for no change. Older programs understand that, too.
 
 use anyhow::anyhow;
+use muster_client::cli::DONE;
+use muster_client::cli::context::Invocation;
+use muster_core::order::check::machines::{cancel_k3s, cancel_muster};
+use muster_core::order::rollout::awaited_machines;
+use muster_core::status::Status;
+use muster_core::types::{MusterProgress, Upgrade};
 
-use super::{awaited_machines, request};
+use super::request;
 use crate::cli::rollout::ServingServer;
-use crate::cli::{DONE, Invocation};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::progress;
-use crate::order::check::machines::{cancel_k3s, cancel_muster};
-use crate::report::Status;
-use crate::types::{MusterProgress, Upgrade};
 
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
@@ -50,10 +52,11 @@ fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<Mus
 
 #[cfg(test)]
 mod tests {
+    use muster_core::decide::change::{Installed, after_fetching};
+    use muster_core::status::testing::{K3S, cluster};
+    use muster_core::types::{ClusterId, MusterRelease, MusterStage};
+
     use super::*;
-    use crate::decide::change::{Installed, after_fetching};
-    use crate::report::testing::{K3S, cluster};
-    use crate::types::{ClusterId, MusterRelease, MusterStage};
 
     const NEW: &str = "v1.37.9+k3s1";
 

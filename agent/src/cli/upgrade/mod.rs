@@ -8,22 +8,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::{DONE, FAILED, print_json, terminal};
+use muster_config::k3s_version;
+use muster_core::config::K3sSettings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::admission::requirements::K3sUpgrade;
+use muster_core::gossip::Role;
+use muster_core::k3s::step::Release;
+use muster_core::order::Stage;
+use muster_core::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::{MusterProgress, MusterStage, Rule, Sha256, Upgrade, Why, brief, columns};
+use muster_k3s::release::{Arch, self_verified};
 use serde::Serialize;
 
-use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::rollout::{ServingServer, ask_agent};
-use super::{DONE, FAILED, Invocation, print_json};
-use crate::config::{K3sSettings, k3s_version};
-use crate::decide::admission::Operation;
-use crate::decide::admission::requirements::K3sUpgrade;
 use crate::engine::requests;
-use crate::gossip::Role;
-use crate::k3s::release::{Arch, Sha256, self_verified};
-use crate::k3s::step::Release;
-use crate::order::Stage;
-use crate::order::rollout::{awaited_machines, describe_k3s_step, list_at_stage, read_k3s_upgrade};
-use crate::report::{Status, StatusPeer};
-use crate::types::{MusterProgress, MusterStage, Rule, Upgrade, Why, brief, columns};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum UpgradeCommand {
@@ -226,7 +228,7 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
         print_json(&serde_json::json!({ "wanted": wanted, "machines": machines(status), "why": about }))?;
         return Ok(DONE);
     }
-    print!("{}", super::terminal::screen::fitted(&table(status, wanted.as_ref())));
+    print!("{}", terminal::screen::fitted(&table(status, wanted.as_ref())));
     for why in about {
         paragraph!("{}: {}\n  next: {}", why.rule, why.detail, why.next);
     }
@@ -262,7 +264,7 @@ fn k3s(
         return Ok(FAILED);
     }
     if is_new && rehearses {
-        let given = crate::k3s::release::Arch::here().and_then(|arch| sums.get(&arch.to_string()));
+        let given = muster_k3s::release::Arch::here().and_then(|arch| sums.get(&arch.to_string()));
         let sha256 = settings.k3s.sha256.as_ref().filter(|_| named == release).or(given).cloned();
         super::backup::rehearse_release(ctx, settings, &K3sSettings { sha256, ..unpinned })?;
     }
@@ -286,15 +288,16 @@ fn k3s(
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+    use muster_core::types::{ClusterId, Phase};
+
     use super::*;
-    use crate::report::testing::cluster;
-    use crate::types::{ClusterId, Phase};
 
     const NEW: &str = "v1.37.3+k3s1";
 
     fn is_done(status: &Status) -> bool {
         let order = Upgrade::new(1, NEW, ClusterId::from_digest(&[1; 32]));
-        read_k3s_upgrade(status, &order).state == crate::order::State::Done
+        read_k3s_upgrade(status, &order).state == muster_core::order::State::Done
     }
 
     #[test]
@@ -344,7 +347,7 @@ mod tests {
     fn nothing_is_done_while_a_machine_lacks_the_new_muster() {
         let (id, sums) = (ClusterId::from_digest(&[1; 32]), BTreeMap::new());
         let release =
-            crate::types::MusterRelease { number: 1, version: "9.0.0".to_owned(), cluster: id, sums };
+            muster_core::types::MusterRelease { number: 1, version: "9.0.0".to_owned(), cluster: id, sums };
         let done = release.at(MusterStage::Done, "");
 
         let mut status = cluster();

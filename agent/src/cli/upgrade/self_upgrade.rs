@@ -5,26 +5,29 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
+use muster_client::cli::runtime;
+use muster_config::files::file_kinds::is_known_to_0_3;
+use muster_config::{Env, Flags, Loaded};
+use muster_core::config::Settings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::admission::requirements::{TokenChanges, muster_upgrade};
+use muster_core::identity::successor;
+use muster_core::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
+use muster_core::status::StatusPeer;
+use muster_core::types::version::takes_orders;
+use muster_core::types::{MusterProgress, MusterRelease, MusterStage, listed};
+use muster_k3s::passwords::PasswordHistory;
+use muster_k3s::release::{Arch, check_elf};
+use muster_k3s::settings::load;
+use muster_sys::edge::{exec, fs};
 use serde_json::Value;
 
 use super::SEE_PROGRESS;
-use crate::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
-use crate::cli::{Invocation, runtime};
-use crate::config::{Env, Flags, Loaded, Settings, load};
-use crate::decide::admission::Operation;
-use crate::decide::admission::requirements::{TokenChanges, muster_upgrade};
-use crate::edge::{exec, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
-use crate::identity::successor;
-use crate::k3s::config::file_kinds::is_known_to_0_3;
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::release::{Arch, check_elf};
-use crate::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
-use crate::report::{StatusPeer, listed};
-use crate::types::version::takes_orders;
-use crate::types::{MusterProgress, MusterRelease, MusterStage};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
@@ -189,7 +192,7 @@ mod tests {
     #[ignore = "needs MUSTER_RELEASED"]
     fn each_released_program_is_refused_from_the_change_of_the_token_that_it_does_not_know() {
         let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED").expect("MUSTER_RELEASED is set"));
-        let mut settings = crate::config::testing::settings(&[]);
+        let mut settings = muster_core::config::testing::settings(&[]);
         let first = settings.token.cluster().unwrap().clone();
         let (next, with_passwords) = (
             successor::next(&first, [7; 32]).unwrap(),
@@ -205,7 +208,7 @@ mod tests {
             let program = released.join(commit).join("muster").display().to_string();
             let version = version_of(&program).unwrap();
             let accepted = tokens.clone().map(|token| {
-                settings.token = crate::identity::GroupToken::Cluster(token);
+                settings.token = muster_core::identity::GroupToken::Cluster(token);
                 understands_token(&program, &version, &settings).is_ok()
             });
             assert_eq!(accepted, expected, "{commit}");
@@ -219,7 +222,7 @@ mod tests {
         assert!(!prepare_going_back(state.path(), None, "0.4.0").unwrap().contains("New machines"));
         assert_eq!(saved(), None);
 
-        let cluster = crate::types::ClusterId::from_digest(&[1; 32]);
+        let cluster = muster_core::types::ClusterId::from_digest(&[1; 32]);
         let release =
             MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
         let said = prepare_going_back(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.4.0");

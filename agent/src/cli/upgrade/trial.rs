@@ -6,19 +6,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_core::config::Settings;
+use muster_core::decide::change::muster_trial::{MusterTrial, TrialStatus};
+use muster_core::types::{MusterProgress, MusterRelease, MusterStage, Phase};
+use muster_k3s::program;
+use muster_report::file::status_path;
+use muster_sys::edge::{clock, fs};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use crate::config::Settings;
-use crate::decide::change::muster_trial::{MusterTrial, TrialStatus};
-use crate::edge::{clock, fs};
 use crate::engine::requests;
 use crate::engine::upgrade::self_upgrade::stored;
-use crate::k3s::program;
-use crate::report::file::status_path;
-use crate::types::{MusterProgress, MusterRelease, MusterStage, Phase};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

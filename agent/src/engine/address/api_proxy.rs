@@ -6,17 +6,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, lock};
+use muster_kube::KubeApi;
+use muster_sys::edge::http::HttpRequest;
+use muster_sys::edge::task::{Task, spawn};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::server_list::ServerListClient;
 use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
-use crate::edge::http::HttpRequest;
-use crate::edge::task::{Task, spawn};
 use crate::engine::heal::survey::Surveyor;
-use crate::k3s::K3sRole;
-use crate::k3s::kube::KubeApi;
-use crate::types::{Known, lock};
 
 /// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

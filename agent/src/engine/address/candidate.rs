@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::config::Engine;
+use muster_core::decide::Fault;
+use muster_core::decide::address::election::{Election, Fitness, Hardware, Heard, Holder, LIFETIME, Message};
+use muster_core::types::lock;
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::lan::{Frame, Lan};
+use muster_sys::edge::clock;
 use tokio::sync::watch;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
 use super::leftover::{self, LONG_LIFETIME};
 use super::programs;
-use crate::config::Engine;
-use crate::decide::Fault;
-use crate::decide::address::election::{Election, Fitness, Hardware, Heard, Holder, LIFETIME, Message};
-use crate::edge::address::floating::NetworkCard;
-use crate::edge::address::lan::{Frame, Lan};
-use crate::edge::clock;
-use crate::types::lock;
 
 /// The kernel may remove the address this much early.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(700);

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use muster_core::types::{Secret, chain};
+use muster_k3s::config::place;
+use muster_k3s::config::render::{WantedFile, unit_path};
+use muster_sys::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
+use muster_sys::edge::systemd::InitKind;
+use muster_sys::edge::task::spawn;
+use muster_sys::edge::{exec, fs};
 
 use crate::balance::Ready;
-use crate::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
-use crate::edge::systemd::InitKind;
-use crate::edge::task::spawn;
-use crate::edge::{exec, fs};
 use crate::engine::Real;
 use crate::engine::listen::any_address;
-use crate::k3s::config::place;
-use crate::k3s::config::render::{WantedFile, unit_path};
-use crate::types::{Secret, chain};
 
 const DIRECTORY: &str = "/run/systemd/system/muster.service.d";
 const CHECKS_SERVICE: &str = "muster-checks";
@@ -117,8 +117,9 @@ pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::http::testing::ask;
+
     use super::*;
-    use crate::edge::http::testing::ask;
 
     #[test]
     fn the_program_takes_the_commands_of_the_drop_ins() {

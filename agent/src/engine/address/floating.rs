@@ -6,6 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::{Engine, Settings};
+use muster_core::decide::address::election::{Hardware, Holder};
+use muster_core::decide::{AddressSeen, Fault};
+use muster_core::types::{Why, lock};
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::task::spawn;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -15,14 +22,7 @@ use super::candidate::{Candidate, Ending, Mandate, Reading, Tag};
 use super::leftover;
 use super::programs::Programs;
 use super::server_list::{ServerListClient, ServerListEndpoint};
-use crate::config::{Engine, Settings};
-use crate::decide::address::election::{Hardware, Holder};
-use crate::decide::{AddressSeen, Fault};
-use crate::edge::address::floating::NetworkCard;
-use crate::edge::systemd::Init;
-use crate::edge::task::spawn;
 use crate::engine::heal::survey::Surveyor;
-use crate::types::{Why, lock};
 
 /// How long a holder that is about to stop waits for a successor.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);

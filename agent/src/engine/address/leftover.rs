@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::edge::address::floating::NetworkCard;
-use crate::edge::fs;
-use crate::edge::net::netif;
-use crate::types::chain;
+use muster_core::types::chain;
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::fs;
+use muster_sys::edge::net::netif;
 
 /// The lifetime of an address that must outlast Muster. It is finite, because flannel prefers a permanent address
 /// to the node's own one from DHCP.

@@ -14,20 +14,21 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_core::decide::address::election::{Hardware, Holder};
+use muster_core::decide::{AddressSeen, Fault, Observed, address};
+use muster_core::engine::Outcome;
+use muster_core::gossip::{Claim, Role};
+use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
+use muster_core::ledger::{Data, Record};
+use muster_core::status::StatusFloating;
+use muster_core::types::lock;
+use muster_sys::edge::address::floating::address_in_use;
+use muster_sys::edge::address::neighbour::written;
+
+use self::candidate::Mandate;
+use self::fallback::Duty;
+use self::server_list::ApiMachines;
 use super::Real;
-use crate::decide::address::election::{Hardware, Holder};
-use crate::decide::{AddressSeen, Fault, Observed, address};
-use crate::edge::address::floating::address_in_use;
-use crate::edge::address::neighbour::written;
-use crate::engine::Outcome;
-use crate::gossip::{Claim, Role};
-use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
-use crate::ledger::{Data, Record};
-use crate::report::StatusFloating;
-use crate::types::lock;
-use candidate::Mandate;
-use fallback::Duty;
-use server_list::ApiMachines;
 
 /// How long a holder may be unknown before it counts as a stranger. Gossip needs this time after a start.
 const STRANGER_DELAY: Duration = Duration::from_secs(5);

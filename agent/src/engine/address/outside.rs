@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::config::{Cidr, Settings};
-use crate::decide::Fault;
-use crate::edge::net::netif::{self, Address};
-use crate::types::server_url;
+use muster_core::config::Settings;
+use muster_core::config::discovery::Cidr;
+use muster_core::decide::Fault;
+use muster_core::types::server_url;
+use muster_sys::edge::net::netif::{self, Address};
 
 /// Interfaces may come up after Muster has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(8);

@@ -7,16 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::config::{Engine, Settings};
+use muster_core::decide::Fault;
+use muster_core::types::{chain, lock};
+use muster_sys::edge::net::netif;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::task::{Task, spawn};
+use muster_sys::edge::{clock, exec, fs};
+
 use super::api_proxy::HealthChecker;
 use super::server_list::ServerListClient;
 use crate::balance::config::{KEPT, Keepalived, haproxy_of_balancer, may_replace};
-use crate::config::{Engine, Settings};
-use crate::decide::Fault;
-use crate::edge::net::netif;
-use crate::edge::systemd::Init;
-use crate::edge::task::{Task, spawn};
-use crate::edge::{clock, exec, fs};
-use crate::types::{chain, lock};
 
 /// How often the server list is checked, and after how many checks the programs are checked and failures
 /// retried.

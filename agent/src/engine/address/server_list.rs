@@ -15,17 +15,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use hyper::{Request, Response, StatusCode};
+use muster_core::config::Settings;
+use muster_core::gossip::{Signer, signed};
+use muster_core::identity::keys::ProofKey;
+use muster_core::types::{NodeId, lock};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::challenge::{Challenges, challenge};
+use muster_sys::edge::http::serve::{Body, response};
+use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use ring::signature::Ed25519KeyPair;
 use serde::{Deserialize, Serialize};
-
-use crate::config::Settings;
-use crate::edge::clock;
-use crate::edge::http::challenge::{Challenges, challenge};
-use crate::edge::http::serve::{Body, response};
-use crate::edge::http::{Credentials, Http, HttpRequest};
-use crate::gossip::{Signer, signed};
-use crate::identity::keys::ProofKey;
-use crate::types::{NodeId, lock};
 
 const PATH: &str = "/address";
 /// How long a server may take to send a challenge.
@@ -212,7 +211,7 @@ mod tests {
 
     #[test]
     fn only_the_question_for_the_list_is_answered() {
-        let of = crate::founding::testing::id(1);
+        let of = muster_core::founding::testing::id(1);
         let asked = question(&of, "ab");
         let query = asked.split_once('?').unwrap().1;
         assert_eq!(read_asker(query), Some(of));

@@ -3,14 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use muster_core::decide::Observed;
+use muster_core::decide::traffic::{TrafficSeen, judge_web_traffic};
+use muster_core::gossip::{Ask, Role};
+use muster_sys::edge::clock;
+
 use super::fallback::Duty;
 use crate::balance::web_ports::{PortHistory, WEB_PORTS, accepts_connections};
-use crate::decide::Observed;
-use crate::decide::traffic::{TrafficSeen, judge_web_traffic};
-use crate::edge::clock;
 use crate::engine::Real;
 use crate::engine::tasks::{Output, Sensor};
-use crate::gossip::{Ask, Role};
 
 const OPEN_INTERVAL: Duration = Duration::from_secs(5);
 /// A closed port refuses at once, and no packet leaves the machine.

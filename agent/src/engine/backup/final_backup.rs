@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use muster_core::backup::{FailedAttempt, FinalBackupSeen};
+use muster_core::decide::Observed;
+use muster_core::decide::final_backup::{FinalStep, Stage};
+use muster_core::engine::Outcome;
+use muster_core::founding::Certificate;
+use muster_core::types::{Rule, lock};
+use muster_k3s::backup::Reason;
+use muster_sys::edge::clock;
 
 use super::worker::Worker;
-use crate::backup::Reason;
-use crate::decide::Observed;
-use crate::decide::final_backup::{FinalStep, Stage};
-use crate::edge::clock;
+use crate::engine::Real;
 use crate::engine::tasks::Job;
-use crate::engine::{Outcome, Real};
-use crate::founding::Certificate;
-use crate::types::{Rule, lock};
 
 #[derive(Default)]
 pub(super) struct FinalBackup {

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::backup::{HEARTBEAT_SILENCE, Standing};
+use muster_core::backup::{HEARTBEAT_SILENCE, Roster, Standing};
+use muster_core::decide::Fault;
+use muster_core::founding::Certificate;
+use muster_k3s::backup::store::{DescriptionCache, Store};
+use muster_sys::edge::clock;
+use muster_sys::edge::store::{StoreError, failed};
 use tokio::sync::watch;
 
-use crate::backup::store::{DescriptionCache, Roster, Store, StoreError};
-use crate::decide::Fault;
-use crate::edge::clock;
-use crate::edge::store::failed;
 use crate::engine::tasks::{Output, Sensor};
-use crate::founding::Certificate;
 
 /// New machines may act when the heartbeat stops.
 const INTERVAL: Duration = Duration::from_secs(60);

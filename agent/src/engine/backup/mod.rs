@@ -10,30 +10,29 @@ mod worker;
 
 use std::sync::Arc;
 
-use muster_core::backup::StoreContents;
+use muster_config::HELD_BY_K3S;
+use muster_core::backup::{BackupsSeen, StoreContents};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Stage;
+use muster_core::decide::{BackupStep, Fault, Observed, loss, tasks, warnings};
+use muster_core::founding::Certificate;
+use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
+use muster_core::ledger::Record;
+use muster_core::status::StatusBackup;
+use muster_core::types::{ClusterId, Known, Why};
+use muster_k3s::backup::store::Store;
+use muster_k3s::backup::{BackupDir, BackupMaker, Finder, drill, rule};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::http::serve::HttpServer;
+use muster_sys::edge::systemd::Init;
 use tokio::sync::{Notify, watch};
 
+use self::heartbeat::{FormerStore, HeartbeatWriter, Serving};
+use self::probes::Search;
+use self::store_check::StoreChecker;
+use self::worker::{Finished, Worker};
 use super::tasks::{Job, Probe};
-use crate::backup::store::Store;
-use crate::backup::{BackupDir, BackupMaker, BackupsSeen, Finder, drill, rule};
-use crate::config::Settings;
-use crate::config::revisions::Stage;
-use crate::decide::Fault;
-use crate::decide::{BackupStep, Observed, loss, tasks, warnings};
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::edge::http::serve::HttpServer;
-use crate::edge::systemd::Init;
-use crate::founding::Certificate;
-use crate::gossip::{BackupClaim, BackupData, Claim, WantedRole};
-use crate::host::HELD_BY_K3S;
-use crate::ledger::Record;
-use crate::report::StatusBackup;
-use crate::types::{ClusterId, Known, Why};
-use heartbeat::{FormerStore, HeartbeatWriter, Serving};
-use probes::Search;
-use store_check::StoreChecker;
-use worker::{Finished, Worker};
 
 pub(super) struct Backups {
     /// None on a machine with a worker token, which cannot decrypt backups.
@@ -266,7 +265,7 @@ impl Backups {
         let held: Vec<(i64, &BackupClaim, &str)> = held
             .filter_map(|claim| {
                 let backup = claim.backup.as_ref()?;
-                Some((rule::made_at(&backup.newest)?, backup, claim.name.as_str()))
+                Some((muster_core::backup::made_at(&backup.newest)?, backup, claim.name.as_str()))
             })
             .collect();
         // Muster 0.4.0 does not say what its backup holds. Only the times can then be compared.
@@ -314,12 +313,13 @@ impl Backups {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::founding::testing::certificate;
+    use muster_k3s::backup::pack::testing::{about, backup};
+    use muster_sys::edge::fs;
+    use muster_sys::edge::systemd::Systemd;
+
     use super::*;
-    use crate::backup::pack::testing::{about, backup};
-    use crate::config::testing::settings;
-    use crate::edge::fs;
-    use crate::edge::systemd::Systemd;
-    use crate::founding::testing::certificate;
 
     #[tokio::test]
     async fn a_directory_that_cannot_be_listed_is_not_empty() {

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::StoreContents;
+use muster_core::types::Known;
+use muster_k3s::backup::store::{DescriptionCache, Store};
+use muster_sys::edge::store::StoreError;
 
-use crate::backup::store::{DescriptionCache, Store, StoreError};
 use crate::engine::tasks::{Output, Sensor};
-use crate::types::Known;
 
 /// How often a machine without a cluster asks the store.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(20);

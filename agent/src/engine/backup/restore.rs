@@ -6,35 +6,37 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use muster_config::sources::revision;
+use muster_config::{Env, Flags};
 use muster_core::backup::{RestoreTerms, describe_time};
+use muster_core::config::K3sSettings;
+use muster_core::engine::Outcome;
+use muster_core::identity::BackupKey;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::step::{Release, step};
+use muster_core::ledger::Data;
+use muster_core::types::{Secret, lock};
+use muster_k3s::Paths;
+use muster_k3s::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
+use muster_k3s::backup::store::{ClaimResult, Store};
+use muster_k3s::backup::{Finder, snapshot};
+use muster_k3s::config::memory_reserve::{self, Choice};
+use muster_k3s::config::render::WantedFile;
+use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
+use muster_k3s::config::{own, place};
+use muster_k3s::data::discard;
+use muster_k3s::data::reset::{self, ResetFiles, restored, unfinished};
+use muster_k3s::etcd::bootstrap;
+use muster_k3s::passwords::PasswordHistory;
+use muster_k3s::secrets::{encryption, key_file};
+use muster_sys::edge::fs;
+use muster_sys::edge::systemd::InitKind;
 
-use crate::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
-use crate::backup::store::{ClaimResult, Store};
-use crate::backup::{Finder, snapshot};
-use crate::config::sources::revision;
-use crate::config::{Env, Flags, K3sSettings};
-use crate::edge::fs;
-use crate::edge::systemd::InitKind;
-use crate::engine::Outcome;
 use crate::engine::Real;
 use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
 use crate::engine::state_files::RESTORED_RELEASE;
-use crate::identity::BackupKey;
-use crate::k3s::config::memory_reserve::{self, Choice};
-use crate::k3s::config::render::WantedFile;
-use crate::k3s::config::spec::{K3sSpec, NodeNames, Passwords};
-use crate::k3s::config::{own, place};
-use crate::k3s::data::discard;
-use crate::k3s::data::reset::{self, ResetFiles, restored, unfinished};
-use crate::k3s::etcd::bootstrap;
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::secrets::{encryption, key_file};
-use crate::k3s::step::{Release, step};
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger::Data;
 use crate::revisions::check::Checker;
 use crate::revisions::restored::{apply, read_k3s_settings};
-use crate::types::{Secret, lock};
 
 /// The inputs of a restore.
 struct RestoreJob {
@@ -72,11 +74,12 @@ impl Real {
         }
         self.reset.sealed = None;
         let view = self.view.borrow().clone();
-        let has = |peer: &&crate::gossip::Peer| {
+        let has = |peer: &&muster_core::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
         };
         let files = restore_files(&self.k3s.paths, ballot);
-        let at = |peer: &crate::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
+        let at =
+            |peer: &muster_core::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
         let job = RestoreJob {
             peers: view.peers.values().filter(has).map(at).collect(),
             terms,

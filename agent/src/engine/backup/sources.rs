@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::Fault;
+use muster_k3s::Paths;
+use muster_k3s::source_check::check_sources;
+
 use super::worker::Worker;
-use crate::decide::Fault;
 use crate::engine::tasks::{Output, Sensor};
-use crate::k3s::Paths;
-use crate::k3s::source_check::check_sources;
 
 const INTERVAL: Duration = Duration::from_secs(86_400);
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(30);

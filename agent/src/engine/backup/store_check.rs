@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::{BackupsSeen, StoreCheck};
+use muster_core::config::StoreSettings;
+use muster_k3s::backup::store::Store;
+use muster_sys::edge::clock;
 
-use crate::backup::store::Store;
-use crate::config::StoreSettings;
-use crate::edge::clock;
 use crate::engine::tasks::{Output, Sensor};
 
 const INTERVAL: Duration = Duration::from_secs(86_400);

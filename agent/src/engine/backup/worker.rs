@@ -5,16 +5,15 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
 use muster_core::backup::Standing;
-
-use crate::backup::dir::proven;
-use crate::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
-use crate::config::Settings;
-use crate::decide::BackupStep;
-use crate::edge::systemd::Init;
-use crate::edge::{clock, fs};
-use crate::founding::Certificate;
-use crate::k3s::service::logtext;
-use crate::types::{ClusterId, Rule};
+use muster_core::config::Settings;
+use muster_core::decide::BackupStep;
+use muster_core::founding::Certificate;
+use muster_core::types::{ClusterId, Rule};
+use muster_k3s::backup::dir::proven;
+use muster_k3s::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
+use muster_k3s::service::logtext;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, fs};
 
 pub(super) struct Worker {
     pub(super) settings: Settings,

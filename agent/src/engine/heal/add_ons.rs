@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::add_ons::{Mandate, Spreader, Step};
+use muster_core::types::chain;
+use muster_sys::edge::clock;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::survey::Surveyor;
-use crate::decide::add_ons::{Mandate, Spreader, Step};
-use crate::edge::clock;
 use crate::engine::tasks::{Output, Probe, Sensor};
-use crate::types::chain;
 
 const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);

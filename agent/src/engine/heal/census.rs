@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
-
-use crate::decide::heal::{Census, Held, NodeSeen, Order};
-use crate::edge::clock;
-use crate::k3s::kube::{KubeApi, NodeInfo};
-use crate::k3s::secrets::key_file;
-use crate::types::KeyState;
-use crate::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
+use muster_core::decide::heal::{Census, Held, NodeSeen, Order};
+use muster_core::types::KeyState;
+use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
+use muster_k3s::secrets::key_file;
+use muster_kube::{KubeApi, NodeInfo};
+use muster_sys::edge::clock;
 
 /// The time for reading the pods of silent Nodes. The Lease is not renewed meanwhile.
 const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);

@@ -2,26 +2,26 @@
 
 use std::collections::BTreeSet;
 
+use muster_core::decide::Observed;
+use muster_core::decide::guard::{GuardFacts, Question, Quorum};
+use muster_core::decide::heal::{NodeSeen, Reach, Remedy};
+use muster_core::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
+use muster_core::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
+use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
+use muster_k3s::config::own;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::facts::ListedMember;
+use muster_kube::{CONTROL_PLANE, former_server, taints};
+use muster_sys::edge::clock;
 use serde_json::json;
 
 use super::census::{inspect_node, node_seen};
 use super::survey::Surveyor;
-use crate::decide::Observed;
-use crate::decide::guard::{GuardFacts, Question, Quorum};
-use crate::decide::heal::{NodeSeen, Reach, Remedy};
-use crate::edge::clock;
 use crate::engine::Real;
 use crate::engine::k3s::member;
-use crate::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
-use crate::gossip::Role;
-use crate::k3s::K3sRole;
-use crate::k3s::config::own;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::facts::ListedMember;
-use crate::k3s::kube::{CONTROL_PLANE, former_server, taints};
-use crate::ledger::Data;
-use crate::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
-use crate::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
 
 impl Real {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {

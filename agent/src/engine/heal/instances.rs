@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::discovery::CloudSettings;
+use muster_core::types::{Instance, InstancesSeen};
+use muster_discovery::cloud::InstanceLookup;
 use tokio::sync::{Notify, watch};
 
-use crate::config::CloudSettings;
-use crate::discovery::cloud::InstanceLookup;
 use crate::engine::tasks::{Output, Probe, Sensor};
-use crate::types::{Instance, InstancesSeen};
 
 pub(crate) struct Instances {
     probe: Probe<Lookups>,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::edge::clock;
-use crate::k3s::kube::KubeApi;
-use crate::types::chain;
+use muster_core::types::chain;
+use muster_kube::KubeApi;
+use muster_sys::edge::clock;
 
 /// A kubelet renews its Lease every 10 s. After a longer silence, the census finds its Node.
 const OVERDUE: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(300);

@@ -1,10 +1,11 @@
 //! Moves etcd's leadership away from a server that is about to leave or reboot, so that no write waits for an
 //! election.
 
+use muster_core::types::Known;
+use muster_k3s::etcd::EtcdApi;
+
 use crate::engine::Real;
 use crate::engine::k3s::member;
-use crate::k3s::etcd::EtcdApi;
-use crate::types::Known;
 
 impl Real {
     /// A failure costs one election, so it is only logged.

@@ -3,12 +3,13 @@
 
 use std::path::Path;
 
-use crate::decide::heal::LeaveRequest;
-use crate::edge::fs::state::StateFile;
+use muster_core::decide::heal::LeaveRequest;
+use muster_core::types::NodeId;
+use muster_kube::NodeInfo;
+use muster_kube::orders::{IGNORE_BUDGETS, LEAVE};
+use muster_sys::edge::fs::state::StateFile;
+
 use crate::engine::requests;
-use crate::k3s::kube::NodeInfo;
-use crate::k3s::kube::orders::{IGNORE_BUDGETS, LEAVE};
-use crate::types::NodeId;
 
 /// The file with the last accepted order. The annotation may outlast `muster leave --cancel`, or come back
 /// with a backup.
@@ -31,7 +32,7 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
     if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {
         return Ok(());
     }
-    let reason = format!("muster remove on {}", crate::types::brief(by));
+    let reason = format!("muster remove on {}", muster_core::types::brief(by));
     // The order's own time gives the request the id that the command follows.
     let unix = time.trim_end_matches(IGNORE_BUDGETS).parse().unwrap_or_default();
     let request = LeaveRequest::by_person(reason, time.ends_with(IGNORE_BUDGETS), unix);
@@ -41,8 +42,9 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use muster_kube::orders::write_leave_order as order;
+
     use super::*;
-    use crate::k3s::kube::orders::write_leave_order as order;
 
     /// Whether the order leads to a request, which is then taken back.
     fn is_obeyed(order: &str, state_dir: &Path) -> bool {
@@ -61,7 +63,7 @@ mod tests {
     #[test]
     fn a_damaged_record_does_not_repeat_a_withdrawn_order() {
         let state = tempfile::tempdir().unwrap();
-        crate::edge::fs::write_atomic(&LAST_ORDER.path(state.path()), b"", 0o600).unwrap();
+        muster_sys::edge::fs::write_atomic(&LAST_ORDER.path(state.path()), b"", 0o600).unwrap();
         assert!(accept_order(&order("a1", "node1", 10, false), "a1", state.path()).is_err());
         assert!(requests::read::<LeaveRequest>(state.path()).is_absent());
     }

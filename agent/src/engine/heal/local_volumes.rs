@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::local_volumes::{self, ClaimList, VolumeStep};
+use muster_core::decide::{Observed, tasks};
+use muster_core::engine::Outcome;
+use muster_core::types::{Known, chain};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::survey::Surveyor;
-use crate::decide::local_volumes::{self, ClaimList, VolumeStep};
-use crate::decide::{Observed, tasks};
+use crate::engine::Real;
 use crate::engine::tasks::{Output, Probe, Sensor};
-use crate::engine::{Outcome, Real};
-use crate::types::{Known, chain};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const URGENT_INTERVAL: Duration = Duration::from_secs(4);

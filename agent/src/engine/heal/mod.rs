@@ -13,19 +13,21 @@ pub(super) mod survey;
 use std::path::Path;
 use std::time::Duration;
 
+use muster_core::decide::heal::{Order, Requests};
+use muster_core::decide::local_volumes::VolumesSeen;
+use muster_core::decide::{HealReadings, K3sSeen, OwnNode};
+use muster_core::gossip::PeerView;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_core::status::StatusVitals;
+use muster_core::types::Known;
+use muster_core::types::labels::{IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED};
+use muster_k3s::facts::K3sFacts;
+use muster_k3s::loopback;
+use muster_kube::local_volumes::read_named_claims;
+
+use self::survey::Surveyor;
 use super::Real;
-use crate::decide::heal::{Order, Requests};
-use crate::decide::local_volumes::VolumesSeen;
-use crate::decide::{HealReadings, K3sSeen, OwnNode};
-use crate::gossip::PeerView;
-use crate::k3s::facts::K3sFacts;
-use crate::k3s::kube::local_volumes::read_named_claims;
-use crate::k3s::{K3sRole, loopback};
-use crate::ledger::Record;
-use crate::report::StatusVitals;
-use crate::types::Known;
-use crate::types::labels::{IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED};
-use survey::Surveyor;
 
 impl Real {
     pub(super) fn surveyor(&self) -> Surveyor {
@@ -77,7 +79,7 @@ impl Real {
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
-            now_unix: crate::edge::clock::wall_seconds(),
+            now_unix: muster_sys::edge::clock::wall_seconds(),
             drains: self.survey.read_drains(now),
             survey: self.survey.read(now),
             instances: self.instances.read(now),

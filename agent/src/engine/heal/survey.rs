@@ -6,26 +6,26 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::change::RebootHeld;
+use muster_core::decide::hand_over::pods;
+use muster_core::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
+use muster_core::decide::local_volumes::list_own_claims;
+use muster_core::decide::{Drains, Observed, SurveyReading};
+use muster_core::engine::DrainFor;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
+use muster_core::types::labels::{CORDONED, DESTROYED, Labelled};
+use muster_core::types::{Known, brief, chain, server_url, try_known, try_yes};
+use muster_k3s::Paths;
+use muster_kube::KubeApi;
+use muster_kube::drain::{holds_reboot, refused_evictions, stopping_pods};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use tokio::sync::{Notify, watch};
 
 use super::census::{SilentServers, take_census};
 use super::kubelets::KubeletLeases;
-use crate::decide::change::RebootHeld;
-use crate::decide::hand_over::pods;
-use crate::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
-use crate::decide::local_volumes::list_own_claims;
-use crate::decide::{Drains, Observed, SurveyReading};
-use crate::edge::clock;
-use crate::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
-use crate::engine::DrainFor;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
-use crate::k3s::config::spec::server_url;
-use crate::k3s::kube::KubeApi;
-use crate::k3s::kube::drain::{holds_reboot, refused_evictions, stopping_pods};
-use crate::k3s::lease::{self, LeaseAction, LeaseTracker};
-use crate::k3s::{K3sRole, Paths};
-use crate::types::labels::{CORDONED, DESTROYED, Labelled};
-use crate::types::{Known, brief, chain, try_known, try_yes};
 
 /// The interval while the cluster is healthy.
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);

@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::config::Settings;
-use crate::decide::Fault;
-use crate::edge::fs;
-use crate::gossip::{Peer, PeerView};
-use crate::host::{Tree, container};
-use crate::identity::hashes::{UniqueFact, tells_nothing};
-use crate::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
-use crate::types::Why;
+use muster_core::config::Settings;
+use muster_core::decide::Fault;
+use muster_core::gossip::{Peer, PeerView};
+use muster_core::identity::hashes::{UniqueFact, tells_nothing};
+use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
+use muster_core::types::Why;
+use muster_host::{Tree, container};
+use muster_sys::edge::fs;
 
 /// This machine's identity hashes, and the duplicates that were already reported.
 pub(crate) struct Duplicates {
@@ -96,7 +96,6 @@ pub(crate) fn same_address(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::testing;
 
     #[test]
     fn live_nodes_with_equal_hashes_are_named_on_both_sides_and_a_former_self_is_not() {
@@ -104,7 +103,7 @@ mod tests {
         let (here, there): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let view = |own: IdentityHashes, address: IpAddr, live: bool| {
             let mut view = PeerView::default();
-            let mut peer = testing::peer(7, address, live);
+            let mut peer = muster_core::gossip::testing::peer(7, address, live);
             peer.claim_mut().identity_hashes = own;
             peer.claim_mut().name = "node2".into();
             view.peers.insert(peer.claim.owner.clone(), peer);
@@ -133,7 +132,7 @@ mod tests {
         let hashes = |uuid, mac| IdentityHashes { id: None, uuid, mac: Some(mac) };
         let others = |own: IdentityHashes, other: IdentityHashes, live: bool| -> Vec<String> {
             let mut view = PeerView::default();
-            let mut peer = testing::peer(7, nat, live);
+            let mut peer = muster_core::gossip::testing::peer(7, nat, live);
             peer.claim_mut().identity_hashes = other;
             peer.claim_mut().name = "node2".into();
             view.peers.insert(peer.claim.owner.clone(), peer);

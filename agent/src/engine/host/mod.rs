@@ -10,18 +10,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::{Limits, Settings};
+use muster_core::decide::{Fault, HostSeen, Obstacle};
+use muster_core::gossip::PeerView;
+use muster_core::profile::{Blocks, row};
+use muster_core::types::{Known, Rule, Why, chain};
+use muster_host::{Examined, HostPlan, HostWanted, LocalMachine, Machine};
+use muster_sys::edge::clock;
 use tokio::sync::{Notify, watch};
 
+use self::path_mtu::PathSensor;
+use self::probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor, Repairs};
 use super::tasks::{Job, Probe};
-use crate::config::{Limits, Settings};
-use crate::decide::{Fault, HostSeen, Obstacle};
-use crate::edge::clock;
-use crate::gossip::PeerView;
-use crate::host::{self, Examined, HostPlan, HostWanted, LocalMachine, Machine};
-use crate::profile::{Blocks, row};
-use crate::types::{Known, Rule, Why, chain};
-use path_mtu::PathSensor;
-use probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor, Repairs};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
 const HOST_INTERVAL: Duration = Duration::from_secs(2);
@@ -141,12 +141,12 @@ impl Host {
     }
 
     fn measured_class(&self) -> Option<u8> {
-        self.examined.as_ref().and_then(|seen| host::fitness(seen, &self.limits))
+        self.examined.as_ref().and_then(|seen| muster_host::fitness(seen, &self.limits))
     }
 
     /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
     pub(super) fn warnings(&self) -> Vec<Why> {
-        let own = self.examined.as_ref().map(|seen| host::shortcomings(seen, &self.limits));
+        let own = self.examined.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
         let mut warnings =
             Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
@@ -185,7 +185,7 @@ impl Host {
     }
 }
 
-fn obstacle(finding: &host::HostFinding) -> Obstacle {
+fn obstacle(finding: &muster_host::HostFinding) -> Obstacle {
     let Why { detail, next, .. } = &finding.why;
     Obstacle::Requirement { row: finding.row.clone(), found: detail.to_string(), fix: next.to_string() }
 }
@@ -205,7 +205,7 @@ fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
         ..HostSeen::default()
     };
     let has_old_cgroups =
-        finding("cgroup.version").is_some_and(|one| one.verdict == host::HostVerdict::Missing);
+        finding("cgroup.version").is_some_and(|one| one.verdict == muster_host::HostVerdict::Missing);
     Pass { seen, tolerated, has_old_cgroups, ..Pass::default() }
 }
 
@@ -214,18 +214,18 @@ fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
 /// which an agent is no spare; and a missing policy for SELinux.
 fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
-    let is_reported = |finding: &&host::HostFinding| {
+    let is_reported = |finding: &&muster_host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
             || wanted.open_firewall && finding.row == "firewall"
             || ["server-files", "selinux"].contains(&&*finding.row);
-        shown && finding.verdict == host::HostVerdict::Missing
+        shown && finding.verdict == muster_host::HostVerdict::Missing
     };
     plan.findings.iter().filter(is_reported).map(obstacle).collect()
 }
 
 async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
     let mut machine = LocalMachine::live(state_dir);
-    match host::prepare(&mut machine, wanted).await {
+    match muster_host::prepare(&mut machine, wanted).await {
         Ok(prepared) => {
             for report in prepared.reports.iter().filter(|report| !report.succeeded()) {
                 tracing::warn!(row = %report.row, what = %report.what, outcome = ?report.outcome, "host step did not succeed");
@@ -234,7 +234,7 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
         }
         // A journal that cannot be read stops changes of the host, and nothing else on a member.
         Err(error) if wanted.k3s_runs => {
-            let plan = host::plan(&host::probe_as(machine.tree(), machine.scope()), wanted);
+            let plan = muster_host::plan(&muster_host::probe_as(machine.tree(), machine.scope()), wanted);
             judged(&plan, vec![Obstacle::HostUnchecked { cause: chain(&error), k3s_runs: true }])
         }
         Err(error) => {
@@ -247,12 +247,12 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
 /// Measures the machine. `None` if the result gives no class.
 async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
     let examine = move || {
-        let mut seen = host::examine(&data_dir);
-        host::measure_space(&mut seen, &data_dir, &limits);
+        let mut seen = muster_host::examine(&data_dir);
+        muster_host::measure_space(&mut seen, &data_dir, &limits);
         seen
     };
     let seen = tokio::task::spawn_blocking(examine).await.ok()?;
-    let class = host::fitness(&seen, &limits)?;
+    let class = muster_host::fitness(&seen, &limits)?;
     if let Known::Yes(measured) = &seen.measured {
         tracing::info!(
             class,
@@ -263,7 +263,7 @@ async fn measure(data_dir: PathBuf, limits: Limits) -> Option<Examined> {
             "machine measured"
         );
     }
-    warn(&host::shortcomings(&seen, &limits));
+    warn(&muster_host::shortcomings(&seen, &limits));
     Some(seen)
 }
 
@@ -275,9 +275,10 @@ fn warn<'a>(warnings: impl IntoIterator<Item = &'a Why>) {
 
 #[cfg(test)]
 mod tests {
+    use muster_host::Measured;
+    use muster_sys::edge::clock::Discipline;
+
     use super::*;
-    use crate::edge::clock::Discipline;
-    use crate::host::Measured;
 
     #[test]
     fn a_clock_that_is_off_takes_the_class_away_until_it_is_set() {
@@ -302,9 +303,12 @@ mod tests {
         assert_eq!(with_clock(clock(300)), (3, None));
         assert_eq!(with_clock(clock(9_000_000)), (0, Some("host.time.offset".to_owned())));
         assert_eq!(with_clock(Known::unknown("the discipline of the clock", "gone")), (3, None));
-        let mtu =
-            crate::edge::net::path::PathMtu { bytes: Known::Yes(1_420), own: Some(1_500), silent: false };
-        let path = host::PathSeen { peer: "10.0.0.2".into(), mtu };
+        let mtu = muster_sys::edge::net::path::PathMtu {
+            bytes: Known::Yes(1_420),
+            own: Some(1_500),
+            silent: false,
+        };
+        let path = muster_host::PathSeen { peer: "10.0.0.2".into(), mtu };
         host.paths.output.update(|narrow| narrow.update(&["10.0.0.2".parse().unwrap()].into(), &[path]));
         assert_eq!((host.class(), &*host.warnings()[0].rule), (3, "host.peer.mtu"));
     }
@@ -324,12 +328,12 @@ mod tests {
 
     #[test]
     fn a_member_is_warned_of_what_keeps_a_new_machine_out() {
-        let tree = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
-        crate::host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
-        let facts = host::probe_as(&host::Tree::new(tree.path()), host::Scope::Live);
+        let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        muster_host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
+        let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
         for (k3s_runs, blocked, told) in [(false, true, false), (true, false, true)] {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
-            let plan = host::plan(&facts, &wanted);
+            let plan = muster_host::plan(&facts, &wanted);
             let Pass { seen, tolerated, .. } = judged(&plan, tolerated(&plan, &wanted));
             let is = |one: &Obstacle| one.why().rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), tolerated.iter().any(is)), (blocked, told));
@@ -338,28 +342,28 @@ mod tests {
 
     #[test]
     fn a_firewall_that_cannot_be_opened_as_asked_is_a_warning() {
-        let tree = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
-        crate::host::testing::put(
+        let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        muster_host::testing::put(
             tree.path(),
             "/etc/iptables/rules.v4",
             "*filter\n-A INPUT -j DROP\nCOMMIT\n",
         );
-        let facts = host::probe_as(&host::Tree::new(tree.path()), host::Scope::Live);
+        let facts = muster_host::probe_as(&muster_host::Tree::new(tree.path()), muster_host::Scope::Live);
         for open_firewall in [false, true] {
             let wanted = HostWanted { open_firewall, ..HostWanted::default() };
-            let shown = tolerated(&host::plan(&facts, &wanted), &wanted);
+            let shown = tolerated(&muster_host::plan(&facts, &wanted), &wanted);
             assert_eq!(shown.iter().any(|one| one.why().rule == "host.firewall"), open_firewall);
         }
     }
 
     #[test]
     fn a_hazard_that_comes_after_the_last_pass_is_reported_once_and_for_as_long_as_it_is_there() {
-        let tree = crate::host::testing::copy_of("debian-12.cloud-vm.by-hand");
+        let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
         let wanted = HostWanted { k3s_runs: true, ..HostWanted::default() };
         let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
         let count = |host: &Host, controllers: &str| {
-            crate::host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", controllers);
-            host.hazards.output.publish(probes::list_hazards(&host::Tree::new(tree.path()), &wanted));
+            muster_host::testing::put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", controllers);
+            host.hazards.output.publish(probes::list_hazards(&muster_host::Tree::new(tree.path()), &wanted));
             host.warnings().iter().filter(|why| why.rule == "host.cgroup.controllers").count()
         };
 

@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::gossip::PeerView;
+use muster_core::types::Why;
+use muster_host::PathSeen;
 use tokio::sync::watch;
 
 use crate::engine::tasks::{Output, Sensor};
-use crate::gossip::PeerView;
-use crate::host::{self, PathSeen};
-use crate::types::Why;
 
 /// The delay before the first measurement, and between tries without peers.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ pub(crate) struct NarrowPaths {
 
 impl NarrowPaths {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Why> {
-        self.narrow.values().filter_map(host::narrow)
+        self.narrow.values().filter_map(muster_host::narrow)
     }
 
     /// Records new measurements and forgets peers that are gone. Returns true if the warnings changed.
@@ -43,7 +43,7 @@ impl NarrowPaths {
         self.narrow.retain(|peer, _| live.contains(peer));
         for path in seen {
             let Ok(peer) = path.peer.parse() else { continue };
-            match host::narrow(path) {
+            match muster_host::narrow(path) {
                 Some(why) => {
                     if before.get(&peer) != Some(path) {
                         tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
@@ -75,7 +75,7 @@ pub(super) struct PathSensor {
 
 impl PathSensor {
     pub(super) fn new(view: watch::Receiver<Arc<PeerView>>) -> Self {
-        Self { view, round: 0, measure: |peers| Box::pin(async move { host::paths(&peers).await }) }
+        Self { view, round: 0, measure: |peers| Box::pin(async move { muster_host::paths(&peers).await }) }
     }
 
     fn live(&self) -> BTreeSet<IpAddr> {
@@ -106,11 +106,12 @@ impl Sensor for PathSensor {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::peer;
+    use muster_core::types::Known;
+    use muster_sys::edge::net::path::PathMtu;
+
     use super::*;
-    use crate::edge::net::path::PathMtu;
     use crate::engine::tasks::Probe;
-    use crate::gossip::testing::peer;
-    use crate::types::Known;
 
     fn seen(peer: &str, bytes: Option<u32>) -> PathSeen {
         let bytes = bytes.map_or_else(|| Known::unknown("the packets that get there", "silence"), Known::Yes);

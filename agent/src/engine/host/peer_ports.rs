@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::decide::ClosedPort;
-use crate::gossip::{PeerView, Role};
-use crate::host::PortAnswer;
-use crate::types::Phase;
+use muster_core::decide::ClosedPort;
+use muster_core::gossip::{PeerView, Role};
+use muster_core::types::Phase;
+use muster_host::PortAnswer;
 
 /// The pause between two tests of a port that has not been reached.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -100,8 +100,9 @@ impl PeerPorts {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::peer;
+
     use super::*;
-    use crate::gossip::testing::peer;
 
     fn api() -> ServerPort {
         ServerPort { port: API_PORT, name: "node2".into(), address: [10, 0, 0, 2].into() }

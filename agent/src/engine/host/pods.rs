@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::config::K3sSettings;
-use crate::decide::Fault;
-use crate::gossip::{Claim, Role};
-use crate::k3s::kube::FLANNEL_ADDRESSES;
-use crate::types::Why;
+use muster_core::config::K3sSettings;
+use muster_core::decide::Fault;
+use muster_core::gossip::{Claim, Role};
+use muster_core::types::Why;
+use muster_kube::FLANNEL_ADDRESSES;
 
 /// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
 /// configuration names one; without a configuration, the cluster's claims decide.
@@ -50,9 +50,10 @@ pub(crate) fn elsewhere(
 
 #[cfg(test)]
 mod tests {
+    use muster_core::gossip::testing::{claim, signer};
+    use muster_k3s::testing::settings;
+
     use super::*;
-    use crate::gossip::testing::{claim, signer};
-    use crate::k3s::testing::settings;
 
     #[test]
     fn a_cluster_that_began_the_old_way_goes_on_so() {

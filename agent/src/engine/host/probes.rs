@@ -4,20 +4,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::{Limits, Settings};
+use muster_core::decide::shortcoming::{latency, offset};
+use muster_core::decide::{ClosedPort, Fault, Obstacle};
+use muster_core::gossip::{PeerView, Role};
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{Known, chain};
+use muster_host::{Examined, HostWanted, LocalMachine, OpenPorts, ProbeTarget};
+use muster_k3s::upgrade::unpacked;
+use muster_sys::edge::clock::{self, Discipline};
+use muster_sys::ledger;
 use tokio::sync::watch;
 
 use super::peer_ports::{PROBE_INTERVAL, PeerPorts, server_ports};
 use super::{HOST_SLOW_INTERVAL, tolerated, warn};
-use crate::config::{Limits, Settings};
-use crate::decide::shortcoming::{latency, offset};
-use crate::decide::{ClosedPort, Fault, Obstacle};
-use crate::edge::clock::{self, Discipline};
 use crate::engine::tasks::{Output, Sensor};
-use crate::gossip::{PeerView, Role};
-use crate::host::{self, Examined, HostWanted, LocalMachine, OpenPorts, ProbeTarget};
-use crate::k3s::upgrade::unpacked;
-use crate::ledger::{self, Data, Record};
-use crate::types::{Known, chain};
 
 const HAZARD_INTERVAL: Duration = Duration::from_secs(600);
 const DISK_INTERVAL: Duration = Duration::from_secs(600);
@@ -32,25 +33,26 @@ const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration:
 pub(super) struct Repairs {
     state_dir: PathBuf,
     wanted: HostWanted,
-    upkeep: host::Upkeep,
+    upkeep: muster_host::Upkeep,
 }
 
 impl Repairs {
     pub(super) fn new(settings: &Settings, wanted: &HostWanted) -> Self {
         let wanted = HostWanted { k3s_runs: true, ..wanted.clone() };
-        Self { state_dir: settings.state_dir.clone(), wanted, upkeep: host::Upkeep::default() }
+        Self { state_dir: settings.state_dir.clone(), wanted, upkeep: muster_host::Upkeep::default() }
     }
 }
 
 impl Sensor for Repairs {
     type Reading = Vec<Fault>;
-    const DELAY: Duration = host::UPKEEP_INTERVAL;
+    const DELAY: Duration = muster_host::UPKEEP_INTERVAL;
 
     async fn read(&mut self, output: &Output<Vec<Fault>>) -> Duration {
         let has_data = |record: Option<Record>| record.is_some_and(|record| record.data != Data::None);
         if ledger::peek(&self.state_dir).map_or(true, has_data) {
             let resting = self.upkeep.resting(clock::since_boot());
-            match host::repair(&mut LocalMachine::live(&self.state_dir), &self.wanted, &resting).await {
+            match muster_host::repair(&mut LocalMachine::live(&self.state_dir), &self.wanted, &resting).await
+            {
                 Ok(found) => {
                     self.upkeep.record(clock::since_boot(), &found);
                     output.publish(self.upkeep.faults());
@@ -60,7 +62,7 @@ impl Sensor for Repairs {
                 }
             }
         }
-        host::UPKEEP_INTERVAL
+        muster_host::UPKEEP_INTERVAL
     }
 }
 
@@ -80,8 +82,8 @@ impl HazardSensor {
     }
 }
 
-pub(super) fn list_hazards(tree: &host::Tree, wanted: &HostWanted) -> Vec<Obstacle> {
-    tolerated(&host::plan(&host::probe_as(tree, host::Scope::Live), wanted), wanted)
+pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostWanted) -> Vec<Obstacle> {
+    tolerated(&muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted), wanted)
 }
 
 impl Sensor for HazardSensor {
@@ -96,7 +98,7 @@ impl Sensor for HazardSensor {
         }
 
         let wanted = self.wanted.clone();
-        let look = move || list_hazards(&host::Tree::new(Path::new("/")), &wanted);
+        let look = move || list_hazards(&muster_host::Tree::new(Path::new("/")), &wanted);
         if let Ok(hazards) = tokio::task::spawn_blocking(look).await {
             output.publish(hazards);
         }
@@ -144,7 +146,7 @@ impl Sensor for PortSensor {
             .iter()
             .map(|one| ProbeTarget { host: one.address.to_string(), port: Some(one.port) })
             .collect();
-        for (port, result) in pending.into_iter().zip(host::check_ports(&targets).await) {
+        for (port, result) in pending.into_iter().zip(muster_host::check_ports(&targets).await) {
             self.ports.record(port, &result.answer, clock::since_boot());
         }
         let closed = self.ports.closed(clock::since_boot(), &self.to_open);
@@ -172,7 +174,7 @@ impl Sensor for ClockSensor {
     type Reading = Option<Known<Discipline>>;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let seen = host::clock().await;
+        let seen = muster_host::clock().await;
         if self.interval.is_zero() {
             tracing::info!(clock = ?seen, "clock asked");
         }
@@ -210,8 +212,8 @@ impl DiskSensor {
     }
 
     fn is_due(&self, now: Duration) -> bool {
-        let is_cured =
-            self.is_short(&self.examined.disk_free_mib) && !self.is_short(&host::disk_free(&self.data_dir));
+        let is_cured = self.is_short(&self.examined.disk_free_mib)
+            && !self.is_short(&muster_host::disk_free(&self.data_dir));
         is_cured || now.saturating_sub(self.checked) >= DISK_INTERVAL
     }
 
@@ -226,11 +228,11 @@ impl DiskSensor {
         // The first measurement may have fallen into a busy boot.
         if let Known::Yes(disk) = &self.examined.measured
             && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()
-            && let measured @ Known::Yes(_) = host::measure(&self.data_dir)
+            && let measured @ Known::Yes(_) = muster_host::measure(&self.data_dir)
         {
             self.examined.measured = measured;
         }
-        host::measure_space(&mut self.examined, &self.data_dir, &self.limits);
+        muster_host::measure_space(&mut self.examined, &self.data_dir, &self.limits);
         self.examined
     }
 }
@@ -257,7 +259,7 @@ mod tests {
     #[test]
     fn a_disk_is_checked_early_only_when_its_space_is_back() {
         let data = tempfile::tempdir().unwrap();
-        let mut examined = host::examine(data.path());
+        let mut examined = muster_host::examine(data.path());
         examined.disk_free_mib = Known::Yes(0);
         let is_due = |min_disk_free_mib, now| {
             let limits = Limits { min_disk_free_mib, ..Limits::default() };

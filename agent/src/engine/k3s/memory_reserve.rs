@@ -1,11 +1,12 @@
 //! Chooses whether this machine's kubelet reserves memory.
 
-use crate::decide::K3sWanted;
+use muster_core::decide::K3sWanted;
+use muster_core::gossip::{Claim, Role};
+use muster_core::k3s::K3sRole;
+use muster_core::types::lock;
+use muster_k3s::config::memory_reserve::{self, Choice};
+
 use crate::engine::Real;
-use crate::gossip::{Claim, Role};
-use crate::k3s::K3sRole;
-use crate::k3s::config::memory_reserve::{self, Choice};
-use crate::types::lock;
 
 impl Real {
     pub(in crate::engine) fn reserve_memory(&self, wanted: &K3sWanted, role: K3sRole) -> anyhow::Result<()> {

@@ -16,48 +16,49 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::{K3sSettings, Settings};
+use muster_core::decide::change::{KeysSeen, RENEW_BEFORE};
+use muster_core::decide::heal::ReleaseSeen;
+use muster_core::decide::release::{OwnRelease, choose, requested};
+use muster_core::decide::suppliers::Suppliers;
+use muster_core::decide::{Fault, K3sFileFault, Obstacle};
+use muster_core::engine::Outcome;
+use muster_core::gossip::PeerView;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::balancer::listed;
+use muster_core::k3s::facts::MissingMount;
+use muster_core::k3s::step::Release;
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{Known, Why};
+use muster_host::CertificateSeen;
+use muster_k3s::Paths;
+use muster_k3s::config::last_good::LastGood;
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::config::spec::Passwords;
+use muster_k3s::config::started::Started;
+use muster_k3s::config::{own, unreadable, unsettled};
+use muster_k3s::data::damage::Scope;
+use muster_k3s::data::data_mounts;
+use muster_k3s::data::discard::Discarder;
+use muster_k3s::facts::K3sFacts;
+use muster_k3s::passwords::PasswordHistory;
+use muster_k3s::probe::Probe;
+use muster_k3s::release::fetch::RunBinary;
+use muster_k3s::release::share::Share;
+use muster_k3s::secrets::{encryption, key_file};
+use muster_k3s::service::foreign_service;
+use muster_k3s::service::last_run::{LastRun, Reading, log_identity};
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, fs};
 use tokio::sync::{Notify, watch};
 
+pub(super) use self::seen::member;
 use super::host::pods;
 use super::tasks;
 use super::upgrade::fetch::Fetch;
 use super::upgrade::images::Images;
-use crate::config::{K3sSettings, Settings};
-use crate::decide::change::{KeysSeen, RENEW_BEFORE};
-use crate::decide::heal::ReleaseSeen;
-use crate::decide::release::{OwnRelease, choose, requested};
-use crate::decide::suppliers::Suppliers;
-use crate::decide::{Fault, K3sFileFault, Obstacle};
-use crate::edge::http::Http;
-use crate::edge::net::netif;
-use crate::edge::systemd::Init;
-use crate::edge::{clock, fs};
-use crate::engine::Outcome;
-use crate::gossip::PeerView;
-use crate::host::CertificateSeen;
-use crate::k3s::balancer::listed;
-use crate::k3s::config::last_good::LastGood;
-use crate::k3s::config::permanent::Permanent;
-use crate::k3s::config::spec::Passwords;
-use crate::k3s::config::started::Started;
-use crate::k3s::config::{own, unreadable, unsettled};
-use crate::k3s::data::damage::Scope;
-use crate::k3s::data::data_mounts;
-use crate::k3s::data::discard::Discarder;
-use crate::k3s::facts::{K3sFacts, MissingMount};
-use crate::k3s::passwords::PasswordHistory;
-use crate::k3s::probe::Probe;
-use crate::k3s::release::fetch::RunBinary;
-use crate::k3s::release::share::Share;
-use crate::k3s::secrets::{encryption, key_file};
-use crate::k3s::service::foreign_service;
-use crate::k3s::service::last_run::{LastRun, Reading, log_identity};
-use crate::k3s::step::Release;
-use crate::k3s::{K3sRole, Paths};
-use crate::ledger::{Data, Record};
-use crate::types::{Known, Why};
-
-pub(super) use seen::member;
 
 /// How often k3s's certificates are read.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -157,8 +158,8 @@ impl K3s {
             checked: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
             stranded_pods: stranded_pods::StrandedPods::new(wake),
-            only_reports: settings.healing.mode == crate::config::HealingMode::Off,
-            shutdown_grace: crate::k3s::config::render::shutdown_grace(&settings.discovery.clouds),
+            only_reports: settings.healing.mode == muster_core::config::HealingMode::Off,
+            shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,
             tick: Duration::ZERO,
             certificates: None,
@@ -407,7 +408,7 @@ impl K3s {
         if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {
             return;
         }
-        self.certificates = Some((now, crate::host::certificates(&self.paths.data_dir)));
+        self.certificates = Some((now, muster_host::certificates(&self.paths.data_dir)));
     }
 
     /// The certificates of k3s that could be read.

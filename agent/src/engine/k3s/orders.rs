@@ -2,21 +2,23 @@
 
 use std::time::Duration;
 
+use muster_core::engine::Outcome;
+use muster_core::k3s::K3sRole;
+use muster_core::profile::LOGIND_FILE;
+use muster_core::types::{KeyStep, Known, chain};
+use muster_k3s::config::spec::K3sSpec;
+use muster_k3s::config::{own, place, render};
+use muster_k3s::data::damage;
+use muster_k3s::loopback;
+use muster_k3s::release::fetch::{AskVersion, RunBinary};
+use muster_k3s::secrets::encryption::EncryptionApi;
+use muster_k3s::service::foreign_service;
+use muster_k3s::upgrade::kept;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::systemd::InitError;
+use muster_sys::edge::{clock, fs};
+
 use super::K3s;
-use crate::edge::http::Http;
-use crate::edge::systemd::InitError;
-use crate::edge::{clock, fs};
-use crate::engine::Outcome;
-use crate::k3s::config::spec::K3sSpec;
-use crate::k3s::config::{own, place, render};
-use crate::k3s::data::damage;
-use crate::k3s::release::fetch::{AskVersion, RunBinary};
-use crate::k3s::secrets::encryption::EncryptionApi;
-use crate::k3s::service::foreign_service;
-use crate::k3s::upgrade::kept;
-use crate::k3s::{K3sRole, loopback};
-use crate::profile::LOGIND_FILE;
-use crate::types::{KeyStep, Known, chain};
 
 /// How long k3s may take to stop; its own unit allows 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(95);

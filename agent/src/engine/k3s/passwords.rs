@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_core::decide::TokenStep;
+use muster_core::decide::change::passwords::PasswordsSeen;
+use muster_core::engine::Outcome;
+use muster_core::types::Known;
+use muster_k3s::config::spec::Passwords;
+use muster_k3s::etcd::{EtcdApi, bootstrap};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+
 use super::K3s;
-use crate::decide::TokenStep;
-use crate::decide::change::passwords::PasswordsSeen;
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::engine::Outcome;
-use crate::k3s::config::spec::Passwords;
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::etcd::bootstrap;
-use crate::types::Known;
 
 /// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads
 /// that file at its start. So an entry that two readings have shown outlasts a power cut.

@@ -3,16 +3,19 @@
 
 use std::path::Path;
 
+use muster_core::config::K3sSettings;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::token::TokenFile;
+use muster_core::k3s::trouble::StartHazard;
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{CaHash, Known, Rule, Why};
+use muster_k3s::CaBundle;
+use muster_k3s::config::held::{self, FlagValues};
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::probe::ca_of_servers;
+use muster_sys::edge::fs;
+
 use super::K3s;
-use crate::config::K3sSettings;
-use crate::edge::fs;
-use crate::k3s::config::held::{self, FlagValues};
-use crate::k3s::config::permanent::Permanent;
-use crate::k3s::probe::ca_of_servers;
-use crate::k3s::trouble::StartHazard;
-use crate::k3s::{CaBundle, K3sRole, TokenFile};
-use crate::ledger::{Data, Record};
-use crate::types::{CaHash, Known, Rule, Why};
 
 impl K3s {
     /// Learns from the last probe and from the CAs of other servers.

@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use muster_core::decide::RepairCause;
+use muster_core::engine::Outcome;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::damage::{DamageSeen, DamagedFile};
+use muster_core::ledger::Record;
+use muster_core::types::{Known, chain};
+use muster_k3s::data::damage::{self, Scope};
+use muster_k3s::service::end_pods::EndPods;
+use muster_k3s::{Paths, is_read_only};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::StateFile;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::K3s;
-use crate::decide::RepairCause;
-use crate::edge::clock;
-use crate::edge::fs::state::StateFile;
-use crate::engine::Outcome;
 use crate::engine::tasks::{Job, Output, Sensor};
-use crate::k3s::data::damage::{self, DamageSeen, DamagedFile, Scope};
-use crate::k3s::service::end_pods::EndPods;
-use crate::k3s::{K3sRole, Paths, is_read_only};
-use crate::ledger::Record;
-use crate::types::{Known, chain};
 
 /// k3s writes most files in place, so a finding counts only if the next check has it, too.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
@@ -157,7 +159,7 @@ impl K3s {
         if checks && cannot_run && crashed && !before.crashed {
             self.fetch.gone();
         }
-        let start_time = START_TIME + damage::time_to_load(damage::etcd_bytes(&self.paths));
+        let start_time = START_TIME + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
         let large = before.large || crashed || now.saturating_sub(since) >= start_time;
         let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };
         let last = std::mem::replace(&mut self.checked, checks.then_some((since, scope)));
@@ -276,7 +278,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         REPAIRS.write(state.path(), &repairs).unwrap();
         assert_eq!(past(state.path(), WEEK + 100), repairs[3..]);
-        crate::edge::fs::write_atomic(&REPAIRS.path(state.path()), b"", 0o600).unwrap();
+        muster_sys::edge::fs::write_atomic(&REPAIRS.path(state.path()), b"", 0o600).unwrap();
         assert_eq!(times_damaged(&past(state.path(), WEEK)), 1, "an unreadable record is not an empty one");
     }
 

@@ -7,29 +7,34 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::compare::{PublishedSettings, digests};
-use crate::config::compared::list_other_parts;
-use crate::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
-use crate::config::sources::revision::FILE;
-use crate::config::{Env, Flags, Loaded, Settings, plain_key};
-use crate::decide::change::revision::{self, rollout};
-use crate::decide::{Fault, Observed};
-use crate::edge::fs;
-use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use muster_config::compare::{PublishedSettings, digests};
+use muster_config::files::file_kinds::{FileKind, REGISTRIES};
+use muster_config::sources::revision::FILE;
+use muster_config::{Env, Flags, Loaded};
+use muster_core::config::Settings;
+use muster_core::config::compared::list_other_parts;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
+use muster_core::decide::change::revision::{self, rollout};
+use muster_core::decide::{Fault, Observed};
+use muster_core::engine::{Applied, RevisionKeeper, RevisionStore};
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Data;
+use muster_core::order::revision::{Machine, Overview};
+use muster_core::types::{Known, Why, brief};
+use muster_k3s::Paths;
+use muster_k3s::config::cluster_files;
+use muster_k3s::source_check::find_image_release;
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+
+use crate::engine::Real;
 use crate::engine::tasks::Job;
-use crate::engine::{Applied, Real, RevisionKeeper, RevisionStore};
-use crate::gossip::{Claim, Role};
-use crate::k3s::Paths;
-use crate::k3s::config::cluster_files;
-use crate::k3s::config::file_kinds::{FileKind, REGISTRIES};
-use crate::k3s::source_check::find_image_release;
-use crate::ledger::Data;
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::local_files::{self, LocalFile};
 use crate::revisions::named_files::list_missing;
-use crate::revisions::{Machine, OVERVIEW, Overview, REQUEST};
-use crate::types::{Known, Why, brief};
+use crate::revisions::{OVERVIEW, REQUEST};
 
 pub(crate) const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -255,7 +260,7 @@ impl Real {
         let before =
             own.keeper.stored().map(|copy| (Env::of_process().with_revision(copy.before.clone()), false));
         for (env, is_in_files) in [(Env::of_process().without_cluster(), true)].into_iter().chain(before) {
-            if let Ok(earlier) = crate::config::load(&self.k3s.paths.root, &env, flags) {
+            if let Ok(earlier) = muster_k3s::settings::load(&self.k3s.paths.root, &env, flags) {
                 self.backups.add_former_store(&earlier.settings, is_in_files);
             }
         }

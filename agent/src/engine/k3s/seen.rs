@@ -2,22 +2,23 @@
 
 use std::time::Duration;
 
+use muster_core::decide::gate::{last_refusal, may_start};
+use muster_core::decide::{Binary, Fault, HostSeen, K3sSeen, Obstacle, UnitSeen};
+use muster_core::k3s::facts::{ForeignKind, UNREADABLE};
+use muster_core::k3s::gate::GateLedger;
+use muster_core::k3s::trouble::Trouble;
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
+use muster_k3s::Paths;
+use muster_k3s::config::unreadable;
+use muster_k3s::facts::{K3sFacts, ListedMember};
+use muster_k3s::probe::gate_facts;
+use muster_k3s::service::logtext::JournalFinding;
+use muster_kube::NodeInfo;
+use muster_sys::edge::fs::any_there;
+use muster_sys::edge::systemd::UnitState;
+
 use super::K3s;
-use crate::decide::gate::{last_refusal, may_start};
-use crate::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
-use crate::decide::{Fault, Obstacle};
-use crate::edge::fs::any_there;
-use crate::edge::systemd::UnitState;
-use crate::k3s::Paths;
-use crate::k3s::config::unreadable;
-use crate::k3s::facts::{ForeignKind, K3sFacts, ListedMember, UNREADABLE};
-use crate::k3s::gate::GateLedger;
-use crate::k3s::kube::NodeInfo;
-use crate::k3s::probe::gate_facts;
-use crate::k3s::service::logtext::JournalFinding;
-use crate::k3s::trouble::Trouble;
-use crate::ledger::{Data, Record};
-use crate::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 
 impl K3s {
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
@@ -169,9 +170,10 @@ fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::NodeReady;
+    use muster_k3s::probe::server;
+
     use super::*;
-    use crate::k3s::probe::server;
-    use crate::types::NodeReady;
 
     fn node(address: &str) -> NodeInfo {
         NodeInfo {

@@ -1,11 +1,12 @@
 //! Connects the downloads of k3s with gossip: what this server offers, and what the others do.
 
+use muster_core::config::Settings;
+use muster_core::decide::Observed;
+use muster_core::decide::suppliers::Suppliers;
+use muster_core::gossip::{Role, SharedFiles};
+use muster_k3s::release::Arch;
+
 use super::K3s;
-use crate::config::Settings;
-use crate::decide::Observed;
-use crate::decide::suppliers::Suppliers;
-use crate::gossip::{Role, SharedFiles};
-use crate::k3s::release::Arch;
 
 impl K3s {
     pub(crate) fn share_files(&self, role: Role) -> Option<Box<SharedFiles>> {

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::engine::Outcome;
+use muster_core::k3s::damage::StrandedPodsSeen;
+use muster_core::types::Unread;
+use muster_k3s::service::stranded_pods::{find_sandboxes, restart_all};
+use muster_sys::edge::clock;
 use tokio::sync::Notify;
 
-use crate::edge::clock;
-use crate::engine::Outcome;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
-use crate::k3s::data::damage::StrandedPodsSeen;
-use crate::k3s::service::stranded_pods::{find_sandboxes, restart_all};
-use crate::types::Unread;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(120);

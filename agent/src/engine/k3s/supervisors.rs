@@ -6,18 +6,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::config::Settings;
+use muster_core::ledger::Record;
+use muster_core::types::{CaHash, Known, MemberSeen, Secret, server_url};
+use muster_k3s::CaBundle;
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif;
+
 use super::member;
-use crate::config::Settings;
-use crate::edge::clock;
-use crate::edge::http::Http;
-use crate::edge::net::netif;
 use crate::engine::address::floating::holder;
-use crate::k3s::CaBundle;
-use crate::k3s::config::permanent::Permanent;
-use crate::k3s::config::spec::server_url;
-use crate::k3s::supervisor::SupervisorApi;
-use crate::ledger::Record;
-use crate::types::{CaHash, Known, MemberSeen, Secret};
 
 /// How long an answer counts, and how often a configured API address is asked while a founding is possible.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use muster_k3s::Paths;
+use muster_k3s::data::unsynced::Synced;
+
 use crate::engine::tasks::{Output, Sensor};
-use crate::k3s::Paths;
-use crate::k3s::data::unsynced::Synced;
 
 /// The interval after a change. It doubles while nothing changes.
 const SHORTEST: Duration = Duration::from_millis(250);

@@ -7,6 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_core::decide::Observed;
+use muster_core::decide::pod_test::network::list_peers;
+use muster_core::decide::pod_test::{Assignment, LogClues, PodAnswer, PodReading, list_assignments};
+use muster_core::k3s::K3sRole;
+use muster_core::types::lock;
+use muster_k3s::config::containerd;
+use muster_k3s::service::proxy;
+use muster_k3s::service::repeated_error::find_repeated_error;
+use muster_kube::test_pod::{MARK, is_fault_taint};
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, task};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::prober::Prober;
@@ -14,17 +25,6 @@ use self::tester::Tester;
 use super::Real;
 use super::heal::survey::Surveyor;
 use super::tasks::{Output, Probe, Sensor};
-use crate::decide::Observed;
-use crate::decide::pod_test::network::list_peers;
-use crate::decide::pod_test::{Assignment, LogClues, PodAnswer, PodReading, list_assignments};
-use crate::edge::systemd::Init;
-use crate::edge::{clock, task};
-use crate::k3s::K3sRole;
-use crate::k3s::config::containerd;
-use crate::k3s::kube::test_pod::{MARK, is_fault_taint};
-use crate::k3s::service::proxy;
-use crate::k3s::service::repeated_error::find_repeated_error;
-use crate::types::lock;
 
 /// The most agents that a server tests at a time.
 const MOST_TESTS: usize = 16;

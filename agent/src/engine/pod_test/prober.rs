@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use muster_core::decide::pod_test::network::{ProbeResult, Round, Target};
+use muster_k3s::service::network_probe::{self, NetworkProbe};
+use muster_k3s::service::pod_network::find_namespace;
+use muster_kube::network_targets::{NetworkTargets, SourcePod};
+use muster_sys::edge::systemd::InitKind;
+use muster_sys::edge::{clock, task};
 use tokio::sync::watch;
 
-use crate::decide::pod_test::network::{ProbeResult, Round, Target};
-use crate::edge::systemd::InitKind;
-use crate::edge::{clock, task};
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::{Output, Sensor};
-use crate::k3s::kube::network_targets::{NetworkTargets, SourcePod};
-use crate::k3s::service::network_probe::{self, NetworkProbe};
-use crate::k3s::service::pod_network::find_namespace;
 
 const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failure, the interval grows by this step with each round.

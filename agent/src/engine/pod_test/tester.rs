@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::pod_test::{Assignment, Part, PodAnswer, PodResult};
+use muster_core::types::brief;
+use muster_kube::test_pod::{Progress, TestPod};
+use muster_sys::edge::clock;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use crate::decide::pod_test::{Assignment, Part, PodAnswer, PodResult};
-use crate::edge::clock;
 use crate::engine::heal::survey::Surveyor;
-use crate::k3s::kube::test_pod::{Progress, TestPod};
-use crate::types::brief;
 
 /// How long an obstacle may last. A healthy start has some, such as a network that is not up yet. A stuck pod
 /// takes up to 35 s to open a test, and its report is due after 90 s.

@@ -1,7 +1,8 @@
+use muster_core::types::ClusterId;
+use muster_k3s::data::discard;
+use muster_k3s::data::reset::{ResetFiles, keep_snapshots};
+
 use super::*;
-use crate::k3s::data::discard;
-use crate::k3s::data::reset::{ResetFiles, keep_snapshots};
-use crate::types::ClusterId;
 
 const DATABASE: &str = "server/db/etcd/member/snap/db";
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::edge::{exec, fs};
-use crate::report::Status;
-use crate::report::status::console::ConsoleHistory;
+use muster_core::status::Status;
+use muster_core::status::console::ConsoleHistory;
+use muster_sys::edge::{exec, fs};
 
 /// A console that takes nothing must not fill the memory.
 const MAX_UNWRITTEN_BYTES: usize = 16 << 10;
@@ -130,8 +130,9 @@ impl Console {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+
     use super::*;
-    use crate::report::testing::cluster;
 
     #[test]
     fn a_restart_of_the_service_repeats_no_line() {

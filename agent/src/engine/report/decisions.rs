@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::decide::Act;
-use crate::decide::Fault;
-use crate::decide::heal::{Judged, Verdict};
-use crate::edge::{clock, fs};
-use crate::engine::Report;
-use crate::report::decisions::chain::Entry;
-use crate::report::decisions::derive::DecisionFilter;
-use crate::report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
-use crate::report::file::status_path;
-use crate::report::history::{History, SHOWN, event_of};
-use crate::report::{Status, StatusDecisions, StatusEvent};
-use crate::types::{Why, chain};
+use muster_core::decide::heal::{Judged, Verdict};
+use muster_core::decide::{Act, Fault};
+use muster_core::engine::Report;
+use muster_core::status::{Status, StatusDecisions, StatusEvent};
+use muster_core::types::{Why, chain};
+use muster_report::decisions::chain::Entry;
+use muster_report::decisions::derive::DecisionFilter;
+use muster_report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
+use muster_report::file::status_path;
+use muster_report::history::{History, SHOWN, event_of};
+use muster_sys::edge::{clock, fs};
 
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -208,7 +207,7 @@ mod tests {
 
     #[test]
     fn the_events_outlast_a_restart() {
-        let (state, mut status) = (tempfile::tempdir().unwrap(), crate::report::testing::cluster());
+        let (state, mut status) = (tempfile::tempdir().unwrap(), muster_core::status::testing::cluster());
         let mut decisions = Decisions::new(state.path());
         decisions.note_events(Duration::ZERO, &mut status);
         (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(60));

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::engine::Report;
+use muster_core::status::Status;
+use muster_core::status::findings::person_needed;
+use muster_core::types::{Known, Why, chain};
+use muster_kube::KubeError;
+use muster_report::events::{Event, EventQueue};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
-use crate::edge::clock;
-use crate::edge::http::WriteMode;
-use crate::engine::Report;
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::Job;
-use crate::k3s::kube::KubeError;
-use crate::report::Status;
-use crate::report::events::{Event, EventQueue};
-use crate::report::findings::person_needed;
-use crate::types::{Known, Why, chain};
 
 pub(crate) const CONDITION: &str = "MusterNeedsPerson";
 /// The pause after a request that failed, and between two writes of the condition.

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
+use muster_core::decide::Fault;
+use muster_core::status::Status;
+use muster_core::status::findings::{FindingContext, findings};
+use muster_core::types::Why;
+use muster_report::decisions::chain::Entry;
+use muster_report::metrics;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
 use tokio::sync::watch;
 
 use super::page;
-use crate::decide::Fault;
-use crate::edge::clock;
-use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
-use crate::report::decisions::chain::Entry;
-use crate::report::findings::{FindingContext, findings};
-use crate::report::{Status, metrics};
-use crate::types::Why;
 
 const PATH: &str = "/metrics";
 
@@ -32,7 +33,7 @@ impl ShownStatus {
     fn page(&self) -> String {
         let now = clock::wall_seconds();
         let found = findings(&self.status, &FindingContext { now_unix: now, ..FindingContext::default() });
-        crate::report::page::page(&self.status, &found, &self.decisions, now)
+        muster_report::page::page(&self.status, &found, &self.decisions, now)
     }
 }
 
@@ -104,8 +105,9 @@ fn answer(method: &Method, path: &str, page: impl FnOnce() -> String) -> Respons
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::http::testing::ask;
+
     use super::*;
-    use crate::edge::http::testing::ask;
 
     #[tokio::test]
     async fn the_page_is_read_and_nothing_else_is_there() {

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_config::{TokenText, read_token};
+use muster_core::config::Settings;
+use muster_core::decide::Fault;
+use muster_core::gossip::Role;
+use muster_core::status::Status;
+use muster_core::status::monitor::{FindingAges, MonitorReport, is_sender};
+use muster_core::types::url_encoded;
+use muster_sys::edge::http::HttpError;
+use muster_sys::edge::http::web::{Web, WebRequest};
 use reqwest::{Method, Url};
 use tokio::sync::Notify;
 
-use crate::config::{Settings, TokenText, read_token};
-use crate::decide::Fault;
-use crate::edge::http::HttpError;
-use crate::edge::http::web::{Web, WebRequest};
 use crate::engine::tasks::Job;
-use crate::gossip::Role;
-use crate::report::Status;
-use crate::report::status::monitor::{FindingAges, MonitorReport, is_sender};
-use crate::types::url_encoded;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the findings are computed. That takes long with thousands of machines.
@@ -140,10 +141,11 @@ fn hide_url(error: HttpError, url: &Url) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+    use muster_sys::edge::fs;
+    use muster_sys::edge::http::testing::{Server, reply};
+
     use super::*;
-    use crate::edge::fs;
-    use crate::k3s::testing::{Server, reply};
-    use crate::report::testing::cluster;
 
     fn report(needs_person: bool) -> MonitorReport {
         MonitorReport { needs_person, message: "a&b c".to_owned() }
@@ -198,7 +200,7 @@ mod tests {
         fs::write_volatile(file.path(), format!("http://{}/uuid\n", server.at).as_bytes(), 0o600).unwrap();
         let settings = Settings {
             monitor_url_file: Some(file.path().to_owned()),
-            ..crate::config::testing::settings(&[])
+            ..muster_core::config::testing::settings(&[])
         };
         let (mut monitor, wake) = (Monitor::default(), Arc::new(Notify::new()));
 

@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::decide::Observed;
-use crate::edge::systemd::{InitKind, UnitState};
-use crate::edge::{clock, exec, fs};
+use muster_core::decide::Observed;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Data;
+use muster_core::status::StatusOutOfMemory;
+use muster_sys::edge::systemd::{InitKind, UnitState};
+use muster_sys::edge::{clock, exec, fs};
+
 use crate::engine::Real;
 use crate::engine::tasks::{Output, Sensor};
-use crate::k3s::K3sRole;
-use crate::ledger::Data;
-use crate::report::StatusOutOfMemory;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);

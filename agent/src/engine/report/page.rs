@@ -5,9 +5,8 @@ use std::net::IpAddr;
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
-
-use crate::edge::http::serve::{Body, CallerAddress, response};
-use crate::report::page::policy;
+use muster_report::page::policy;
+use muster_sys::edge::http::serve::{Body, CallerAddress, response};
 
 pub(crate) const PATH: &str = "/";
 

@@ -7,15 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::compare::PublishedSettings;
-use crate::edge::fs;
+use muster_config::compare::PublishedSettings;
+use muster_core::gossip::Role;
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::version::publishes_status;
+use muster_kube::reports::ReportKind;
+use muster_report::decisions::files;
+use muster_sys::edge::fs;
+
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::Job;
-use crate::gossip::Role;
-use crate::k3s::kube::reports::ReportKind;
-use crate::report::decisions::files;
-use crate::report::{Status, StatusPeer};
-use crate::types::version::publishes_status;
 
 /// An unchanged status is published this often, so that its age tells whether it is stale.
 const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -136,10 +137,11 @@ fn read_file_end(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::PhaseTime;
+    use muster_core::status::testing::{cluster, peer};
+    use muster_core::types::Phase;
+
     use super::*;
-    use crate::report::PhaseTime;
-    use crate::report::testing::{cluster, peer};
-    use crate::types::Phase;
 
     #[test]
     fn the_next_server_publishes_when_the_first_cannot() {

@@ -6,6 +6,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_client::access::offer::Offer;
+use muster_config::ConfigWatcher;
+use muster_core::decide::{Fault, Observed, Waits, issue_receipts};
+use muster_core::engine::{Outcome, Report};
+use muster_core::gossip::{Role, WantedRole};
+use muster_core::ledger::{Data, Record};
+use muster_core::order::{Receipt, older};
+use muster_core::status::{
+    Discarded, Status, Timeline, {self},
+};
+use muster_core::types::{Phase, Rule, Why, lock};
+use muster_report::discarded::{self, DiscardedDir};
+use muster_report::file::{status_path, write_status};
+use muster_sys::edge::{clock, fs};
+
 use super::console::Console;
 use super::decisions::Decisions;
 use super::events::EventWriter;
@@ -13,20 +28,8 @@ use super::metrics::Metrics;
 use super::monitor::Monitor;
 use super::publisher::Publisher;
 use super::status_endpoint::StatusEndpoint;
-use crate::access::offer::Offer;
-use crate::config::ConfigWatcher;
-use crate::decide::{Fault, Observed, Waits, issue_receipts};
-use crate::edge::{clock, fs};
 use crate::engine::Real;
 use crate::engine::address::outside::NetworkCheck;
-use crate::engine::{Outcome, Report};
-use crate::gossip::{Role, WantedRole};
-use crate::ledger::{Data, Record};
-use crate::order::{Receipt, older};
-use crate::report::discarded::{self, DiscardedDir};
-use crate::report::file::{status_path, write_status};
-use crate::report::{Discarded, Status, Timeline, status};
-use crate::types::{Phase, Rule, Why, lock};
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, Response, StatusCode};
+use muster_client::access::status::{MAX_STATUS_BYTES, PATH, SCHEME, pack};
+use muster_config::HELD_BY_K3S;
+use muster_core::config::Settings;
+use muster_core::identity::{GroupToken, StatusKey};
+use muster_core::types::{Secret, lock};
+use muster_report::file::status_path;
+use muster_sys::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
+use muster_sys::edge::{clock, fs};
 
-use crate::access::status::{MAX_STATUS_BYTES, PATH, SCHEME, pack};
 use crate::balance::Ready;
-use crate::config::Settings;
-use crate::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
-use crate::edge::{clock, fs};
-use crate::host::HELD_BY_K3S;
-use crate::identity::{GroupToken, StatusKey};
-use crate::report::file::status_path;
-use crate::types::{Secret, lock};
 
 pub(crate) struct StatusEndpoint {
     path: PathBuf,
@@ -89,12 +89,13 @@ pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
 mod tests {
     use std::time::Duration;
 
+    use muster_client::access::status::{MachineAddress, StatusError, fetch_status};
+    use muster_core::gossip::Role;
+    use muster_core::identity::{ClusterKeys, successor};
+    use muster_core::status::testing::cluster;
+    use muster_report::file::write_status;
+
     use super::*;
-    use crate::access::status::{MachineAddress, StatusError, fetch_status};
-    use crate::gossip::Role;
-    use crate::identity::{ClusterKeys, successor};
-    use crate::report::file::write_status;
-    use crate::report::testing::cluster;
 
     struct Machine {
         endpoint: Arc<StatusEndpoint>,

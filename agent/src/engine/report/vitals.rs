@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::edge::{clock, fs};
+use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals};
+use muster_core::types::{Known, NodeReady};
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::facts::ListedMember;
+use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
+use muster_sys::edge::{clock, fs};
+
 use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::{Output, Sensor};
-use crate::k3s::etcd::EtcdApi;
-use crate::k3s::facts::ListedMember;
-use crate::k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
-use crate::report::{StatusEtcd, StatusLacking, StatusVitals};
-use crate::types::{Known, NodeReady};
 
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

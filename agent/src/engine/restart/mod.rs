@@ -7,19 +7,19 @@ pub(crate) mod trial;
 use std::path::Path;
 use std::time::Duration;
 
+use muster_core::config::Reboots;
+use muster_core::decide::change::Wellness;
+use muster_core::decide::heal::RestartSeen;
+use muster_core::decide::release::upcoming;
+use muster_core::engine::{Outcome, World};
+use muster_core::gossip::{Claim, PeerView, Role};
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_sys::edge::systemd::{InitKind, inhibitor};
+use muster_sys::edge::{clock, exec, fs};
+
 use super::Real;
 use super::upgrade::self_upgrade;
-use crate::config::Reboots;
-use crate::decide::change::Wellness;
-use crate::decide::heal::RestartSeen;
-use crate::decide::release::upcoming;
-use crate::edge::systemd::InitKind;
-use crate::edge::systemd::inhibitor;
-use crate::edge::{clock, exec, fs};
-use crate::engine::{Outcome, World};
-use crate::gossip::{Claim, PeerView, Role};
-use crate::k3s::K3sRole;
-use crate::ledger::Record;
 
 /// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];

@@ -1,8 +1,8 @@
 //! `muster reboot` asks a machine for a reboot by an annotation on its Node.
 
-use crate::edge::clock;
-use crate::k3s::kube::NodeInfo;
-use crate::k3s::kube::orders::REBOOT;
+use muster_kube::NodeInfo;
+use muster_kube::orders::REBOOT;
+use muster_sys::edge::clock;
 
 /// Whether this machine's Node asks it to end the present boot. The Node's own boot id is out of date just
 /// after a boot.

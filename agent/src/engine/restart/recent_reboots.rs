@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::decide::heal::PastReboots;
-use crate::edge::fs::state::StateFile;
+use muster_core::decide::heal::PastReboots;
+use muster_sys::edge::fs::state::StateFile;
 
 pub(crate) const FILE: StateFile<Vec<i64>> =
     StateFile::json("reboots.json", "the reboots of the last day then count as none");
@@ -20,9 +20,10 @@ pub(super) fn record(state_dir: &Path, now_unix: i64) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Known;
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
-    use crate::types::Known;
 
     #[test]
     fn the_file_keeps_the_reboots_of_the_last_day() {

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::decide::change::Check;
-use crate::decide::{Observed, TrialReading};
-use crate::edge::clock;
-use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use muster_core::decide::change::Check;
+use muster_core::decide::{Observed, TrialReading};
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Unread, chain, lock};
+use muster_k3s::service::end_pods::GracePeriods;
+use muster_kube::workloads;
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+
 use crate::engine::Real;
 use crate::engine::heal::survey::Surveyor;
-use crate::k3s::K3sRole;
-use crate::k3s::kube::workloads;
-use crate::k3s::service::end_pods::GracePeriods;
-use crate::types::{Unread, chain, lock};
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.

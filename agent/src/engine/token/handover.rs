@@ -13,18 +13,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use hyper::{Request, Response, StatusCode};
+use muster_core::config::next_token::NextToken;
+use muster_core::gossip::{Signer, signed};
+use muster_core::types::{NodeId, lock};
+use muster_sys::edge::http::challenge::{Challenges, challenge};
+use muster_sys::edge::http::serve::{Body, response};
+use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
-
-use crate::config::NextToken;
-use crate::edge::http::challenge::{Challenges, challenge};
-use crate::edge::http::serve::{Body, response};
-use crate::edge::http::{Credentials, Http, HttpRequest};
-use crate::gossip::{Signer, signed};
-use crate::types::{NodeId, lock};
 
 const PATH: &str = "/token";
 const SALT: &[u8] = b"muster next token v1";
@@ -165,12 +164,13 @@ impl TokenClient {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::next_token::Stage;
+    use muster_core::gossip::testing::signer;
+    use muster_core::identity::successor;
+    use muster_core::types::Secret;
+    use muster_sys::edge::http::serve::{AT_MOST, HttpServer, now};
+
     use super::*;
-    use crate::config::Stage;
-    use crate::edge::http::serve::{AT_MOST, HttpServer, now};
-    use crate::gossip::testing::signer;
-    use crate::identity::successor;
-    use crate::types::Secret;
 
     fn client(seed: u8, trusted: u8) -> TokenClient {
         let trusted = [signer(trusted).node_id().clone()].into();

@@ -8,16 +8,16 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use muster_core::config::Settings;
+use muster_core::gossip::{PeerView, Role};
+use muster_core::identity::keys::KeyRing;
+use muster_core::identity::{GroupToken, successor};
+use muster_core::ledger::Record;
+use muster_core::types::{ClusterId, Secret, chain};
+use muster_gossip::GossipKeys;
+use muster_gossip::past::{self, Raw};
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
-
-use crate::config::Settings;
-use crate::edge::fs::state::{LEARNED_AGAIN, StateFile};
-use crate::gossip::past::{self, Raw};
-use crate::gossip::{GossipKeys, PeerView, Role};
-use crate::identity::keys::KeyRing;
-use crate::identity::{GroupToken, successor};
-use crate::ledger::Record;
-use crate::types::{ClusterId, Secret, chain};
 
 pub(crate) const FILE: StateFile<StoredKeys> = StateFile::json("retired-tokens.json", LEARNED_AGAIN);
 /// The most keys to remember. Anyone with the current token can announce any number.
@@ -163,10 +163,11 @@ mod tests {
     use std::net::IpAddr;
     use std::sync::Arc;
 
+    use muster_core::founding::testing::{certificate, id};
+    use muster_core::gossip::Claim;
+    use muster_core::gossip::testing::{claim, peer};
+
     use super::*;
-    use crate::founding::testing::{certificate, id};
-    use crate::gossip::Claim;
-    use crate::gossip::testing::{claim, peer};
 
     const OLD: Raw = [1; 32];
     const NEW: Raw = [2; 32];
@@ -195,7 +196,7 @@ mod tests {
         let mut view = PeerView::default();
         for (n, claim) in (2_u8..).zip(claims) {
             let one = peer(n, [10, 0, 0, n].into(), true);
-            view.peers.insert(id(n), crate::gossip::Peer { claim: Arc::new(claim.clone()), ..one });
+            view.peers.insert(id(n), muster_core::gossip::Peer { claim: Arc::new(claim.clone()), ..one });
         }
         view
     }

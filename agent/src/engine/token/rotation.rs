@@ -6,20 +6,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use muster_config::token::next_token_file;
+use muster_core::config::Settings;
+use muster_core::config::next_token::NextToken;
+use muster_core::decide::TokenStep;
+use muster_core::decide::heal::{TokenChange, TokenSeen};
+use muster_core::engine::Outcome;
+use muster_core::gossip::{Signer, TokenClaim};
+use muster_core::identity::{GroupToken, successor};
+use muster_core::types::{NodeId, Secret};
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
 use super::handover::{Handover, TokenClient};
-use crate::config::token::next_token_file;
-use crate::config::{NextToken, Settings};
-use crate::decide::TokenStep;
-use crate::decide::heal::{TokenChange, TokenSeen};
-use crate::edge::http::Http;
-use crate::edge::{clock, fs};
-use crate::engine::Outcome;
 use crate::engine::tasks::Job;
-use crate::gossip::{Signer, TokenClaim};
-use crate::identity::{GroupToken, successor};
-use crate::types::{NodeId, Secret};
 
 /// How long machines that were off get the new token.
 pub(crate) const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);

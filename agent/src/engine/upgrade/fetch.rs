@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use muster_core::config::{BinarySource, K3sSettings};
+use muster_core::decide::Binary;
+use muster_core::decide::release::Aim;
+use muster_core::types::{Upgrade, Why};
+use muster_k3s::Paths;
+use muster_k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
+use muster_k3s::release::peers::Peers;
+use muster_k3s::release::{Arch, self_verified};
+use muster_k3s::upgrade::{kept, unpacked};
+use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::{clock, task};
 use tokio::sync::{Notify, watch};
 
-use crate::config::{BinarySource, K3sSettings};
-use crate::decide::Binary;
-use crate::decide::release::Aim;
-use crate::edge::fs::{self, FsError};
-use crate::edge::{clock, task};
 use crate::engine::tasks::Job;
-use crate::k3s::Paths;
-use crate::k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
-use crate::k3s::release::peers::Peers;
-use crate::k3s::release::{Arch, self_verified};
-use crate::k3s::upgrade::{kept, unpacked};
-use crate::types::{Upgrade, Why};
 
 /// The first and the longest back-off after a failed fetch. Local sources are cheap to retry; mirrors are
 /// not.
@@ -327,8 +327,9 @@ fn text(progress: &Progress) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::Rule;
+
     use super::*;
-    use crate::types::Rule;
 
     fn no_peers() -> Peers {
         watch::Sender::default().subscribe()
@@ -390,9 +391,10 @@ mod tests {
 
     #[test]
     fn another_release_is_verified_by_the_sum_of_its_request() {
-        let ours = K3sSettings { sha256: Some("configured".into()), ..crate::k3s::testing::settings() };
+        let ours = K3sSettings { sha256: Some("configured".into()), ..muster_k3s::testing::settings() };
         let mut fetch = Fetch::new(Arc::default(), no_peers());
-        let mut request = Upgrade::new(1, "v1.34.1+k3s1", crate::types::ClusterId::from_digest(&[1; 32]));
+        let mut request =
+            Upgrade::new(1, "v1.34.1+k3s1", muster_core::types::ClusterId::from_digest(&[1; 32]));
         request.sums.insert(Arch::here().unwrap().to_string(), "requested".into());
         fetch.note_request(Some(&request));
         let sum = |release: &str| fetch.settings_for(&ours, release).sha256;

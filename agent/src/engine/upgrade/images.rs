@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use muster_core::config::K3sSettings;
+use muster_core::decide::Fault;
+use muster_core::types::Why;
+use muster_k3s::Paths;
+use muster_k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
+use muster_k3s::release::peers::Peers;
+use muster_k3s::release::{Arch, archive};
 use tokio::sync::{Notify, watch};
 
 use super::fetch::INSTALL_LOCK;
-use crate::config::K3sSettings;
-use crate::decide::Fault;
 use crate::engine::tasks::Job;
-use crate::k3s::Paths;
-use crate::k3s::release::Arch;
-use crate::k3s::release::archive;
-use crate::k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
-use crate::k3s::release::peers::Peers;
-use crate::types::Why;
 
 /// The time between two attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -102,7 +101,7 @@ impl Images {
         let peers = self.peers.clone();
         self.job.begin(&self.wake, async move {
             let arch = Arch::here().context("k3s is not released for this machine's processor")?;
-            if crate::edge::fs::known_metadata(&binary).into_result()?.is_none() {
+            if muster_sys::edge::fs::known_metadata(&binary).into_result()?.is_none() {
                 let wanted =
                     WantedBinary { settings: &settings, any_here: false, target: &binary, lock: &lock, arch };
                 let progress = watch::Sender::new(Progress::default());
@@ -127,8 +126,9 @@ impl Images {
 
 #[cfg(test)]
 mod tests {
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
 
     #[test]
     fn an_upgrade_waits_while_the_archives_cannot_be_listed() {

@@ -9,19 +9,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use hyper::{Request, Response};
+use muster_core::decide::change::{Installed, after_fetching};
+use muster_core::engine::Outcome;
+use muster_core::ledger::Record;
+use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};
+use muster_k3s::release::Arch;
+use muster_k3s::{PACKAGED, is_read_only, program};
+use muster_sys::edge::http::serve::Body;
+use muster_sys::edge::http::{Http, HttpRequest};
+use muster_sys::edge::{clock, fs};
 
-use crate::decide::change::{Installed, after_fetching};
-use crate::edge::http::serve::Body;
-use crate::edge::http::{Http, HttpRequest};
-use crate::edge::{clock, fs};
-use crate::engine::Real;
 use crate::engine::tasks::Job;
-use crate::engine::{Outcome, requests};
-use crate::k3s::release::Arch;
-use crate::k3s::{PACKAGED, is_read_only, program};
-use crate::ledger::Record;
-use crate::types::Known;
-use crate::types::{MusterProgress, MusterRelease, MusterStage, Sha256, chain};
+use crate::engine::{Real, requests};
 
 /// The largest program, in bytes.
 pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;

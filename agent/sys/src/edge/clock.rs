@@ -40,7 +40,7 @@ pub fn utc_short(unix: i64) -> String {
 
 /// The kernel's name for the present boot. The kubelet reports the same text in its Node.
 /// It is read through init: a container has an id of its own, which the `/proc` of Muster's sandbox lacks.
-pub fn boot_id() -> crate::types::Known<String> {
+pub fn boot_id() -> muster_core::types::Known<String> {
     super::fs::known_text("/proc/1/root/proc/sys/kernel/random/boot_id".as_ref())
         .map(|text| text.trim().to_owned())
 }

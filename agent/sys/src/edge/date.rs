@@ -1,10 +1,10 @@
 //! Today's date, which decides whether a token may create a cluster.
 
+use muster_core::identity::birth::parse_day;
+use muster_core::types::Known;
 use time::{Date, OffsetDateTime};
 
 use super::clock;
-use crate::identity::birth::parse_day;
-use crate::types::Known;
 
 /// A clock that shows an earlier day is wrong: this program did not exist then.
 const FIRST_DAY: &str = "2026-11-28";

@@ -193,7 +193,7 @@ pub async fn bounded(
     // The process is reaped and its output is closed: another process may soon have its number.
     group.0 = None;
     if !status.success() {
-        let stderr = crate::types::brief(&String::from_utf8_lossy(&err));
+        let stderr = muster_core::types::brief(&String::from_utf8_lossy(&err));
         let suffix = if stderr.is_empty() { String::new() } else { format!(": {stderr}") };
         return Err(BoundedError::Status(format!("{status}{suffix}")));
     }

@@ -6,7 +6,8 @@ mod store;
 mod tests;
 mod unknown;
 
-pub use muster_core::ledger::{Data, Fold, Lineage, Record, RecoveryStep, Remembered};
+use muster_core::ledger::Record;
+
 #[cfg(any(test, feature = "testing", fuzzing))]
-pub use store::fuzz::ledger as fuzz;
-pub use store::{Ledger, LedgerError, known, peek};
+pub use self::store::fuzz::ledger as fuzz;
+pub use self::store::{Ledger, LedgerError, known, peek};

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use muster_core::gossip::recovery_signature;
+use muster_core::identity::{Fingerprint, NodeKey};
+use muster_core::ledger::Record;
+use muster_core::types::Known;
 use serde::{Deserialize, Serialize};
 
-use super::Record;
 use super::unknown::Unknown;
 use crate::edge::fs::{self, FsError};
-use crate::gossip::recovery_signature;
-use crate::identity::{Fingerprint, NodeKey};
-use crate::types::Known;
 
 /// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an
 /// empty one.
@@ -42,7 +42,7 @@ pub enum LedgerError {
     Held { path: PathBuf },
     /// No new identity could be made. Nothing changed.
     #[error(transparent)]
-    Key(#[from] crate::identity::KeyError),
+    Key(#[from] muster_core::identity::KeyError),
 }
 
 fn damaged(path: &Path, cause: impl ToString) -> LedgerError {

@@ -1,8 +1,9 @@
 #![expect(clippy::disallowed_methods, reason = "the tests damage files on purpose")]
 
+use muster_core::founding::testing::certificate;
+use muster_core::identity::Fingerprint;
+
 use super::*;
-use crate::founding::testing::certificate;
-use crate::identity::Fingerprint;
 
 fn machine(id: &str) -> Fingerprint {
     Fingerprint { machine_id: Some(id.into()), product_uuid: None }
@@ -98,11 +99,11 @@ fn the_file_is_private() {
 fn a_new_era_keeps_nothing_that_was_voted() {
     let mut record = Record::new("lab");
     record.certificate = Some(certificate(1));
-    record.heard.insert(crate::founding::testing::id(1));
-    let annulment = crate::founding::Annulment {
+    record.heard.insert(muster_core::founding::testing::id(1));
+    let annulment = muster_core::founding::Annulment {
         era: 1,
         cluster_id: None,
-        by: crate::founding::testing::id(2),
+        by: muster_core::founding::testing::id(2),
         reason: "the founder burnt".into(),
     };
     record.open_next_era(annulment.clone());
@@ -182,7 +183,7 @@ fn a_ledger_that_only_a_newer_program_may_go_on_with_is_named_so_and_can_be_look
 
 #[test]
 fn older_programs_are_kept_from_a_ledger_only_while_its_k3s_is_watched() {
-    use crate::types::{Adoption, AdoptionStep};
+    use muster_core::types::{Adoption, AdoptionStep};
     let state = tempfile::tempdir().unwrap();
     let open = || Ledger::open(state.path(), "lab", &machine("a")).unwrap();
     for (step, version) in [(AdoptionStep::Watching, 2), (AdoptionStep::Done, 1)] {

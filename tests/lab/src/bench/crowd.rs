@@ -172,7 +172,7 @@ fn muster_node(
 ) -> Result<Vec<String>> {
     let seeds: Vec<String> = (1..=count.min(3)).map(net::address).collect();
     let path = |name: &str| dir.join(name).display().to_string();
-    let rows: Vec<&str> = muster::profile::ROWS.iter().map(|row| row.name).collect();
+    let rows: Vec<&str> = muster_core::profile::ROWS.iter().map(|row| row.name).collect();
     let text = format!(
         "cluster = \"{CLUSTER}\"\nservers = 3\nfounders = 300\nnode-name = \"n{index}\"\n\
          node-ip = \"{}\"\nstate-dir = {}\nrun-dir = {}\ntoken-file = {}\nseeds = {}\n\

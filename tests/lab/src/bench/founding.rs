@@ -77,7 +77,7 @@ impl Bench<'_> {
 
     fn measure(&self, lab: &Lab) -> Result<Value> {
         let (founders, rest) = lab.hosts.split_at(usize::from(FOUNDERS));
-        let rows: Vec<&str> = muster::profile::ROWS.iter().map(|row| row.name).collect();
+        let rows: Vec<&str> = muster_core::profile::ROWS.iter().map(|row| row.name).collect();
         for host in rest {
             host.write("/etc/machine-id", format!("{}\n", hex::encode(rand::rng().random::<[u8; 16]>())))?;
             host.write(conf::DROP_IN, format!("[host]\nskip = {}\n", json!(rows)))?;

@@ -173,7 +173,7 @@ impl Bench<'_> {
         let dir = top.join(index.to_string());
         fs::create_dir(&dir).with_context(|| format!("make {}", dir.display()))?;
         let path = |name: &str| json!(dir.join(name).display().to_string());
-        let rows: Vec<&str> = muster::profile::ROWS.iter().map(|row| row.name).collect();
+        let rows: Vec<&str> = muster_core::profile::ROWS.iter().map(|row| row.name).collect();
         let text = format!(
             "cluster = \"bench\"\nservers = 3\nrole = \"agent\"\nfounding = \"never\"\nnode-name = \"n{index}\"\n\
              node-ip = \"{address}\"\nstate-dir = {}\nrun-dir = {}\ntoken-file = {}\n{}[host]\nskip = {}\n[k3s]\nsources = [{}]\n{}",

@@ -7,12 +7,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use muster::founding::Parameters;
-use muster::gossip::{
-    Claim, DirectoryKeys, Gossip, GossipConfig, GossipKeys, Role, Signer, UdpNetwork, WantedRole,
-};
-use muster::identity::keys::ClusterKeys;
-use muster::types::{Phase, Secret};
+use muster_core::founding::Parameters;
+use muster_core::gossip::{Claim, Role, Signer, WantedRole};
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::types::{Phase, Secret};
+use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, UdpNetwork};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::member;
@@ -141,7 +140,7 @@ fn ask(cluster: &str, keys: &ClusterKeys, count: u16, members: &[SocketAddr], se
             while !seen.end.load(Ordering::Relaxed) {
                 tokio::time::sleep(EVERY).await;
                 let counters: Vec<_> = workers.iter().map(Gossip::counters).collect();
-                let sum = |of: fn(&muster::gossip::GossipCounters) -> u64| counters.iter().map(of).sum();
+                let sum = |of: fn(&muster_core::gossip::GossipCounters) -> u64| counters.iter().map(of).sum();
                 seen.sent.store(sum(|one| one.sent_bytes + HEADERS * one.sent_datagrams), Ordering::Relaxed);
                 let received = sum(|one| one.received_bytes + HEADERS * one.received_datagrams);
                 seen.received.store(received, Ordering::Relaxed);

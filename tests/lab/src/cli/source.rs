@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use clap::Args;
-use muster::types::Sha256;
+use muster_core::types::Sha256;
 
 use crate::setup::binaries::{self, Binaries, Profile, Release};
 use crate::setup::download::{self, Downloaded};

@@ -87,7 +87,7 @@ fn read_metadata(caller: &Instance, path: &str) -> Option<String> {
         "meta-data/autoscaling/target-lifecycle-state" => target_state.to_owned(),
         "meta-data/spot/instance-action" => {
             let left = 120 - i64::try_from(caller.spot_notice?.elapsed().as_secs()).ok()?;
-            let time = muster::edge::clock::utc(muster::edge::clock::wall_seconds() + left);
+            let time = muster_sys::edge::clock::utc(muster_sys::edge::clock::wall_seconds() + left);
             json!({ "action": "terminate", "time": time }).to_string()
         }
         _ => return None,

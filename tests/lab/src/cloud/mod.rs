@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use muster::types::lock;
+use muster_core::types::lock;
 
 use crate::bucket::converse;
 use crate::net::{GATEWAY, Net};

@@ -235,7 +235,7 @@ fn answer_like_azure(request: &Request) -> Answer {
 
 /// A token in the form of Microsoft Entra's, with a made-up signature.
 fn azure_token(audience: &str) -> String {
-    let now = muster::edge::clock::wall_seconds();
+    let now = muster_sys::edge::clock::wall_seconds();
     let claims = json!({ "aud": audience, "iss": "https://sts.windows.net/lab/", "iat": now - 60, "nbf": now - 60, "exp": now + 3_600 });
     let parts = [json!({ "typ": "JWT", "alg": "RS256" }).to_string(), claims.to_string(), "none".to_owned()];
     parts.map(|part| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(part)).join(".")

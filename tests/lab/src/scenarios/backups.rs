@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::backup::store::HEARTBEAT_SILENCE;
+use muster_core::backup::HEARTBEAT_SILENCE;
 use serde_json::Value;
 
 use super::Scenario;

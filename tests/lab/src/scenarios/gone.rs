@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::types::labels::{INSTANCE, LOCAL_CLAIMS};
+use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
 use serde_json::{Value, json};
 
 use super::context::Context;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::founding::Parameters;
-use muster::identity::keys::ClusterKeys;
-use muster::types::Secret;
+use muster_core::founding::Parameters;
+use muster_core::identity::keys::ClusterKeys;
+use muster_core::types::Secret;
 
 use super::Scenario;
 use super::context::Context;

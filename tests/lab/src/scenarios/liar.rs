@@ -6,19 +6,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::founding::Certificate;
-use muster::types::{CaHash, ClusterId};
+use muster_core::founding::Certificate;
+use muster_core::types::{CaHash, ClusterId};
 use serde_json::json;
 
 use super::Scenario;
 use super::context::{CLOSELY, Context};
-use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::member::Member;
-use crate::probe;
-use crate::rules;
 use crate::wire::GOSSIP;
+use crate::{conf, probe, rules};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "lying-member",

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use muster::types::lock;
+use muster_core::types::lock;
 use serde_json::{Map, Value, json};
 
 use super::{Context, Scenario, by_cluster, durations};

@@ -131,7 +131,7 @@ fn existing(path: PathBuf) -> Result<PathBuf> {
 
 fn parse_version(said: &str) -> Result<(String, bool)> {
     // The line begins with the name of the program's file.
-    let Some(version) = muster::k3s::facts::parse_version(said).filter(|version| version.contains("k3s"))
+    let Some(version) = muster_k3s::facts::parse_version(said).filter(|version| version.contains("k3s"))
     else {
         bail!("it says `{}`, not `k3s version ...`", said.lines().next().unwrap_or_default());
     };

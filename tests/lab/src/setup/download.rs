@@ -4,9 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
-use muster::config::{BinarySource, Env, Flags, K3sSettings, load_without_token};
-use muster::k3s::release::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
-use muster::k3s::release::{Arch, archive, candidate};
+use muster_config::{Env, Flags};
+use muster_core::config::{BinarySource, K3sSettings};
+use muster_k3s::release::fetch::{self, AttemptError, InstallError, Progress, RunBinary, WantedBinary};
+use muster_k3s::release::{Arch, archive, candidate};
+use muster_k3s::settings::load_without_token;
 
 use super::images;
 use super::layer::sha256;
@@ -55,7 +57,7 @@ pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
     fs::create_dir_all(&staged)?;
     fs::write(&sums, runtime.block_on(fetch::checksum_file(&source))?)?;
     let settings = K3sSettings { checksums: Some(BinarySource::Path(sums)), ..settings.clone() };
-    let paths = muster::k3s::Paths::new(directory, directory);
+    let paths = muster_k3s::Paths::new(directory, directory);
     runtime.block_on(archive::stage(&settings, None, arch, &sha256(program)?, &paths, &settings.version))?;
     archive::names(directory)
         .assume_absent("the archive is then downloaded again")

@@ -108,7 +108,7 @@ pub(crate) fn archive(busybox: &Path, names: &[&str], add_files: fn(&Path) -> Re
     tar().args(["-cf", "layer.tar", "-C", "tree", "--mode=a+rX", "."]).ok()?;
     let config = json!({
         "os": "linux",
-        "architecture": muster::k3s::release::Arch::here().context("k3s does not run on this processor")?.to_string(),
+        "architecture": muster_k3s::release::Arch::here().context("k3s does not run on this processor")?.to_string(),
         "config": { "Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "trap exit TERM INT; sleep 2147483647 & wait"] },
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", sha256(&file("layer.tar"))?)] },
     });

@@ -7,7 +7,7 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use muster::types::lock;
+use muster_core::types::lock;
 
 use super::balancer::{Balancer, HealthCheck};
 use super::report::{Report, Route, Visit};

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 
 use self::manifests::{DATABASE_NODE_PORT, DATABASE_PORT, HOST_PORT};
 use crate::database::postgres;

@@ -4,11 +4,11 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_core::types::span;
 use tokio::time::{Instant, sleep};
 
 use crate::access::Authority;
 use crate::access::fetch::FetchError;
-use crate::report::span;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often an unchanged reason is printed again.

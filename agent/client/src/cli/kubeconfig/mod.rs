@@ -12,6 +12,11 @@ use anyhow::{Context, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use muster_core::identity::access::AccessKey;
+use muster_core::status::headline::find_store_failure;
+use muster_core::types::{server_url, url_host};
+use muster_sys::edge::net::is_private;
+use muster_sys::edge::{clock, fs};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose,
 };
@@ -20,16 +25,10 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
-use muster_core::status::headline::find_store_failure;
-
 use super::status::by_token::ReasonPrinter;
 use super::{DONE, Invocation, WAITING, output, runtime, workstation};
 use crate::access::Authority;
 use crate::access::fetch::fetch_authority;
-use crate::edge::net::is_private;
-use crate::edge::{clock, fs};
-use crate::identity::access::AccessKey;
-use crate::types::{server_url, url_host};
 
 /// The group that Kubernetes lets do everything.
 const MASTERS: &str = "system:masters";
@@ -77,7 +76,7 @@ fn is_own_token_of_server(ctx: &Invocation) -> bool {
         return false;
     }
 
-    let flags = crate::config::Flags { token_file: None, ..ctx.flags.clone() };
+    let flags = muster_config::Flags { token_file: None, ..ctx.flags.clone() };
     match ctx.local(flags, ctx.json).settings() {
         Ok(own) => own.token == given.token,
         // The service gets its token by the same flag.
@@ -159,7 +158,7 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
 fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
     if let Some(cause) = &authority.store_failure {
         let advice = "To see what is missing, run this on a server: muster backup check";
-        eprintln!("muster: backups do not reach the store; {}. {advice}", crate::types::brief(cause));
+        eprintln!("muster: backups do not reach the store; {}. {advice}", muster_core::types::brief(cause));
     }
 
     let (user, group) = match &args.user {

@@ -6,17 +6,16 @@ mod tests;
 use std::time::Duration;
 
 use anyhow::ensure;
+use muster_core::order::{Blocker, Cause, OrderId, Receipt, State, older};
+use muster_core::status::{Status, stuck};
+use muster_core::types::Rule;
+use muster_sys::edge::clock;
 
 use super::status::{self, explain};
 use super::terminal::follow::POLL_INTERVAL;
 pub use super::terminal::follow::{Display, Wait};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runtime};
-use crate::edge::clock;
-use crate::order::{Blocker, Cause, OrderId, Receipt, State, older};
-use crate::report::Status;
-use crate::report::status::stuck;
-use crate::types::Rule;
 
 /// How long Muster may be without a fresh status. It restarts during some kinds of work.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);

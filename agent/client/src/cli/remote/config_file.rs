@@ -5,11 +5,10 @@ use std::path::Path;
 use anyhow::{Context, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use muster_core::types::Secret;
+use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::http::ClientCertificate;
 use serde_json::Value;
-
-use crate::edge::fs::{self, text};
-use crate::edge::http::ClientCertificate;
-use crate::types::Secret;
 
 pub(super) struct Kubeconfig {
     pub(super) server: String,

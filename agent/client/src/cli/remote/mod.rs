@@ -7,18 +7,18 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_config::{Env, Flags};
+use muster_core::status::Status;
+use muster_core::types::{Phase, lock, span};
+use muster_kube::reports::{PublishedReport, ReportKind};
+use muster_kube::{KubeApi, KubeError};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::{Http, HttpError, MutualTls, Trust};
+use muster_sys::edge::task::Runtime;
 
 use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_old};
 use super::{Invocation, advice, output, runtime};
-use crate::config::{Env, Flags};
-use crate::edge::clock;
-use crate::edge::http::{Http, HttpError, MutualTls, Trust};
-use crate::edge::task::Runtime;
-use crate::kube::reports::{PublishedReport, ReportKind};
-use crate::kube::{KubeApi, KubeError};
-use crate::report::{Status, span};
-use crate::types::{Phase, lock};
 
 const FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
@@ -221,8 +221,9 @@ fn add_advice(error: anyhow::Error, config: &Kubeconfig) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::testing::cluster;
+
     use super::*;
-    use crate::report::testing::cluster;
 
     #[test]
     fn the_age_of_a_status_does_not_depend_on_the_clock_of_the_workstation() {

@@ -6,9 +6,9 @@ use std::io::{self, BufRead, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use muster_sys::edge::{fs, os};
 
 use super::protocol::{Reply, Upload, receive, send};
-use crate::edge::{fs, os};
 
 /// More than any program or setting has.
 const MAX_INPUT_BYTES: u64 = 1 << 30;

@@ -11,12 +11,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_config::Env;
 
 use self::connection::{Connection, Hop, SSH_FAILED};
 use self::protocol::{Reply, Request, receive, send};
 use super::terminal::Terminal;
 use super::{FAILED, USAGE, exit_code, output};
-use crate::config::Env;
 
 const FLAG: &str = "--ssh";
 /// How the name of a result begins if the user has given none.

@@ -99,7 +99,7 @@ pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Result
             return Ok(Ok(()));
         }
         if !line.trim_ascii().is_empty() {
-            last = crate::types::brief(&String::from_utf8_lossy(&line));
+            last = muster_core::types::brief(&String::from_utf8_lossy(&line));
         }
     }
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use muster_config::Flags;
+use muster_core::status::Status;
+use muster_core::status::console::{describe_reason, open_reasons};
+use muster_core::types::Secret;
 use tokio::task::JoinSet;
 
 use crate::access::status::{MachineAddress, StatusError, fetch_status};
 use crate::cli::{Invocation, output, runtime, workstation};
-use crate::config::Flags;
-use crate::report::Status;
-use crate::report::status::console::{describe_reason, open_reasons};
-use crate::types::Secret;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A firewall that drops the question must not slow down a command that waits for something else.
@@ -130,9 +130,10 @@ impl ReasonPrinter {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::stuck;
+    use muster_core::types::{Rule, Why};
+
     use super::*;
-    use crate::report::status::stuck;
-    use crate::types::{Rule, Why};
 
     #[test]
     fn each_reason_of_each_machine_is_printed_once() {

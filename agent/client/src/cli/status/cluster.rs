@@ -8,15 +8,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::gossip::Role;
+use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
+use muster_core::status::headline::headline;
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::span;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::{Http, HttpRequest};
 use tokio::task::JoinSet;
 
 use super::by_token::ServerArg;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
-use crate::edge::clock;
-use crate::edge::http::{Http, HttpRequest};
-use crate::gossip::Role;
-use crate::report::findings::{Finding, FindingContext, FixedBy, findings};
-use crate::report::{Status, StatusPeer, headline, span};
 
 /// The query of a client that only checks, and sends no connections here.
 pub const LOOKS_ONLY: &str = "by=health";

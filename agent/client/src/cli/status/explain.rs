@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::bail;
+use muster_core::types::{Rule, SECTIONS, plain, plain_with_places};
+use muster_sys::edge::fs;
 
 use crate::cli::terminal::screen::fitted;
 use crate::cli::{DONE, print_json};
-use crate::edge::fs;
-use crate::types::{Rule, SECTIONS, plain, plain_with_places};
 
 /// The page that has these texts.
 const PAGE: &str = "troubleshooting.md";
@@ -85,7 +85,7 @@ fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
             .map(|text| if text.is_empty() { "nothing".to_owned() } else { plain_with_places(text, PAGE) });
         return Some(section.columns.iter().copied().zip(texts).collect());
     }
-    let row = crate::profile::row(name.strip_prefix("host.")?)?;
+    let row = muster_core::profile::row(name.strip_prefix("host.")?)?;
     Some(vec![(ROW, plain(row.reason))])
 }
 

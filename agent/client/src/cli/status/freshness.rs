@@ -1,7 +1,7 @@
 //! Whether a status still describes the present.
 
-use crate::edge::clock;
-use crate::report::Status;
+use muster_core::status::Status;
+use muster_sys::edge::clock;
 
 /// A status older than this is reported as stale: the agent writes every few seconds.
 pub const OLD: i64 = 30;

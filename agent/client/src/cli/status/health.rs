@@ -7,12 +7,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use muster_core::status::StatusSummary;
+use muster_core::types::{Phase, Rule, Why};
+use muster_sys::edge::os::{MetadataExt, is_full};
+use muster_sys::edge::{clock, fs};
+
 use super::{OLD, code};
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
-use crate::edge::os::{MetadataExt, is_full};
-use crate::edge::{clock, fs};
-use crate::report::status::StatusSummary;
-use crate::types::{Phase, Rule, Why};
 
 /// How often the status is read during a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -179,8 +180,9 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::stuck;
+
     use super::*;
-    use crate::report::status::stuck;
 
     fn word(phase: Phase, age: i64) -> StatusRead {
         let (word, why) = (phase.word().into(), ": some-rule: detail".into());
@@ -283,7 +285,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert!(nothing(read_status(&path)).contains("is not running here"));
-        crate::edge::fs::write_atomic(&path, b"{\"version\"", 0o644).unwrap();
+        muster_sys::edge::fs::write_atomic(&path, b"{\"version\"", 0o644).unwrap();
         assert!(nothing(read_status(&path)).contains("is not a status"));
     }
 
@@ -303,7 +305,7 @@ mod tests {
                 } else {
                     value[field] = serde_json::json!({ "of": "a later version" });
                 }
-                crate::edge::fs::write_atomic(&path, value.to_string().as_bytes(), 0o644).unwrap();
+                muster_sys::edge::fs::write_atomic(&path, value.to_string().as_bytes(), 0o644).unwrap();
                 let seen = read_status(&path);
                 assert_eq!(judge(&seen, false).code, DONE, "{field} {change}: {seen:?}");
                 assert_ne!(judge(&seen, true).code, FAILED, "{field} {change}: {seen:?}");

@@ -6,21 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_core::status::{Status, StatusEvent};
+use muster_core::types::{brief, columns};
+use muster_report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
+use muster_report::decisions::{Kind, files};
+use muster_report::history::event_lines;
+use muster_sys::edge::fs::lines;
+use muster_sys::edge::os::MetadataExt;
+use muster_sys::edge::{clock, fs};
 
 use crate::cli::terminal::Terminal;
 use crate::cli::terminal::screen::{self, Detail};
 use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
-use crate::edge::clock;
-use crate::edge::fs;
-use crate::edge::fs::lines;
-use crate::edge::os::MetadataExt;
-use crate::report::Status;
-use crate::report::StatusEvent;
-use crate::report::decisions::chain::{ChainFault, ChainFile, CheckedLog, Entry, read, walk};
-use crate::report::decisions::{Kind, files};
-use crate::report::history::event_lines;
-use crate::types::brief;
-use crate::types::columns;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
@@ -347,10 +344,11 @@ pub fn milliseconds(text: &str) -> anyhow::Result<i64> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::status::stuck;
+    use muster_report::decisions::{Decision, DecisionLog};
+    use muster_sys::edge::fs;
+
     use super::*;
-    use crate::edge::fs;
-    use crate::report::decisions::{Decision, DecisionLog};
-    use crate::report::status::stuck;
 
     #[test]
     fn times_are_read_and_written() {

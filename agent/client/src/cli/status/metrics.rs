@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use muster_report::metrics;
+use muster_sys::edge::fs;
 
 use crate::cli::{DONE, Invocation};
-use crate::edge::fs;
-use crate::report::metrics;
 
-const DASHBOARD: &str = include_str!("../../../../report/src/report/dashboard.json");
-const ALERTS: &str = include_str!("../../../../report/src/report/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../../../report/src/dashboard.json");
+const ALERTS: &str = include_str!("../../../../report/src/alerts.yaml");
 
 #[derive(Subcommand)]
 pub enum MetricsCommand {

@@ -14,17 +14,19 @@ use std::time::Duration;
 
 use anyhow::Context;
 use console::Term;
+use muster_core::status::findings::{FindingContext, FixedBy, findings};
+use muster_core::status::headline::headline;
+use muster_core::status::{Status, StatusSummary};
+use muster_core::types::{Phase, Why, span};
+use muster_report::{history, status_table, summary, why_text};
+use muster_sys::edge::fs;
+use muster_sys::wrap::wrap;
 
 use self::by_token::{AskedMachine, ServerArg};
 pub use self::freshness::{OLD, age, current, is_old};
 use super::remote::describe_staleness;
 use super::terminal::screen::{self, Detail, Screen, without_counters};
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime};
-use crate::edge::fs;
-use crate::report::findings::{FindingContext, FixedBy, findings};
-use crate::report::status::StatusSummary;
-use crate::report::{Status, headline, history, span, status_table, summary, why_text, wrap};
-use crate::types::{Phase, Why};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -230,7 +232,7 @@ mod tests {
 
     fn status(role: &str, phase: &str, peers: Vec<serde_json::Value>) -> Status {
         let mut value =
-            serde_json::to_value(crate::report::status::stuck("muster", "node3", Vec::new(), 0)).unwrap();
+            serde_json::to_value(muster_core::status::stuck("muster", "node3", Vec::new(), 0)).unwrap();
         let serves = phase == "serving";
         value["node"]["address"] = "10.0.0.3".into();
         value["node"]["role"] = role.into();
@@ -294,7 +296,7 @@ mod tests {
         (slow.wanted.servers, slow.peers[0].ready) = (1, Some(true));
         let mut worker = whole();
         worker[3] = peer("node5", "agent", "serving", Some(240));
-        let mut parked = crate::report::status::stuck(
+        let mut parked = muster_core::status::stuck(
             "muster",
             "node3",
             why(
@@ -345,7 +347,8 @@ mod tests {
     fn the_first_status_says_that_the_cluster_is_starting() {
         let why = vec![Why::named("founded", "this machine has created the cluster", "")];
         let certificate = Some(muster_core::founding::testing::certificate(1));
-        let status = Status { phase: Phase::Founding, why, certificate, ..crate::report::testing::cluster() };
+        let status =
+            Status { phase: Phase::Founding, why, certificate, ..muster_core::status::testing::cluster() };
 
         assert!(headline(&status).starts_with("The cluster is starting"), "{}", headline(&status));
     }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use console::Term;
+use muster_core::order::{Stage, Step};
+use muster_core::types::{brief, span};
+use muster_sys::wrap::wrap;
 
 use super::screen::{self, Screen, without_counters};
 use crate::cli::terminal::Terminal;
 use crate::cli::{FAILED, PARKED};
-use crate::order::{Stage, Step};
-use crate::report::{span, wrap};
-use crate::types::brief;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most steps that are shown at once.

@@ -36,7 +36,7 @@ pub fn width() -> usize {
 /// Prints a paragraph. It is wrapped only on a terminal.
 pub fn paragraph(text: &str) {
     if Terminal::current().stdout {
-        print!("{}", crate::report::wrap(text, "", "", width()));
+        print!("{}", muster_sys::wrap::wrap(text, "", "", width()));
     } else {
         println!("{text}");
     }
@@ -44,14 +44,14 @@ pub fn paragraph(text: &str) {
 
 /// The text for standard output. On a terminal, long lines are broken between words.
 pub fn fitted(text: &str) -> String {
-    if Terminal::current().stdout { crate::report::fit(text, width()) } else { text.to_owned() }
+    if Terminal::current().stdout { muster_sys::wrap::fit(text, width()) } else { text.to_owned() }
 }
 
 /// Prints an error. It is wrapped only on a terminal.
 pub fn error(text: &str) {
     let text = format!("muster: {text}");
     if Terminal::current().stderr {
-        eprintln!("{}", crate::report::wrap(&text, "", "", width()).trim_end());
+        eprintln!("{}", muster_sys::wrap::wrap(&text, "", "", width()).trim_end());
     } else {
         eprintln!("{text}");
     }

@@ -54,7 +54,7 @@ impl Cloud {
             Self::Aws => url.starts_with("s3://"),
             Self::Gcp => url.starts_with("gs://"),
             Self::Azure => {
-                let is_blob = crate::types::url_host(url).ends_with(".blob.core.windows.net");
+                let is_blob = muster_core::types::url_host(url).ends_with(".blob.core.windows.net");
                 is_blob && url.starts_with("https://") && !url.contains('?')
             }
             Self::Hetzner | Self::Openstack => false,

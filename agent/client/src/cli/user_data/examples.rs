@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use muster_core::types::Secret;
 use zeroize::Zeroizing;
 
 use super::cloud::Cloud;
 use super::first_boot::{FirstBoot, MachineFile, TokenDelivery};
 use super::new_machine::{CONFIG_FILE, TOKEN_FILE};
 use super::program::Download;
-use crate::types::Secret;
 
 const FOUNDERS: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
 

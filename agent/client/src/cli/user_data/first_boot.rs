@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use muster_core::types::Secret;
 use zeroize::Zeroizing;
 
 use super::cloud::Cloud;
 use super::cloud_config::{CloudConfig, DATA_DIR};
 use super::new_machine::{TOKEN_FILE, quoted};
 use super::program::Download;
-use crate::types::Secret;
 
 pub(super) struct FirstBoot {
     pub(super) comment: String,

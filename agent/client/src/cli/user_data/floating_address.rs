@@ -1,8 +1,8 @@
 //! Checks the floating address against the other settings, before any machine boots with it.
 
 use anyhow::{bail, ensure};
-
-use crate::config::{Cidr, Settings};
+use muster_core::config::Settings;
+use muster_core::config::discovery::Cidr;
 
 /// Refuses an address that cannot work. Returns a warning for one that probably does not.
 pub(super) fn check(settings: &Settings) -> anyhow::Result<Option<String>> {

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use muster_config::files::content::{Flaw, check_content, check_flags, detect_kind};
+use muster_config::files::file_kinds::{Directories, FileKind, path_of};
+use muster_config::files::yaml;
+use muster_config::flag_files::{named_by_flags, named_by_registries};
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::{is_for_agents, plain_key};
+use muster_sys::edge::fs;
 use serde_json::Value;
 
 use super::UserDataArgs;
 use super::first_boot::MachineFile;
 use super::settings::read_users_file;
-use crate::config::files::content::{Flaw, check_content, check_flags, detect_kind};
-use crate::config::files::file_kinds::{Directories, FileKind, path_of};
-use crate::config::files::yaml;
-use crate::config::flag_files::{named_by_flags, named_by_registries};
-use crate::config::{K3sSettings, is_for_agents, plain_key};
-use crate::edge::fs;
 
 const K3S_DIRECTORY: &str = "/etc/rancher/k3s";
 const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
@@ -222,7 +223,9 @@ impl Collector<'_> {
 
     /// The name that `muster config put` gives a file at this path, if k3s reads it there.
     fn name_in_revision(&self, path: &str) -> Option<String> {
-        use FileKind::{AuditPolicy, Containerd, DropIn, Kubelet, Manifest, Registries, StaticPod};
+        use muster_config::files::file_kinds::FileKind::{
+            AuditPolicy, Containerd, DropIn, Kubelet, Manifest, Registries, StaticPod,
+        };
         if path == self.registries {
             return Some(Registries.prefix().to_owned());
         }

@@ -20,6 +20,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use muster_config::Flags;
+use muster_config::token::token_file;
+use muster_core::config::{FoundingMode, Settings};
+use muster_core::gossip::WantedRole;
+use muster_core::identity::{ClusterKeys, GroupToken};
+use muster_core::types::{Secret, Sha256, server_url};
+use muster_sys::edge::date::today;
 use zeroize::Zeroizing;
 
 use self::cloud::Cloud;
@@ -29,12 +36,6 @@ use self::running::RunningCluster;
 use self::settings::{MachineSettings, build_settings};
 use super::workstation::{generate_token, read_token_file};
 use super::{DONE, Invocation, output};
-use crate::config::token::token_file;
-use crate::config::{Flags, FoundingMode, Settings};
-use crate::edge::date::today;
-use crate::gossip::WantedRole;
-use crate::identity::{ClusterKeys, GroupToken};
-use crate::types::{Secret, Sha256, server_url};
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct UserDataArgs {

@@ -1,9 +1,8 @@
 //! What user-data and invitations have in common.
 
+use muster_config::ExplicitSetting;
+use muster_config::sources::revision::is_for_workers;
 use serde_json::Value as Json;
-
-use crate::config::ExplicitSetting;
-use crate::config::sources::revision::is_for_workers;
 
 pub const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 pub const TOKEN_FILE: &str = "/etc/muster/token";

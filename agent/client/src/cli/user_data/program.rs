@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use muster_core::types::{Sha256, first_cause};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::web;
 use ring::digest;
 
 use super::cloud::Cloud;
 use crate::cli::runtime;
-use crate::edge::fs;
-use crate::edge::http::web;
-use crate::types::{Sha256, first_cause};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_PROGRAM_BYTES: usize = 1 << 30;

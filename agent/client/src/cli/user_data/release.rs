@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use muster_core::types::Sha256;
 
 use super::program::{Download, download};
 use crate::cli::runtime;
-use crate::types::Sha256;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_LIST_BYTES: usize = 1 << 16;

@@ -1,14 +1,14 @@
 //! `--kubeconfig`: says what a refresh with the new file would change in the running cluster, and what it cannot.
 
 use anyhow::{Context, ensure};
+use muster_config::Loaded;
+use muster_config::compare::PublishedSettings;
+use muster_core::config::compared::{Conflict, find_release_conflict, list_conflicts};
+use muster_core::gossip::WantedRole;
 use muster_core::k3s::step::Release;
+use muster_kube::reports::ReportKind;
 
 use crate::cli::remote::Remote;
-use crate::config::Loaded;
-use crate::config::compare::PublishedSettings;
-use crate::config::compared::{Conflict, find_release_conflict, list_conflicts};
-use crate::gossip::WantedRole;
-use crate::kube::reports::ReportKind;
 
 pub(super) struct RunningCluster {
     pub(super) name: String,

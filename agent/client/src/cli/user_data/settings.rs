@@ -4,6 +4,11 @@
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_config::{Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, explicit_settings_with, load_with};
+use muster_core::config::k3s_flags::describes_one_machine;
+use muster_core::gossip::WantedRole;
+use muster_core::identity::GroupToken;
+use muster_sys::edge::fs::{self, text};
 use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
@@ -11,12 +16,6 @@ use super::UserDataArgs;
 use super::cloud::Cloud;
 use super::first_boot::MachineFile;
 use super::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers};
-use crate::config::{
-    Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, describes_one_machine, explicit_settings_with, load_with,
-};
-use crate::edge::fs::{self, text};
-use crate::gossip::WantedRole;
-use crate::identity::GroupToken;
 
 /// Settings that cannot be the same on two machines.
 const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];

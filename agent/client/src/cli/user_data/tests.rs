@@ -4,13 +4,13 @@ use std::os::unix::fs::PermissionsExt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Parser;
+use muster_config::{Env, NoK3sFiles, load_with};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::testing::{Server, reply};
 
 use super::cloud_config::{CloudConfig, wrap_invitation};
 use super::*;
 use crate::cli::args::{Cli, Command};
-use crate::config::{Env, NoK3sFiles, load_with};
-use crate::edge::fs;
-use crate::edge::http::testing::{Server, reply};
 
 struct Workstation(tempfile::TempDir);
 
@@ -74,7 +74,7 @@ fn boot(user_data: &UserData) -> Settings {
     load_booted(user_data).settings
 }
 
-fn load_booted(user_data: &UserData) -> crate::config::Loaded {
+fn load_booted(user_data: &UserData) -> muster_config::Loaded {
     let root = tempfile::tempdir().unwrap();
     for (path, content) in written_files(&user_data.text) {
         let path = root.path().join(&path[1..]);
@@ -378,7 +378,7 @@ fn a_new_file_is_compared_with_the_running_cluster() {
     let workstation = Workstation::new();
     workstation.write("settings.toml", "healing.drain-s = 90\nhealing.grace-s = 600\n");
     let mut settings =
-        crate::config::compare::PublishedSettings::of(&load_booted(&workstation.run("").unwrap()));
+        muster_config::compare::PublishedSettings::of(&load_booted(&workstation.run("").unwrap()));
     settings.revised.insert("healing.grace-s".to_owned());
     let running = RunningCluster { name: "muster".into(), release: "v1.36.3+k3s1".into(), settings };
 

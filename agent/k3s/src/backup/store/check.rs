@@ -1,10 +1,10 @@
 //! Proves a store: tries each thing that Muster asks of it, on a small object of its own.
 
 use muster_core::backup::{Ability, Outcome, StoreCheck};
+use muster_sys::edge::clock;
+use muster_sys::edge::store::{PutResult, StoreError, WholeObject, WriteIf, failed};
 
 use super::Store;
-use crate::edge::clock;
-use crate::edge::store::{PutResult, StoreError, WholeObject, WriteIf, failed};
 
 impl Store {
     pub async fn check(&self) -> StoreCheck {

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-
-use crate::config::{CloudSettings, StoreService, TokenText, is_variable, read_token};
-use crate::discovery::cloud::store_access;
-use crate::edge::http::aws::AccessKey;
-use crate::edge::http::web::Web;
-use crate::edge::store::{Access, AccessProvider, StoreError, failed};
-use crate::types::Secret;
+use muster_config::{TokenText, read_token};
+use muster_core::config::StoreService;
+use muster_core::config::discovery::CloudSettings;
+use muster_core::types::Secret;
+use muster_discovery::cloud::store_access;
+use muster_sys::edge::http::aws::AccessKey;
+use muster_sys::edge::http::web::Web;
+use muster_sys::edge::store::{Access, AccessProvider, StoreError, failed};
+use muster_sys::template::is_variable;
 
 pub(super) struct CredentialSource {
     pub(super) service: StoreService,

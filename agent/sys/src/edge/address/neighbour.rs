@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use muster_core::decide::address::election::Hardware;
+use muster_core::decide::address::election::Hardware;
 
 /// Six bytes that a question carries in a field which kernels ignore.
 pub type Mark = [u8; 6];

@@ -13,8 +13,9 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
+use muster_core::types::{Known, Unread, try_yes};
+
 use super::os::{self, DirBuilderExt, MetadataExt, OpenOptionsExt, sync_directory};
-use crate::types::{Known, Unread, try_yes};
 
 /// A file operation that failed. Each variant documents the state that the file is left in.
 #[derive(Debug, thiserror::Error)]

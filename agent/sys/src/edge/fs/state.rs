@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_core::decide::Fault;
+use muster_core::types::{Known, Why, chain};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
 use super::FsError;
-use crate::decide::Fault;
-use crate::types::{Known, Why, chain};
 
 /// The advice for a file whose content Muster finds out again.
 pub const LEARNED_AGAIN: &str = "Muster learns its content again";

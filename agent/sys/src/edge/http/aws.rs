@@ -1,10 +1,9 @@
 //! AWS's access keys, and the signature of a request by the signer of `object_store`.
 
 use anyhow::ensure;
+use muster_core::types::Secret;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use reqwest::header::{CONTENT_TYPE, HeaderValue};
-
-use crate::types::Secret;
 
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, StatusCode};
+use muster_core::types::lock;
 
 use super::serve::{Body, response};
 use super::{Http, HttpRequest};
 use crate::edge::clock;
-use crate::types::lock;
 
 /// How long a challenge is valid, and how many are valid at one time.
 const COUNTS: (Duration, usize) = (Duration::from_secs(60), 64);

@@ -20,11 +20,11 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use muster_core::types::{Known, Secret, brief, first_cause, lock, try_known};
 use reqwest::header::HeaderMap;
 use reqwest::{Certificate, Client, ClientBuilder, Identity, Method, RequestBuilder, Response, redirect};
 
 use crate::edge::fs;
-use crate::types::{Known, Secret, brief, first_cause, lock, try_known};
 
 /// The most clients that are cached. A node connects to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;
@@ -149,7 +149,7 @@ impl HttpResponse {
 
     /// The body as text, for people: one line, with at most 200 of its characters.
     pub fn excerpt(&self) -> String {
-        brief(&crate::types::shorten(String::from_utf8_lossy(&self.body).trim(), 200))
+        brief(&muster_core::types::shorten(String::from_utf8_lossy(&self.body).trim(), 200))
     }
 }
 

@@ -11,12 +11,12 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use muster_core::types::lock;
 pub use reqwest::Body;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
 use crate::edge::task::{Task, spawn};
-use crate::types::lock;
 
 /// Pause before a port that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);

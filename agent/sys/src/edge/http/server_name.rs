@@ -80,9 +80,10 @@ impl ServerCertVerifier for NamedVerifier {
 mod tests {
     use std::time::Duration;
 
+    use muster_core::types::Secret;
+
     use crate::edge::http::testing::{Authority, Server, reply};
     use crate::edge::http::{ClientCertificate, Http, MutualTls, Trust};
-    use crate::types::Secret;
 
     #[tokio::test]
     async fn the_server_must_have_the_given_name_from_the_given_authority() {

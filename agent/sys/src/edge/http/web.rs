@@ -4,11 +4,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_core::types::Secret;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, RANGE};
 use reqwest::{Client, Method, Proxy, redirect};
 
 use super::{HttpError, HttpResponse, exchange, plain_builder};
-use crate::types::Secret;
 
 pub struct WebRequest<'a> {
     pub method: Method,

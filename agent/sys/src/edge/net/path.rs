@@ -7,8 +7,9 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use muster_core::types::Known;
+
 use crate::edge::clock;
-use crate::types::Known;
 
 /// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
 const PORT: u16 = 33_434;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::Engine;
+use muster_core::types::Secret;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
@@ -20,7 +21,6 @@ use super::Bucket;
 use super::error::{self, StoreError, failed};
 use super::transport::Transport;
 use crate::edge::http::aws::{AccessKey, aws_domain};
-use crate::types::Secret;
 
 /// The credentials for a service.
 pub enum Access {

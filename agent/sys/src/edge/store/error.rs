@@ -1,7 +1,8 @@
 //! Why a store refused a request, with its own message.
 
+use muster_core::types::{Secret, brief};
+
 use super::transport::Answer;
-use crate::types::{Secret, brief};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {

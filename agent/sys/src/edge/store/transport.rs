@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use muster_core::types::lock;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError as LibraryError, HttpErrorKind, HttpRequest, HttpResponse,
@@ -18,7 +19,6 @@ use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use super::PART_BYTES;
 use crate::edge::http::HttpError;
 use crate::edge::http::web::Web;
-use crate::types::lock;
 
 /// Longest time for a part.
 const PART_TIMEOUT: Duration = Duration::from_secs(120);

@@ -4,10 +4,10 @@
 use std::fs::File;
 use std::path::Path;
 
+use muster_core::types::{Unread, brief};
 use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::edge::fs;
-use crate::types::{Unread, brief};
 
 /// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they
 /// end.

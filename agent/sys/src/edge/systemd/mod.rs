@@ -10,12 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use muster_core::types::Known;
 
-use crate::edge::clock;
+use self::openrc::OpenRc;
 use crate::edge::exec::{self, ExecError};
-use crate::edge::fs;
-use crate::types::Known;
-use openrc::OpenRc;
+use crate::edge::{clock, fs};
 
 /// How long a query to the init system may take.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +31,7 @@ const WANTS: &str = "/etc/systemd/system/multi-user.target.wants";
 /// Makes the choice of services for the next boot survive a power cut. Neither init system syncs it.
 fn sync_links(directory: impl AsRef<Path>) {
     if let Err(error) = fs::sync_file(directory.as_ref()) {
-        tracing::warn!(error = %crate::types::chain(&error), "a power cut may undo what starts at boot");
+        tracing::warn!(error = %muster_core::types::chain(&error), "a power cut may undo what starts at boot");
     }
 }
 

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use muster_core::types::{Known, try_yes};
 
 use super::{COMMAND_TIMEOUT, Init, InitError, InitKind, QUERY_TIMEOUT, UnitState, sync_links};
 use crate::edge::{exec, fs};
-use crate::types::{Known, try_yes};
 
 /// OpenRC, by `rc-service` and `rc-update`; logs are the files that our init scripts write.
 #[derive(Debug, Clone)]
@@ -55,7 +55,7 @@ impl OpenRc {
 
     async fn state(&self, service: &str) -> Known<UnitState> {
         try_yes!(fs::known_there(&self.scripts.join(service)));
-        let enabled = crate::types::try_known!(fs::known_there(&self.runlevel.join(service))).is_some();
+        let enabled = muster_core::types::try_known!(fs::known_there(&self.runlevel.join(service))).is_some();
         let what = format!("service {service}");
         let out = exec::output(&self.service, &[service, "status"], QUERY_TIMEOUT).await;
         let code = try_yes!(Known::of_result(what.clone(), out)).code;

@@ -42,10 +42,10 @@ pub fn ledger(data: &[u8]) {
         Err(_) => {}
     }
     let mut record = inner.record;
-    record.open_next_era(crate::founding::Annulment {
+    record.open_next_era(muster_core::founding::Annulment {
         era: record.era,
         cluster_id: None,
-        by: crate::types::NodeId::from_digest(&[1; 32]),
+        by: muster_core::types::NodeId::from_digest(&[1; 32]),
         reason: String::new(),
     });
     assert!(record.certificate.is_none() && record.proposal.is_none());

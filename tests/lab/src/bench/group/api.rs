@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use muster::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
-use muster::types::Secret;
+use muster_core::types::Secret;
+use muster_sys::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
 use serde_json::{Value, json};
 
 use crate::host::Host;

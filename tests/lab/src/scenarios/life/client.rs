@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use muster::edge::http::{ClientCertificate, Credentials, HttpRequest, HttpResponse, Trust, WriteMode};
-use muster::types::{Secret, lock};
+use muster_core::types::{Secret, lock};
+use muster_sys::edge::http::{ClientCertificate, Credentials, HttpRequest, HttpResponse, Trust, WriteMode};
 use serde_json::{Value, json};
 
 use super::verdict::{AddOns, Listing, Observation, ServerView, Writes};

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use muster::types::lock;
+use muster_core::types::lock;
 use rand::Rng;
 use serde_json::json;
 

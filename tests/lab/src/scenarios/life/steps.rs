@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 use serde_json::Value;
 
 use super::client::{WEB_PODS, budget};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use muster::types::lock;
+use muster_core::types::lock;
 use serde_json::{Value, json};
 
 use super::client::Client;

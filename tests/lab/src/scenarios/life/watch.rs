@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use muster::types::lock;
+use muster_core::types::lock;
 use serde::Deserialize;
 
 use super::client::{Client, in_parallel};

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use muster_kube::reports::{PublishedReport, ReportKind};
+use muster_report::decisions::chain::{ChainFile, Entry, read};
+use muster_report::decisions::files;
 
 use super::{LogArgs, print_entries, select, utc};
 use crate::cli::remote::{Remote, describe_staleness};
 use crate::cli::terminal::screen::without_counters;
 use crate::cli::{DONE, Invocation, output, status};
-use crate::kube::reports::{PublishedReport, ReportKind};
-use crate::report::decisions::chain::{ChainFile, Entry, read};
-use crate::report::decisions::files;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 

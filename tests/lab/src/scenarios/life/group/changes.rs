@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 
 use super::Group;
 use super::fleet::{Image, Launch, Machine};

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use muster::report::Status;
-use muster::report::findings::{FindingContext, FixedBy, findings};
-use muster::types::lock;
+use muster_core::status::Status;
+use muster_core::status::findings::{FindingContext, FixedBy, findings};
+use muster_core::types::lock;
 
 use super::{Group, count_writes};
 use crate::host::Host;
@@ -207,7 +207,7 @@ fn read_problems(host: &Host) -> Vec<String> {
     };
 
     let context =
-        FindingContext { now_unix: muster::edge::clock::wall_seconds(), ..FindingContext::default() };
+        FindingContext { now_unix: muster_sys::edge::clock::wall_seconds(), ..FindingContext::default() };
     let problems = findings(&status, &context).into_iter().filter(|found| found.fixed_by != FixedBy::Nobody);
     problems.map(|found| format!("{}: {}", found.why.rule, found.why.detail)).collect()
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 use serde_json::{Value, json};
 
 use super::Group;

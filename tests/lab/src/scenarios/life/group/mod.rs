@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 use rand::Rng;
 
 use self::fleet::{Fleet, Launch};

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use muster::types::lock;
+use muster_core::types::lock;
 use rand::Rng;
 use rand::seq::SliceRandom;
 

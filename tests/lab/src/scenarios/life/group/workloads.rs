@@ -1,7 +1,7 @@
 //! Runs the lab's workloads in a group, through Kubernetes's API alone.
 
 use anyhow::{Context as _, Result, ensure};
-use muster::edge::http::WriteMode;
+use muster_sys::edge::http::WriteMode;
 use rand::Rng;
 use serde_json::Value;
 

@@ -1,0 +1,209 @@
+//! Watches a running agent's settings, and reports the changes since its start and how to apply them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_core::decide::Fault;
+use muster_core::types::Why;
+
+use super::keys::Key;
+use super::load::{Loaded, load_with};
+use super::show::ShownSetting;
+use super::sources::Env;
+use super::sources::fingerprint::SourceStamps;
+use super::sources::flags::Flags;
+use super::sources::k3s_files::K3sFiles;
+
+/// How often the files are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Settings that a cluster keeps for life: k3s or the other machines would not follow.
+const FIXED: [Key; 6] = [
+    Key::Cluster,
+    Key::K3sClusterCidr,
+    Key::K3sServiceCidr,
+    Key::K3sClusterDns,
+    Key::K3sClusterDomain,
+    Key::K3sDataDir,
+];
+
+/// Watches the sources of the settings that an agent was started with.
+pub struct ConfigWatcher {
+    k3s: &'static dyn K3sFiles,
+    root: PathBuf,
+    env: Env,
+    flags: Flags,
+    started_with: Vec<ShownSetting>,
+    standing: Vec<Fault>,
+    fingerprint: SourceStamps,
+    looked: Option<Duration>,
+    changed: Option<Fault>,
+    /// Whether the cluster's own values are in force instead of some in the files.
+    kept: bool,
+}
+
+impl ConfigWatcher {
+    /// Creates a watcher for an agent that is starting with these settings.
+    pub fn of(k3s: &'static dyn K3sFiles, root: &Path, env: Env, flags: &Flags, loaded: &Loaded) -> Self {
+        Self {
+            k3s,
+            root: root.to_owned(),
+            env,
+            flags: flags.clone(),
+            started_with: loaded.shown.clone(),
+            standing: loaded.faults(),
+            fingerprint: loaded.fingerprint.clone(),
+            looked: None,
+            changed: None,
+            kept: loaded.kept.is_some(),
+        }
+    }
+
+    /// The current warnings about the settings. The files are checked every few seconds.
+    pub fn why(&mut self, now: Duration) -> Vec<Why> {
+        if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= CHECK_INTERVAL) {
+            self.looked = Some(now);
+            self.check();
+        }
+        self.changed.iter().chain(&self.standing).map(Fault::why).collect()
+    }
+
+    /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
+    /// they were changed, or its former cluster's values are still in force.
+    pub fn is_outdated(&self, parked: bool) -> bool {
+        self.kept || parked && matches!(self.changed, Some(Fault::SettingsChanged { .. }))
+    }
+
+    fn check(&mut self) {
+        // An error may end without a change of any file, as a failed read does.
+        if self.fingerprint.holds() && !matches!(self.changed, Some(Fault::SettingsInvalid(_))) {
+            return;
+        }
+        match load_with(self.k3s, &self.root, &self.env, &self.flags) {
+            Ok(now) => {
+                self.standing = now.faults();
+                self.changed = changed(&self.started_with, &now.shown);
+                self.fingerprint = now.fingerprint;
+            }
+            Err(errors) => {
+                self.changed = Some(Fault::SettingsInvalid(errors.to_string()));
+                self.fingerprint = errors.fingerprint;
+            }
+        }
+    }
+}
+
+/// The warning for an agent that runs with `before` while the configuration is `now`.
+fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Fault> {
+    let names = before
+        .iter()
+        .zip(now)
+        .filter(|(before, now)| before.value != now.value)
+        .map(|(before, _)| before.key.as_str().to_owned());
+    let fixed = |name: &String| FIXED.iter().any(|key| key.name() == *name);
+    let (fixed, free): (Vec<_>, Vec<_>) = names.partition(fixed);
+    (!fixed.is_empty() || !free.is_empty()).then_some(Fault::SettingsChanged { fixed, free })
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_sys::edge::fs;
+
+    use super::*;
+    use crate::{NoK3sFiles, load};
+
+    #[test]
+    fn what_was_put_right_is_said_no_longer() {
+        use std::os::unix::fs::PermissionsExt;
+        let root = tempfile::tempdir().unwrap();
+        let settings = root.path().join("etc/muster/muster.toml");
+        for path in [&settings, &root.path().join("var/lib/muster/ledger.json")] {
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(path, b"", 0o600).unwrap();
+        }
+        let mode = |mode| std::fs::set_permissions(&settings, std::fs::Permissions::from_mode(mode)).unwrap();
+        mode(0o666);
+        let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
+        let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
+        let mut watch = ConfigWatcher::of(&NoK3sFiles, root.path(), env, &Flags::default(), &loaded);
+        assert_eq!(watch.why(CHECK_INTERVAL)[0].rule, "configuration-unprotected");
+        mode(0o644);
+        assert_eq!(watch.why(2 * CHECK_INTERVAL), Vec::new());
+    }
+
+    /// A watcher of valid settings, and a function that replaces them.
+    fn watched() -> (ConfigWatcher, impl Fn(&str)) {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().to_owned();
+        let write = move |text: &str| {
+            let path = root.path().join("etc/muster/muster.toml");
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(&path, text.as_bytes(), 0o644).unwrap();
+        };
+        let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
+        write("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n");
+        let loaded = load(&directory, &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
+        let watch = ConfigWatcher::of(&NoK3sFiles, &directory, env, &Flags::default(), &loaded);
+        (watch, write)
+    }
+
+    #[test]
+    fn an_error_that_ends_without_a_change_of_a_file_is_forgotten() {
+        let (mut watch, _files) = watched();
+        watch.changed = Some(Fault::SettingsInvalid("Input/output error".into()));
+        assert_eq!(watch.why(CHECK_INTERVAL), []);
+    }
+
+    /// A machine that is parked by wrong settings, and is in no cluster, restarts when they are corrected.
+    #[test]
+    fn only_a_parked_agent_starts_anew_for_changed_settings() {
+        let (mut watch, write) = watched();
+        let mut now = Duration::ZERO;
+        for (text, anew) in [
+            ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
+            ("founding = \"never\"\nseeds = [\"10.0.0.2\"]\n", true),
+            ("seeds = 1 2\n", false),
+            ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
+        ] {
+            write(text);
+            now += CHECK_INTERVAL;
+            watch.why(now);
+            assert_eq!((watch.is_outdated(true), watch.is_outdated(false)), (anew, false), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_change_is_named_with_what_it_needs_and_one_that_is_taken_back_is_forgotten() {
+        let (mut watch, write) = watched();
+        let mut now = Duration::ZERO;
+        let mut warnings_for = |text: Option<&str>| {
+            text.into_iter().for_each(&write);
+            now += CHECK_INTERVAL;
+            watch
+                .why(now)
+                .iter()
+                .map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(warnings_for(None), Vec::<String>::new());
+        for (text, words) in [
+            (
+                "founding = \"never\"\nseeds = [\"10.0.0.2\"]\n",
+                ["since Muster started: seeds;", "systemctl restart muster"],
+            ),
+            (
+                "cluster = \"b\"\nservers = 5\nseeds = [\"10.0.0.1\"]\n",
+                ["cluster, servers, founders, founding;", "put cluster back"],
+            ),
+            ("servers = \"b\"\n", ["have an error now", "still uses"]),
+        ] {
+            let warnings_for = warnings_for(Some(text));
+            let holds = |words: &&str| warnings_for[0].contains(*words);
+            assert!(warnings_for.len() == 1 && words.iter().all(holds), "{warnings_for:?}");
+        }
+        assert_eq!(
+            warnings_for(Some("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n")),
+            Vec::<String>::new()
+        );
+    }
+}

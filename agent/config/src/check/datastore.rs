@@ -1,0 +1,109 @@
+//! The keys of `[k3s.datastore]`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::bail;
+use muster_core::config::DatastoreSettings;
+use muster_core::database::{DatabaseKind, DatabaseTrust};
+
+use super::{Checker, Key, names};
+
+/// The keys that have no meaning without a kind.
+const OTHERS: [Key; 6] = [
+    Key::DatastoreHost,
+    Key::DatastorePort,
+    Key::DatastorePasswordFile,
+    Key::DatastoreCaFile,
+    Key::DatastoreCertFile,
+    Key::DatastoreKeyFile,
+];
+
+impl Checker<'_> {
+    /// `None` means embedded etcd, unless a value was refused.
+    pub(super) fn datastore(&mut self) -> Option<DatastoreSettings> {
+        let kind = self.text(Key::DatastoreKind, |text| match text {
+            "postgres" | "postgresql" => Ok(DatabaseKind::Postgres),
+            "mysql" | "mariadb" => Ok(DatabaseKind::Mysql),
+            "etcd" => bail!("k3s's own etcd is used without this section; another one is not supported"),
+            _ => bail!("valid values are postgres and mysql"),
+        });
+        if self.merged.get(Key::DatastoreKind).is_none() {
+            let key = OTHERS.into_iter().find(|key| self.merged.get(*key).is_some())?;
+            self.refuse(key, "***", "k3s.datastore.kind is missing: postgres or mysql");
+            return None;
+        }
+        let host = self.text(Key::DatastoreHost, host);
+        let port = self.whole(Key::DatastorePort, names::port);
+        let database = self.text(Key::DatastoreDatabase, identifier);
+        let user = self.text(Key::DatastoreUser, identifier);
+        let password = self.text(Key::DatastorePasswordFile, names::absolute);
+        for (key, what) in [
+            (Key::DatastoreHost, "the name or address of the database server is missing"),
+            (Key::DatastorePasswordFile, "the file with the user's password is missing"),
+        ] {
+            if self.merged.get(key).is_none() {
+                self.refuse(key, "", what);
+            }
+        }
+        let tls = self.keyword(Key::DatastoreTls) == "on";
+        let authority = self.text(Key::DatastoreCaFile, names::absolute);
+        let client = self.pair();
+        let backup_within = self.whole(Key::DatastoreBackupWithinH, |hours| match hours {
+            0..=8_760 => Ok(Duration::from_secs(3_600 * hours)),
+            _ => bail!("use 0 to 8760 hours"),
+        });
+        let kind = kind?;
+        let trust = if tls { DatabaseTrust::Authorities(authority) } else { DatabaseTrust::Plain };
+        Some(DatastoreSettings {
+            kind,
+            host: host?,
+            port: port.unwrap_or(kind.port()),
+            database: database?,
+            user: user?,
+            password: password?,
+            trust,
+            client,
+            backup_within: backup_within?,
+        })
+    }
+
+    /// A certificate and its key: both or none.
+    fn pair(&mut self) -> Option<(PathBuf, PathBuf)> {
+        let certificate = self.text(Key::DatastoreCertFile, names::absolute);
+        let key = self.text(Key::DatastoreKeyFile, names::absolute);
+        match (&certificate, &key) {
+            (Some(_), None) => {
+                self.refuse(Key::DatastoreKeyFile, "", "the key of the certificate is missing")
+            }
+            (None, Some(_)) => {
+                self.refuse(Key::DatastoreCertFile, "", "the certificate of the key is missing")
+            }
+            _ => {}
+        }
+        certificate.zip(key)
+    }
+}
+
+/// Accepts only a host. Copied values often have more around it.
+fn host(text: &str) -> anyhow::Result<String> {
+    if text.contains("://") || text.contains('@') || text.contains('/') {
+        bail!("write only a name or an address; port, user and database have keys of their own");
+    }
+    let bare = text.trim_start_matches('[').trim_end_matches(']');
+    if bare.parse::<std::net::IpAddr>().is_ok() {
+        return Ok(bare.to_owned());
+    }
+    if let Some((name, port)) = text.rsplit_once(':') {
+        bail!("the port has a key of its own. Write host = \"{name}\" and port = {port}");
+    }
+    names::dns_name(text)
+}
+
+/// Parses the name of a database or of a user.
+fn identifier(text: &str) -> anyhow::Result<String> {
+    if text.is_empty() || text.len() > 64 || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
+        bail!("use 1 to 64 characters without spaces");
+    }
+    Ok(text.to_owned())
+}

@@ -1,0 +1,260 @@
+//! The keys of `[discovery]`.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use muster_core::config::discovery::{
+    CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork, SweepSettings,
+};
+
+use super::{Checker, Key, Merged, names};
+
+/// Whether any key other than the seeds configures a source of peers.
+pub(crate) fn is_told(merged: &Merged) -> bool {
+    let lists = [Key::DiscoveryDnsNames, Key::DiscoverySweepNetworks, Key::DiscoveryExecCommand];
+    lists.iter().any(|key| !merged.list(*key).is_empty())
+        || merged.text(Key::DiscoveryMdns) == Some("on")
+        || merged.get(Key::DiscoveryFile).is_some()
+        || FINDS.iter().any(|(_, key)| merged.text(*key).is_some_and(|find| find != "none"))
+}
+
+const FINDS: [(CloudKind, Key); 6] = [
+    (CloudKind::Aws, Key::DiscoveryAwsFind),
+    (CloudKind::Gcp, Key::DiscoveryGcpFind),
+    (CloudKind::Azure, Key::DiscoveryAzureFind),
+    (CloudKind::Hetzner, Key::DiscoveryHetznerFind),
+    (CloudKind::OpenStack, Key::DiscoveryOpenstackFind),
+    (CloudKind::DigitalOcean, Key::DiscoveryDigitaloceanFind),
+];
+
+impl Checker<'_> {
+    pub(super) fn discovery(&mut self, lone: bool) -> Option<DiscoverySettings> {
+        let names = self.list(Key::DiscoveryDnsNames, service_name);
+        let servers = self.list(Key::DiscoveryDnsServers, name_server);
+        let rate = self.whole(Key::DiscoverySweepRate, |rate| match rate {
+            16..=10_000 => Ok(u32::try_from(rate)?),
+            _ => bail!("use 16 to 10000 probes per second"),
+        });
+        let sweep = self.sweep(lone);
+        let mdns = self.keyword(Key::DiscoveryMdns) == "on";
+        let timeout = self.whole(Key::DiscoveryExecTimeoutMs, |number| match number {
+            100..=60_000 => Ok(Duration::from_millis(number)),
+            _ => bail!("use 100 to 60000 milliseconds"),
+        });
+        let command = self.merged.list(Key::DiscoveryExecCommand).to_vec();
+        if let Some(program) = command.first()
+            && let Err(reason) = names::absolute(program)
+        {
+            self.refuse(Key::DiscoveryExecCommand, "***", format!("the program: {reason}"));
+        }
+        let file = self.text(Key::DiscoveryFile, names::absolute);
+        let clouds = FINDS.iter().filter_map(|(kind, key)| self.cloud(*kind, *key)).collect();
+        let (rate, timeout) = (rate?, timeout?);
+        Some(DiscoverySettings {
+            dns: (!names.is_empty()).then_some(DnsSettings { names, servers }),
+            sweep: (!sweep.is_empty()).then_some(SweepSettings { networks: sweep, rate }),
+            mdns,
+            exec: (!command.is_empty()).then_some(ExecSettings { command, timeout }),
+            file,
+            clouds,
+        })
+    }
+
+    /// The networks to sweep. If no other source of peers is set, this is the local network: a machine with
+    /// only a token must find its group.
+    fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
+        let is_configured = is_told(self.merged) || super::names_peers(self.merged);
+        if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
+            return if is_configured || lone { Vec::new() } else { vec![SweepNetwork::Local] };
+        }
+        self.list(Key::DiscoverySweepNetworks, |text| {
+            if text == "local" {
+                return Ok(SweepNetwork::Local);
+            }
+            let network =
+                names::network(text).map_err(|reason| anyhow!("{reason}; use local or a network"))?;
+            match network.unfit_for_sweep() {
+                Some(reason) => bail!(reason),
+                None => Ok(SweepNetwork::Of(network)),
+            }
+        })
+    }
+
+    fn cloud(&mut self, kind: CloudKind, key: Key) -> Option<CloudSettings> {
+        let find = self.text(key, |text| find(kind, text));
+        // Each cloud has only some of these keys in its section.
+        let section = key.name().trim_end_matches("find");
+        let sibling = |names: &[&str]| names.iter().find_map(|name| Key::named(&format!("{section}{name}")));
+        let (region, credential) = (sibling(&["region"]), sibling(&["credential-id"]));
+        let file = sibling(&["token-file", "secret-file"]);
+        let endpoint = sibling(&["endpoint", "auth-url"]).and_then(|key| self.text(key, names::web_url));
+        let metadata = sibling(&["metadata"]).and_then(|key| self.text(key, names::web_url));
+        let region = region.and_then(|key| self.text(key, plain_word));
+        let token_file = file.and_then(|key| self.text(key, names::absolute));
+        let credential = credential.and_then(|key| self.text(key, plain_word));
+        let (find, given) = (find?, self.merged.text(key)?);
+        if find != Find::Metadata
+            && let Some(file) = file
+            && self.merged.get(file).is_none()
+        {
+            let reason = format!("it needs {}: a file with what the API asks for", file.name());
+            self.refuse(key, given, reason);
+        }
+        if kind == CloudKind::OpenStack
+            && find != Find::Metadata
+            && (endpoint.is_none() || credential.is_none())
+        {
+            let reason = "it needs discovery.openstack.auth-url and discovery.openstack.credential-id";
+            self.refuse(key, given, reason);
+        }
+        Some(CloudSettings { kind, find, endpoint, metadata, region, token_file, credential })
+    }
+}
+
+fn find(kind: CloudKind, text: &str) -> anyhow::Result<Find> {
+    let grouped = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
+    let word = match kind {
+        CloudKind::Gcp | CloudKind::Hetzner => "label",
+        CloudKind::OpenStack => "metadata",
+        _ => "tag",
+    };
+    let valued = kind != CloudKind::DigitalOcean;
+    let allowed = || {
+        let group = if grouped { "group, " } else { "" };
+        let value = if valued { "=VALUE" } else { "" };
+        format!("valid values are {group}{word}:NAME{value}, and none for the metadata service alone")
+    };
+    let holds = |text: &str| {
+        (1..=255).contains(&text.len())
+            && text.bytes().all(|byte| {
+                byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'&' | b'<' | b'>' | b'\'' | b',')
+            })
+    };
+    match text {
+        "none" => return Ok(Find::Metadata),
+        "group" if grouped => return Ok(Find::Group),
+        _ => {}
+    }
+    let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
+    match rest.split_once('=') {
+        Some((name, value)) if valued && holds(name) && holds(value) => {
+            Ok(Find::Tag(name.to_owned(), Some(value.to_owned())))
+        }
+        None if !valued && holds(rest) => Ok(Find::Tag(rest.to_owned(), None)),
+        _ => bail!(allowed()),
+    }
+}
+
+/// Parses a region or a credential's id: letters, digits, hyphens and underscores.
+pub(crate) fn plain_word(text: &str) -> anyhow::Result<String> {
+    let holds = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    ensure!(
+        (1..=64).contains(&text.len()) && text.bytes().all(holds),
+        "use only letters, digits, hyphens and underscores"
+    );
+    Ok(text.to_owned())
+}
+
+/// Parses a DNS name or a service name: `_muster._udp.example.org`.
+fn service_name(text: &str) -> anyhow::Result<String> {
+    let plain: Vec<&str> = text.split('.').map(|label| label.strip_prefix('_').unwrap_or(label)).collect();
+    names::dns_name(&plain.join("."))?;
+    Ok(text.to_owned())
+}
+
+fn name_server(text: &str) -> anyhow::Result<SocketAddr> {
+    match names::seed(text, 53) {
+        Ok(muster_core::config::Seed::Address(address)) => Ok(address),
+        _ => bail!("use address, address:port or [v6 address]:port"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::Settings;
+    use muster_core::config::discovery::{DiscoverySettings, Find, SweepNetwork};
+
+    use crate::{ConfigErrors, Env, Flags, load};
+
+    fn check_toml(toml: &str) -> Result<Settings, ConfigErrors> {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("etc/muster");
+        muster_sys::edge::fs::create_directory(&path, 0o755).unwrap();
+        muster_sys::edge::fs::write_atomic(&path.join("muster.toml"), toml.as_bytes(), 0o644).unwrap();
+        let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
+        load(root.path(), &env, &Flags::default()).map(|loaded| loaded.settings)
+    }
+
+    fn discovery(toml: &str) -> DiscoverySettings {
+        check_toml(&format!("seeds = [\"10.0.0.1\"]\n{toml}")).unwrap().discovery
+    }
+
+    #[test]
+    fn a_machine_that_knows_a_token_and_nothing_else_sweeps_and_one_that_is_told_or_alone_does_not() {
+        use muster_core::config::discovery::SweepNetwork::Local;
+        let networks = |toml: &str| check_toml(toml).unwrap().discovery.sweep.map(|sweep| sweep.networks);
+        assert_eq!(networks(""), Some(vec![Local]));
+        assert_eq!(networks("seeds = [\"10.0.0.1\"]"), None);
+        assert_eq!(networks("servers = 1"), None);
+        assert_eq!(networks("[discovery]\nmdns = \"on\""), None);
+        assert_eq!(networks("[discovery]\nsweep.networks = []"), None);
+        assert_eq!(
+            networks("seeds = [\"10.0.0.1\"]\n[discovery]\nsweep.networks = [\"local\"]"),
+            Some(vec![Local])
+        );
+        // A machine that looks for peers is not standalone.
+        let one = check_toml("servers = 1\nfounders = 1\n[discovery]\nmdns = \"on\"").unwrap();
+        assert!(one.looks_for_peers());
+    }
+
+    #[test]
+    fn every_source_is_read() {
+        let all = discovery(
+            "[discovery]\nmdns = \"on\"\nfile = \"/run/peers\"\n[discovery.dns]\nnames = [\"_muster._udp.example.org\", \"peers.example.org\"]\n\
+             servers = [\"10.0.0.53\"]\n[discovery.sweep]\nnetworks = [\"local\", \"10.1.0.0/20\"]\nrate = 100\n[discovery.exec]\n\
+             command = [\"/usr/local/bin/peers\", \"--all\"]\n[discovery.aws]\nfind = \"group\"\nregion = \"eu-west-1\"\n\
+             [discovery.hetzner]\nfind = \"label:role=k3s\"\ntoken-file = \"/etc/muster/hetzner\"\n[discovery.digitalocean]\nfind = \"none\"\n",
+        );
+        assert_eq!(all.dns.unwrap().names.len(), 2);
+        assert_eq!(
+            all.sweep.unwrap().networks[1],
+            SweepNetwork::Of(super::names::network("10.1.0.0/20").unwrap())
+        );
+        assert_eq!(all.exec.unwrap().command.len(), 2);
+        let clouds: Vec<_> = all.clouds.iter().map(|cloud| (cloud.kind.word(), cloud.find.clone())).collect();
+        assert_eq!(clouds[0], ("aws", Find::Group));
+        assert_eq!(clouds[1], ("hetzner", Find::Tag("role".into(), Some("k3s".into()))));
+        assert_eq!(clouds[2], ("digitalocean", Find::Metadata));
+    }
+
+    #[test]
+    fn bad_values_are_refused_by_name() {
+        for (toml, wanted) in [
+            ("sweep.networks = [\"10.0.0.0/15\"]", "larger than /16"),
+            ("sweep.networks = [\"10.0.0.0/8\"]", "larger than /16"),
+            ("sweep.networks = [\"10.0.0.1/20\"]", "host bits are set after the prefix"),
+            ("sweep.networks = [\"everything\"]", "use local or a network"),
+            ("sweep.networks = [\"fd00::/64\"]", "multicast"),
+            ("sweep.rate = 1000000", "16 to 10000"),
+            ("mdns = \"maybe\"", "valid values are on and off"),
+            ("dns.names = [\"-\"]", "neither an address nor a DNS name"),
+            ("dns.servers = [\"dns.example.org\"]", "use address"),
+            ("exec.command = [\"peers\"]", "full path"),
+            ("file = \"peers\"", "full path"),
+            ("aws.find = \"groups\"", "valid values are group, tag:NAME=VALUE"),
+            ("digitalocean.find = \"group\"", "valid values are tag:NAME, and none"),
+            ("hetzner.find = \"label:a=b\"", "discovery.hetzner.token-file"),
+            ("openstack.find = \"metadata:a=b\"", "discovery.openstack.secret-file"),
+            ("aws.endpoint = \"https://user:pass@example.org\"", "must not hold a user name"),
+            ("aws.finds = \"group\"", "did you mean `discovery.aws.find`?"),
+            ("sweeep.rate = 5", "unknown key"),
+            ("aws = 5", "must be a section"),
+        ] {
+            let message = check_toml(&format!("seeds = [\"10.0.0.1\"]\n[discovery]\n{toml}\n"))
+                .unwrap_err()
+                .to_string();
+            assert!(message.contains(wanted), "{toml}: {message}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Checks the founders: the machines that create the cluster, and the votes that they need.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::{Context, bail};
+use muster_core::founding::quorum::{votes_among, votes_of_list};
+
+use super::Checker;
+use crate::check::names;
+use crate::keys::{Key, Value};
+
+/// The most founders that may be listed. More make a founding slower and no safer.
+const MOST_LISTED: usize = 15;
+/// The largest `machines`. Gossip cannot collect more votes in reasonable time.
+const MOST_MACHINES: u64 = 500;
+/// An example line that fits a group of any size.
+const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
+
+pub(super) struct Founders {
+    /// Votes that a certificate needs.
+    pub(super) votes: usize,
+    /// The machines that vote, if they are listed.
+    pub(super) listed: BTreeSet<IpAddr>,
+}
+
+impl Checker<'_> {
+    /// The founders, if they and the number of servers are valid.
+    pub(super) fn founders(&mut self, servers: Option<usize>) -> Option<Founders> {
+        if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {
+            return self.listed(servers);
+        }
+        let least = self.whole(Key::Machines, |machines| match machines {
+            0 => bail!("at least 1 machine boots"),
+            n if n > MOST_MACHINES => {
+                bail!("use 1 to {MOST_MACHINES}. For a larger group write {LIST} instead")
+            }
+            n => Ok(votes_among(usize::try_from(n)?)),
+        });
+        let votes = match self.merged.get(Key::Founders) {
+            None => servers?.max(least.unwrap_or_default()),
+            Some(_) => self.whole(Key::Founders, |founders| match founders {
+                0 => bail!("at least 1 vote is needed for a birth certificate"),
+                1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one vote, every machine that sees no other one would create a cluster of its own"),
+                n => match (usize::try_from(n), least) {
+                    (Ok(n), Some(least)) if n < least => bail!(
+                        "too small for machines = {}, which needs {least}. Remove founders: it follows from machines",
+                        self.merged.whole(Key::Machines).unwrap_or_default()
+                    ),
+                    (n, _) => n.ok().context("too large"),
+                },
+            })?,
+        };
+        Some(Founders { votes, listed: BTreeSet::new() })
+    }
+
+    fn listed(&mut self, servers: Option<usize>) -> Option<Founders> {
+        if let Some(machines) = self.merged.whole(Key::Machines) {
+            let reason = "the list of founders is enough for a group of any size. Remove machines";
+            self.refuse(Key::Machines, &machines.to_string(), reason);
+        }
+        let (given, before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
+        let listed: BTreeSet<IpAddr> = self.list(Key::Founders, names::founder).into_iter().collect();
+        if self.problems.len() > before {
+            return None;
+        }
+        let reason = match listed.len() {
+            0 => format!("the list is empty. Name the machines that create the cluster: {LIST}"),
+            1 if servers.is_some_and(|servers| servers != 1) => {
+                "one machine is allowed only with servers = 1: if it lost its disk, it would create a second \
+                 cluster next to the other servers. Name three machines"
+                    .to_owned()
+            }
+            count @ 1..=MOST_LISTED => return Some(Founders { votes: votes_of_list(count), listed }),
+            count => format!(
+                "{count} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a group of any size"
+            ),
+        };
+        self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);
+        None
+    }
+}

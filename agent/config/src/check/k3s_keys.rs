@@ -1,0 +1,257 @@
+//! Checks the keys that an operator adds to the k3s configuration that Muster writes. The checks run when the
+//! configuration is read, and again when k3s's file is rendered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_core::config::k3s_flags::{ADDRESS, NETWORK, SERVICES, Whose, free, plain_key, whose};
+use serde_json::Value;
+
+use super::names::{NOT_A_FLAG, is_flag};
+use crate::problem::MOST_PROBLEMS;
+
+/// Keys that resemble a k3s flag but are not one, each with the flag that is probably meant. k3s's servers
+/// log and skip an unknown key, and its agents do not start. Flags of newer releases are left alone, because
+/// they resemble no known flag.
+pub fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
+    let near = |key: &str| {
+        let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
+        let unknown = key.len() > 5 && whose(key).is_none();
+        free()
+            .filter(|flag| unknown && flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
+            .min_by_key(distance)
+    };
+    // k3s has about 120 flags.
+    let keys = table.keys().take(1_000);
+    keys.filter_map(|key| Some((key.clone(), near(plain_key(key))?))).take(MOST_PROBLEMS).collect()
+}
+
+/// An argument that k3s passes to a component, replacing its own value.
+struct Argument {
+    /// Key of k3s.
+    of: &'static str,
+    /// Name of the argument; one that ends in `-` means all that begin with it.
+    name: &'static str,
+    /// Whether it decides which cluster the node is in. If so, files that Muster did not write must not have
+    /// it either.
+    decides: bool,
+    why: &'static str,
+}
+
+const fn argument(of: &'static str, name: &'static str, decides: bool, why: &'static str) -> Argument {
+    Argument { of, name, decides, why }
+}
+
+const ONE_EACH: &str = "with it every start makes a cluster of one member out of the data";
+const WHICH: &str = "k3s tells etcd which cluster it is in";
+const PLACE: &str = "k3s reads its own directory to tell whether it is already a member";
+const SHOWN: &str = "it decides which data the API shows";
+
+/// Reserved arguments. k3s applies `etcd-arg` to etcd's configuration at every start (`ToConfigFile` of its
+/// executor).
+const ARGUMENTS: [Argument; 25] = [
+    argument("etcd-arg", "force-new-cluster", true, ONE_EACH),
+    argument("etcd-arg", "force-new-cluster-", true, ONE_EACH),
+    argument("etcd-arg", "initial-", true, WHICH),
+    argument("etcd-arg", "discovery", true, WHICH),
+    argument("etcd-arg", "discovery-", true, WHICH),
+    argument("etcd-arg", "config-file", true, WHICH),
+    argument("etcd-arg", "name", true, "k3s and Muster know a member by its name"),
+    argument("etcd-arg", "data-dir", true, PLACE),
+    argument("etcd-arg", "wal-dir", true, PLACE),
+    argument("etcd-arg", "advertise-", true, ADDRESS),
+    argument("etcd-arg", "listen-", false, ADDRESS),
+    argument(
+        "etcd-arg",
+        "strict-reconfig-check",
+        false,
+        "etcd must keep refusing changes that would break the quorum",
+    ),
+    argument(
+        "etcd-arg",
+        "unsafe-no-fsync",
+        false,
+        "a power cut would lose writes that this member has acknowledged",
+    ),
+    argument("kube-apiserver-arg", "etcd-servers", true, SHOWN),
+    argument("kube-apiserver-arg", "etcd-servers-", true, SHOWN),
+    argument("kube-apiserver-arg", "etcd-prefix", true, SHOWN),
+    argument("kube-apiserver-arg", "storage-backend", true, SHOWN),
+    argument("kube-apiserver-arg", "advertise-address", false, ADDRESS),
+    argument("kube-apiserver-arg", "bind-address", false, ADDRESS),
+    argument("kube-apiserver-arg", "secure-port", false, ADDRESS),
+    argument("kube-apiserver-arg", "service-cluster-ip-range", false, SERVICES),
+    argument("kube-controller-manager-arg", "cluster-cidr", false, NETWORK),
+    argument("kube-controller-manager-arg", "service-cluster-ip-range", false, SERVICES),
+    argument("kubelet-arg", "hostname-override", false, "use node-name"),
+    argument("kubelet-arg", "node-ip", false, "use node-ip"),
+];
+
+/// The keys of `k3s.server-config` or `k3s.agent-config` that are refused, as written, each with the reason.
+pub fn refused(table: &BTreeMap<String, Value>) -> Vec<(&str, String)> {
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
+    for (name, value) in table {
+        let key = plain_key(name);
+        if is_flag(key) && !seen.insert(key) {
+            found.push((name.as_str(), "it is there twice, in two spellings".to_owned()));
+        } else if let Some(reason) = refusal(key, value) {
+            found.push((name.as_str(), reason));
+        }
+    }
+    found
+}
+
+/// Why a plain key is refused with this value, if it is.
+fn refusal(key: &str, value: &Value) -> Option<String> {
+    if !is_flag(key) {
+        return Some(NOT_A_FLAG.to_owned());
+    }
+    match whose(key) {
+        Some(Whose::Muster(instead) | Whose::Cluster(instead)) => {
+            return Some(format!("Muster manages this key: {instead}"));
+        }
+        Some(Whose::Group(setting) | Whose::GroupCluster(setting)) => {
+            return Some(format!("Muster manages this key: use {setting}"));
+        }
+        Some(Whose::Free | Whose::Servers | Whose::AllServers) | None => {}
+    }
+    // `v`, the verbosity, has no other name.
+    if key.len() == 1 && key != "v" {
+        return Some("write the long name of the flag".to_owned());
+    }
+    if !can_be_flag(value) {
+        return Some("k3s takes text, a number, true, false or a list of those".to_owned());
+    }
+    let found = arguments(key, value).next()?;
+    Some(format!("Muster manages its argument {}: {}", found.name.trim_end_matches('-'), found.why))
+}
+
+/// The first argument of a key that decides which cluster the node is in.
+pub fn deciding_argument(key: &str, value: &Value) -> Option<&'static str> {
+    arguments(key, value).find(|argument| argument.decides).map(|argument| argument.name)
+}
+
+/// The reserved arguments in a value.
+///
+/// Names are matched as each component does: etcd's without regard to case, those of Kubernetes with `_` for
+/// `-`. Releases of k3s differ in whether a comma begins another argument, so the text after a comma is
+/// checked too.
+fn arguments<'a>(key: &'a str, value: &'a Value) -> impl Iterator<Item = &'static Argument> + 'a {
+    strings(value).flat_map(|text| text.split(',')).filter_map(move |text| {
+        let name = argument_name(text);
+        let is = |owned: &str| name == owned || owned.ends_with('-') && name.starts_with(owned);
+        ARGUMENTS.iter().find(|argument| argument.of == key && is(argument.name))
+    })
+}
+
+/// The strings in a value, which may be a list.
+pub(super) fn strings(value: &Value) -> impl Iterator<Item = &str> {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter_map(Value::as_str)
+}
+
+/// The name in `name=value`. A `+` or `-` after it makes k3s add to its own value.
+pub fn argument_name(argument: &str) -> String {
+    let name = argument.split('=').next().unwrap_or_default();
+    name.trim_matches(|c: char| c == '-' || c == '+' || c.is_whitespace())
+        .to_ascii_lowercase()
+        .replace('_', "-")
+}
+
+/// Whether k3s can take a value for one of its flags.
+pub fn can_be_flag(value: &Value) -> bool {
+    let is_scalar = |value: &Value| matches!(value, Value::Bool(_) | Value::Number(_) | Value::String(_));
+    is_scalar(value) || value.as_array().is_some_and(|items| items.iter().all(is_scalar))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::k3s_flags::{FAMILIES, FLAGS};
+    use serde_json::json;
+
+    use super::*;
+
+    fn reason(key: &str, value: Value) -> Option<String> {
+        let table = BTreeMap::from([(key.to_owned(), value)]);
+        refused(&table).into_iter().next().map(|(_, reason)| reason)
+    }
+
+    #[test]
+    fn what_decides_which_cluster_a_node_is_in_is_never_free() {
+        let free = |whose: &Whose| matches!(whose, Whose::Free | Whose::Servers | Whose::AllServers);
+        let owned = FLAGS.iter().filter(|(_, whose, _)| !free(whose));
+        let names = owned.map(|(name, ..)| (*name).to_owned());
+        let families = FAMILIES.iter().map(|(begin, _)| format!("{begin}x"));
+        let letters = ('a'..='z').filter(|letter| *letter != 'v').map(String::from);
+        for name in names.chain(families).chain(letters) {
+            for written in [name.clone(), format!("{name}+"), format!("--{name}")] {
+                assert!(reason(&written, json!("x")).is_some(), "{written}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_an_operator_may_tell_k3s() {
+        let free = [
+            ("v", json!(4)),
+            ("vmodule", json!("etcd=5")),
+            ("secrets-encryption", json!(true)),
+            ("node-label", json!(["a=b"])),
+            ("kubelet-arg+", json!(["max-pods=200", "cluster-dns=169.254.20.10"])),
+            (
+                "etcd-arg",
+                json!(["quota-backend-bytes=8589934592", "heartbeat-interval=300", "experimental-x=1"]),
+            ),
+            ("etcd-arg", json!("max-request-bytes=1,2")),
+            (
+                "kube-apiserver-arg",
+                json!(["etcd-compaction-interval=5m", "oidc-client-id=force-new-cluster"]),
+            ),
+            ("kube-controller-manager-arg", json!("node-monitor-grace-period=20s")),
+            ("kube-proxy-arg", json!("node-ip=x")),
+        ];
+        for (key, value) in free {
+            assert_eq!(reason(key, value.clone()), None, "{key} = {value}");
+        }
+    }
+
+    #[test]
+    fn an_argument_for_a_component_replaces_nothing_that_is_ours() {
+        for owned in &ARGUMENTS {
+            let name =
+                if owned.name.ends_with('-') { format!("{}x", owned.name) } else { owned.name.to_owned() };
+            let spellings = [
+                json!([format!("{name}=1")]),
+                json!(format!("{name}=1")),
+                json!(format!("{name}+=1")),
+                json!(["a=b", format!("--{}=1", name.to_uppercase())]),
+                json!(format!("a=b, {}", name.replace('-', "_"))),
+            ];
+            for value in spellings {
+                let said = reason(owned.of, value.clone());
+                assert!(said.is_some_and(|said| said.contains(owned.why)), "{} = {value}", owned.of);
+                assert_eq!(deciding_argument(owned.of, &value).is_some(), owned.decides, "{value}");
+            }
+        }
+        assert_eq!(reason("etcd-arg", json!([1, true])), None);
+    }
+
+    #[test]
+    fn a_key_in_two_spellings_is_told_once() {
+        let table =
+            BTreeMap::from([("kubelet-arg".to_owned(), json!("a")), ("kubelet-arg+".to_owned(), json!("b"))]);
+        let said: Vec<&str> = refused(&table).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(said, ["kubelet-arg+"]);
+    }
+
+    #[test]
+    fn a_slip_of_the_pen_is_no_flag_and_a_new_flag_is_none() {
+        let of = |key: &str| {
+            misspelt(&BTreeMap::from([(key.to_owned(), json!(true))])).first().map(|(_, flag)| *flag)
+        };
+        assert_eq!(of("secret-encryption"), Some("secrets-encryption"));
+        assert_eq!(of("kubelet-args+"), Some("kubelet-arg"));
+        for key in ["secrets-encryption", "kubelet-arg+", "tls-san", "flag-of-next-year", "v", "node-taint"] {
+            assert_eq!(of(key), None, "{key}");
+        }
+    }
+}

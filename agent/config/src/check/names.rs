@@ -1,0 +1,560 @@
+//! Parsers of single values. Each returns the value, or one sentence that describes the allowed values.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use ipnet::IpNet;
+use muster_core::config::discovery::Cidr;
+use muster_core::config::{BinarySource, Seed};
+
+const API_PORT: u16 = 6443;
+
+/// Parses a seed. People often add the API's port, which is taken to mean that machine.
+pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
+    if let Some((_, rest)) = text.split_once("://") {
+        let host = rest.split('/').next().unwrap_or_default();
+        let host = host.strip_suffix(":6443").unwrap_or(host);
+        seed(host, port)?;
+        bail!("a seed is an address or a name alone. Write \"{host}\"");
+    }
+    if let Ok(network) = text.parse::<IpNet>() {
+        bail!(
+            "a seed is one machine. To look for machines in a network: discovery.sweep.networks = [\"{}\"]",
+            network.trunc()
+        );
+    }
+    let parts: Vec<&str> = text.split([',', ';', ' ']).filter(|part| !part.is_empty()).collect();
+    if parts.len() > 1 && parts.iter().all(|part| seed(part, port).is_ok()) {
+        let parts: Vec<String> = parts.iter().map(|part| format!("\"{part}\"")).collect();
+        bail!("each seed has quotes of its own. Write {}", parts.join(", "));
+    }
+    let mut seed = seed(text, port)?;
+    match &mut seed {
+        Seed::Address(address) if address.port() == API_PORT => address.set_port(port),
+        Seed::Name(_, named) if *named == API_PORT => *named = port,
+        _ => {}
+    }
+    Ok(seed)
+}
+
+/// Refuses a range of addresses, which would otherwise pass as a host name.
+pub fn range(text: &str) -> Option<String> {
+    let (first, last) = text.split_once('-')?;
+    let first: Ipv4Addr = first.parse().ok()?;
+    let numbers = !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    numbers.then(|| {
+        let [a, b, c, d] = first.octets();
+        let next = Ipv4Addr::new(a, b, c, d.saturating_add(1));
+        format!("a range is not a seed. Write each address: \"{first}\", \"{next}\", ...")
+    })
+}
+
+/// A seed: address, `address:port`, `[v6]:port`, host name or `host:port`; without a port the gossip port is
+/// taken.
+pub fn seed(text: &str, port: u16) -> anyhow::Result<Seed> {
+    let allowed = "use an address or a name, with or without :port";
+    if let Some(address) = address_and_port(text, port) {
+        ensure!(address.port() != 0, "port 0 cannot be reached; {allowed}");
+        if address.ip().is_unspecified() || address.ip().is_multicast() {
+            bail!("a seed is one machine, not a wildcard or multicast address; {allowed}");
+        }
+        return Ok(Seed::Address(address));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        None => (text, port),
+        Some((host, number)) => match number.parse() {
+            Ok(0) | Err(_) => bail!("the port must be a number from 1 to 65535; {allowed}"),
+            Ok(port) => (host, port),
+        },
+    };
+    let host = dns_name(host).map_err(|reason| anyhow!("{reason}; {allowed}"))?;
+    Ok(Seed::Name(host, port))
+}
+
+fn address_and_port(text: &str, port: u16) -> Option<SocketAddr> {
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Some(address);
+    }
+    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+    let ip = match bare {
+        Some(text) => IpAddr::V6(text.parse().ok()?),
+        None => text.parse().ok()?,
+    };
+    Some(SocketAddr::new(ip, port))
+}
+
+/// A DNS name: labels of letters, digits and hyphens, no label longer than 63, not longer than 253, the last
+/// label not a number (it would be a mistyped address).
+pub fn dns_name(text: &str) -> anyhow::Result<String> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let label_holds = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    if name.is_empty() || name.len() > 253 || !name.split('.').all(label_holds) {
+        bail!("this is neither an address nor a DNS name");
+    }
+    if name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
+        bail!("this is not an address, and a name does not end in a number");
+    }
+    Ok(text.to_owned())
+}
+
+/// Longest value of a label.
+const LONGEST_LABEL: usize = 63;
+
+/// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
+/// machine has that name.
+pub fn node_name(text: &str) -> anyhow::Result<String> {
+    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
+    let edge = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
+    let parts = text
+        .split('.')
+        .all(|part| (1..=63).contains(&part.len()) && edge(part.bytes().next()) && edge(part.bytes().last()));
+    // The kubelet makes it the value of the label `kubernetes.io/hostname`.
+    if text.len() > LONGEST_LABEL {
+        let short =
+            text.split('.').next().filter(|short| short.len() <= LONGEST_LABEL && short.len() < text.len());
+        let advice = short.map_or_else(String::new, |short| {
+            format!(". Set node-name = \"{short}\", if no other machine is called that")
+        });
+        bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
+    }
+    if !text.bytes().all(holds) || !parts {
+        let corrected: String = text
+            .to_ascii_lowercase()
+            .chars()
+            .map(|c| if c.is_ascii() && holds(c as u8) { c } else { '-' })
+            .collect();
+        let corrected = corrected.trim_matches(['-', '.']);
+        let advice =
+            if corrected.is_empty() { String::new() } else { format!(". Set node-name = \"{corrected}\"") };
+        bail!("a node's name has only a-z, 0-9, - and ., with a letter or digit first and last{advice}");
+    }
+    if text == "localhost" || text.starts_with("localhost.") {
+        bail!("every machine is called that. Set node-name to a name of its own");
+    }
+    Ok(text.to_owned())
+}
+
+/// The node's name on a host of this name. Google's images take the full domain name, which may be too long.
+pub fn node_name_of_host(host: &str) -> anyhow::Result<String> {
+    let name = host.split_once('.').filter(|_| host.len() > LONGEST_LABEL).map_or(host, |(first, _)| first);
+    node_name(&name.to_ascii_lowercase())
+}
+
+/// Parses a cluster's name. It is part of every key derivation, so only one spelling is allowed.
+pub fn cluster(text: &str) -> anyhow::Result<String> {
+    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    ensure!(
+        (1..=63).contains(&text.len()) && text.bytes().all(holds),
+        "use 1 to 63 characters of a-z, 0-9 and hyphen"
+    );
+    Ok(text.to_owned())
+}
+
+/// A name of a network interface, as the kernel takes it (`dev_valid_name`).
+pub fn interface(text: &str) -> anyhow::Result<String> {
+    let forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+    ensure!(
+        (1..=15).contains(&text.len()) && text != "." && text != ".." && !text.contains(forbidden),
+        "an interface name has 1 to 15 characters and no `/`, `:` or blank"
+    );
+    Ok(text.to_owned())
+}
+
+fn node_ip(text: &str) -> anyhow::Result<IpAddr> {
+    let ip: IpAddr = text.parse().ok().context("not an IPv4 or IPv6 address")?;
+    let ip = ip.to_canonical();
+    let kind = match ip {
+        ip if ip.is_loopback() => "a loopback address",
+        ip if ip.is_multicast() => "a multicast address",
+        ip if ip.is_unspecified() => "the unspecified address",
+        IpAddr::V4(Ipv4Addr::BROADCAST) => "the broadcast address",
+        ip => return Ok(ip),
+    };
+    bail!("{kind} cannot be this node's: other nodes must reach it there")
+}
+
+/// Parses a founder. Only an address is accepted, because a name may come to mean another machine during the
+/// vote.
+pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
+    if text.parse::<IpAddr>().is_ok() {
+        return node_ip(text);
+    }
+    let bare = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next().unwrap_or_default();
+    if let Some(found) = address_and_port(bare, API_PORT) {
+        bail!("a founder is named by its address alone. Write \"{}\"", found.ip());
+    }
+    let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
+    if dns_name(host).is_ok() {
+        let reason = "a name may lead to another machine while the machines vote. Write the machine's own address, such as";
+        bail!("{reason} \"10.0.0.11\"");
+    }
+    bail!("not an IPv4 or IPv6 address")
+}
+
+/// Parses a floating address. People often add its port or its network.
+pub fn floating_address(text: &str) -> anyhow::Result<IpAddr> {
+    let host = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let alone = host.split('/').next().unwrap_or(host);
+    let alone =
+        address_and_port(alone, 6443).map_or_else(|| alone.to_owned(), |found| found.ip().to_string());
+    match node_ip(&alone) {
+        Ok(address) if text.parse::<IpAddr>().is_ok() => Ok(address),
+        Ok(address) => bail!("it is an address alone. Write \"{address}\""),
+        Err(_) => bail!("use one IPv4 or IPv6 address that machines can reach, such as 10.0.1.100"),
+    }
+}
+
+/// One address of this node, or one of IPv4 and one of IPv6 with a comma between them.
+pub fn node_ips(text: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let ips: Vec<IpAddr> = text.split(',').map(|part| node_ip(part.trim())).collect::<Result<_, _>>()?;
+    match ips.as_slice() {
+        [_] => Ok(ips),
+        [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(ips),
+        _ => bail!("use one address, or one IPv4 and one IPv6 address"),
+    }
+}
+
+pub fn port(number: u64) -> anyhow::Result<u16> {
+    u16::try_from(number).ok().filter(|port| *port != 0).context("valid values are ports from 1 to 65535")
+}
+
+/// The name of an address family.
+pub fn family(is_ipv4: bool) -> &'static str {
+    if is_ipv4 { "IPv4" } else { "IPv6" }
+}
+
+/// A network, which must be named by its first address.
+pub fn network(text: &str) -> anyhow::Result<Cidr> {
+    let (ip, _) = text.split_once('/').context("a network is written as address/prefix length")?;
+    let ip: IpAddr = ip.parse().ok().with_context(|| format!("`{ip}` is not an IPv4 or IPv6 address"))?;
+    let bits = if ip.is_ipv4() { 32 } else { 128 };
+    let network =
+        Cidr::containing(text).with_context(|| format!("the prefix length must be from 1 to {bits}"))?;
+    ensure!(network.first() == ip, "host bits are set after the prefix; the network is {network}");
+    Ok(network)
+}
+
+/// One network, or one of IPv4 and one of IPv6 with a comma between them.
+pub fn networks(text: &str) -> anyhow::Result<Vec<Cidr>> {
+    let networks: Vec<Cidr> = text.split(',').map(|part| network(part.trim())).collect::<Result<_, _>>()?;
+    match networks.as_slice() {
+        [_] => Ok(networks),
+        [one, two] if one.is_ipv4() != two.is_ipv4() => Ok(networks),
+        _ => bail!("use one network, or one IPv4 and one IPv6 network"),
+    }
+}
+
+/// A version of k3s as its releases are named. A version without a build means its first build.
+pub fn k3s_version(text: &str) -> anyhow::Result<String> {
+    let (v, build) =
+        (if text.starts_with('v') { "" } else { "v" }, if text.contains('+') { "" } else { "+k3s1" });
+    let text = &format!("{v}{text}{build}");
+    let number = |text: &str| !text.is_empty() && text.len() <= 5 && text.bytes().all(|b| b.is_ascii_digit());
+    let three = |text: &str| text.split('.').count() == 3 && text.split('.').all(number);
+    let candidate = |text: &str| text.strip_prefix("rc").is_some_and(number);
+    // Builds of a commit, which k3s publishes in addition to its releases, carry `+k3s-<commit>`.
+    let commit = |text: &str| {
+        let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+        text.strip_prefix('-').is_some_and(|text| (7..=40).contains(&text.len()) && text.bytes().all(hex))
+    };
+    let holds = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")).is_some_and(
+        |(kubernetes, release)| {
+            let kubernetes = match kubernetes.split_once('-') {
+                Some((version, rest)) if candidate(rest) => version,
+                Some(_) => return false,
+                None => kubernetes,
+            };
+            three(kubernetes) && (number(release) || commit(release))
+        },
+    );
+    ensure!(holds, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
+    Ok(text.to_owned())
+}
+
+/// A path that does not depend on where the program was started.
+pub fn absolute(text: &str) -> anyhow::Result<PathBuf> {
+    let path = Path::new(text);
+    ensure!(path.has_root(), "it needs a full path, which begins with /");
+    // Paths are written into units, where a line break would begin another setting.
+    ensure!(
+        !text.contains(char::is_control),
+        "a path must not have a line break or another control character"
+    );
+    Ok(path.to_owned())
+}
+
+/// Parses the source of an artefact.
+pub fn source(text: &str) -> anyhow::Result<BinarySource> {
+    if text.contains("://") {
+        return web_url(text).map(BinarySource::Url);
+    }
+    let path = absolute(text).ok().context("it needs a full path, which begins with /, or a URL")?;
+    Ok(BinarySource::Path(path))
+}
+
+/// Parses a URL with one of the schemes. It must contain nothing that could be a secret, because settings are
+/// shown and logged. A trailing slash is dropped.
+pub fn url(text: &str, schemes: &[&str]) -> anyhow::Result<String> {
+    let allowed = format!("use {}://host[:port][/path]", schemes.join(" or "));
+    let Some((scheme, rest)) = text.split_once("://").filter(|(scheme, _)| schemes.contains(scheme)) else {
+        bail!(allowed);
+    };
+    let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
+    ensure!(!authority.contains('@'), "a URL must not hold a user name or password: it is shown and logged");
+    ensure!(!rest.contains(['?', '#']), "a base URL has no query and no fragment; {allowed}");
+    ensure!(!path.contains(|c: char| c.is_whitespace() || c.is_control()), "a URL has no blanks; {allowed}");
+    ensure!(seed(authority, 443).is_ok(), "`{authority}` is no host; {allowed}");
+    // A bare IPv6 address parses, but clients need brackets.
+    let bare = authority.parse::<Ipv6Addr>().is_ok();
+    let authority = if bare { format!("[{authority}]") } else { authority.to_owned() };
+    Ok(format!("{scheme}://{authority}{}", path.trim_end_matches('/')))
+}
+
+/// Parses the base URL of a service.
+pub fn web_url(text: &str) -> anyhow::Result<String> {
+    url(text, &["https", "http"])
+}
+
+/// Masks a URL for display: the part of its authority before an `@`, and the query.
+pub fn masked_url(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let (rest, query) = match rest.split_once(['?', '#']) {
+        Some((rest, _)) => (rest, "?***"),
+        None => (rest, ""),
+    };
+    // A password may hold an unescaped slash, so mask everything before the last `@`.
+    match rest.rsplit_once('@') {
+        Some((_, host)) => format!("{scheme}://***@{host}{query}"),
+        None => format!("{scheme}://{rest}{query}"),
+    }
+}
+
+/// A name on the API's certificate: an address or a DNS name.
+pub fn san(text: &str) -> anyhow::Result<String> {
+    let host = text.split_once("://").and_then(|(_, rest)| rest.split(['/', ':']).next());
+    if let Some(host) = host.filter(|host| dns_name(host).is_ok() || host.parse::<IpAddr>().is_ok()) {
+        bail!("a certificate names a host alone. Write \"{host}\"");
+    }
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { dns_name(text) }
+}
+
+/// A short name of lowercase words: a packaged component.
+pub fn component(text: &str) -> anyhow::Result<String> {
+    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
+    ensure!(
+        !text.is_empty() && text.bytes().all(holds),
+        "a component is named by a-z, 0-9 and hyphen, such as traefik or servicelb"
+    );
+    Ok(text.to_owned())
+}
+
+/// The longest flag name: three times k3s's longest, and far below YAML's limit of 1,024 for a key.
+const LONGEST_FLAG: usize = 100;
+
+/// The message for a k3s key that [`is_flag`] rejects.
+pub const NOT_A_FLAG: &str = "a key is the name of one of k3s's flags, of lower-case letters, digits and hyphens, at most 100, with a letter in front";
+
+/// Whether a key is spelt as k3s spells its flags. It is written into k3s's file unchanged: a line break
+/// would begin another key, and a key that YAML reads as a number, a boolean or null would not be a string.
+pub fn is_flag(key: &str) -> bool {
+    const NO_TEXT: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+    key.starts_with(|c: char| c.is_ascii_lowercase())
+        && key.len() <= LONGEST_FLAG
+        && key.chars().all(is_of_flags)
+        && !NO_TEXT.contains(&key)
+}
+
+fn is_of_flags(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+}
+
+/// The printable prefix of an invalid key. The rest may be a secret value.
+pub fn flag_begin(key: &str) -> String {
+    key.chars().take_while(|c| is_of_flags(*c)).take(32).chain("...".chars()).collect()
+}
+
+/// A row of host preparation: `swap`, `module.br_netfilter`, `sysctl.net.ipv4.ip_forward`.
+pub fn host_row(text: &str) -> anyhow::Result<String> {
+    let holds = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/');
+    ensure!(
+        !text.is_empty() && text.bytes().all(holds),
+        "a row is named as `muster plan` prints it, such as swap or module.br_netfilter"
+    );
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn seeds_in_every_form() {
+        let address = |text: &str| Seed::Address(text.parse().expect("an address"));
+        for (text, wanted) in [
+            ("10.77.0.1", address("10.77.0.1:7846")),
+            ("10.77.0.1:9000", address("10.77.0.1:9000")),
+            ("fd00::1", address("[fd00::1]:7846")),
+            ("[fd00::1]", address("[fd00::1]:7846")),
+            ("[fd00::1]:9000", address("[fd00::1]:9000")),
+            ("127.0.0.1:7001", address("127.0.0.1:7001")),
+            ("host2", Seed::Name("host2".into(), 7846)),
+            ("host2:9000", Seed::Name("host2".into(), 9000)),
+            ("seed.example.org.", Seed::Name("seed.example.org.".into(), 7846)),
+        ] {
+            assert_eq!(seed(text, 7846).ok(), Some(wanted), "{text}");
+        }
+        for text in [
+            "",
+            ":",
+            ":7846",
+            "host:",
+            "host:0",
+            "host:70000",
+            "host:x",
+            "10.77.0",
+            "10.77.0.1.5",
+            "10.77.0.256",
+            "10.77.0.1:0",
+            "0.0.0.0",
+            "[::]:7846",
+            "224.0.0.1",
+            "ff02::1",
+            "a b",
+            "a,b",
+            "-a",
+            "a-",
+            "a..b",
+            "https://a",
+            "a/b",
+            "user@host",
+            "fd00::1::2",
+            "[fd00::1",
+            "[10.0.0.1]:1",
+        ] {
+            assert!(seed(text, 7846).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn networks_hold_their_rules() {
+        for (text, shown) in [
+            ("10.42.0.0/16", "10.42.0.0/16"),
+            ("10.42.0.0/16, FD00:0::/56", "10.42.0.0/16,fd00::/56"),
+            ("fd00::/56,10.42.0.0/16", "fd00::/56,10.42.0.0/16"),
+            ("10.0.0.1/32", "10.0.0.1/32"),
+            ("10.42.0.0/016", "10.42.0.0/16"),
+            ("10.42.0.0/+16", "10.42.0.0/16"),
+            ("::ffff:10.0.0.0/104", "::ffff:10.0.0.0/104"),
+        ] {
+            let found =
+                networks(text).map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+            assert_eq!(found.unwrap(), shown);
+        }
+        for text in [
+            "",
+            "10.42.0.0",
+            "10.42.0.0/",
+            "10.42.0.0/33",
+            "10.42.0.0/0",
+            "010.42.0.0/16",
+            "10.42.0.0/ 16",
+            "10.42/16",
+            "[fd00::]/56",
+            "fe80::%eth0/64",
+            "10.42.1.0/16",
+            "fd00::/129",
+            "x/16",
+            "10.42.0.0/16,10.44.0.0/16",
+            "10.42.0.0/16,fd00::/56,fd01::/56",
+            "10.42.0.0/16,",
+        ] {
+            assert!(networks(text).is_err(), "{text}");
+        }
+        assert_eq!(
+            networks("10.42.1.0/16").expect_err("a refusal").to_string(),
+            "host bits are set after the prefix; the network is 10.42.0.0/16"
+        );
+    }
+
+    #[test]
+    fn versions_are_pinned_releases() {
+        for text in ["v1.33.1+k3s1", "v1.21.2+k3s1", "v1.34.0-rc1+k3s1"] {
+            assert_eq!(k3s_version(text).unwrap(), text);
+        }
+        for text in [
+            "",
+            "v1.33",
+            "v1.33+k3s1",
+            "v1.33.1+k3s",
+            "v1.33.1-k3s1",
+            "latest",
+            "stable",
+            "v1.33.1+k3s1 ",
+            "v1.33.1-x+k3s1",
+            "v1.33.x+k3s1",
+            "v1.33.1+rke2r1",
+            "v1.33.1+k3s1/../..",
+        ] {
+            assert!(k3s_version(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn urls_hold_no_secret_and_are_shown_without_one() {
+        let schemes = ["https", "http"];
+        for (text, wanted) in [
+            ("https://mirror.example.org/k3s/", "https://mirror.example.org/k3s"),
+            ("http://10.0.0.1:8080", "http://10.0.0.1:8080"),
+            ("https://[fd00::1]:6443", "https://[fd00::1]:6443"),
+            ("https://fd00::1/k3s", "https://[fd00::1]/k3s"),
+        ] {
+            assert_eq!(url(text, &schemes).unwrap(), wanted);
+        }
+        for text in [
+            "ftp://a/b",
+            "https://",
+            "https:///x",
+            "https://a b/",
+            "https://a/b c",
+            "https://a/?x=y",
+            "https://a/#x",
+            "https://u:p@a/",
+            "https://a:b/",
+            "file:///etc",
+        ] {
+            assert!(url(text, &schemes).is_err(), "{text}");
+        }
+        assert_eq!(masked_url("https://user:pa/ss@host/x?sig=abc"), "https://***@host/x?***");
+        assert_eq!(masked_url("https://host/x"), "https://host/x");
+        assert_eq!(masked_url("/opt/k3s"), "/opt/k3s");
+    }
+
+    proptest! {
+        #[test]
+        fn two_networks_overlap_as_their_addresses_do(a in 0u32.., b in 0u32.., p in 1u8..=32, q in 1u8..=32) {
+            let net = |ip: u32, prefix: u8| {
+                let mask = u32::MAX << (32 - u32::from(prefix));
+                (Cidr::around(Ipv4Addr::from(ip).into(), prefix), ip & mask, (ip & mask) | !mask)
+            };
+            let ((one, from, to), (two, first, last)) = (net(a, p), net(b, q));
+            prop_assert_eq!(one.overlaps(two), from <= last && first <= to);
+            prop_assert_eq!(one.overlaps(two), two.overlaps(one));
+            prop_assert!(one.contains(Ipv4Addr::from(to).into()));
+        }
+
+        #[test]
+        fn no_reader_panics(text in "\\PC{0,40}") {
+            let _ = (seed(&text, 1), networks(&text), k3s_version(&text), source(&text), node_ips(&text));
+            let _ = (node_name(&text), cluster(&text), interface(&text), san(&text), masked_url(&text), host_row(&text));
+            let _ = component(&text);
+        }
+    }
+}

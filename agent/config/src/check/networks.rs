@@ -1,0 +1,149 @@
+//! Checks that the address families of the node, the pod and service networks and the DNS agree.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::{Context, bail};
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::decide::obstacle::other_networks;
+
+use super::k3s_keys::strings;
+use super::{Checker, names};
+use crate::keys::Key;
+use crate::problem::ConfigError;
+
+impl Checker<'_> {
+    /// The pod networks. They are empty if they have an error, which [`Self::networks`] reports.
+    fn pod_networks(&self) -> Vec<muster_core::config::discovery::Cidr> {
+        self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok()).unwrap_or_default()
+    }
+
+    /// The node's own addresses. Each must be of a family that pods have: k3s uses the first as its own, and
+    /// refuses to start if it is not of the first network's family.
+    pub fn node_ips(&mut self) -> Vec<IpAddr> {
+        let pods = self.pod_networks();
+        let read = |text: &str| {
+            let ips = names::node_ips(text)?;
+            for (ip, pods) in ips.iter().zip(&pods) {
+                if ip.is_ipv4() != pods.is_ipv4() {
+                    bail!(
+                        "{ip} is of {}, and the pod network {pods} in its place in k3s.cluster-cidr is of {}",
+                        names::family(ip.is_ipv4()),
+                        names::family(pods.is_ipv4())
+                    );
+                }
+            }
+            match (ips.get(1), pods.as_slice()) {
+                (Some(second), [pods]) => {
+                    bail!("{second} has no pod network of its family: k3s.cluster-cidr has only {pods}")
+                }
+                _ => Ok(ips),
+            }
+        };
+        self.text(Key::NodeIp, read).unwrap_or_default()
+    }
+
+    /// Checks that listed founders have addresses of a family that pods have.
+    pub fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
+        let pods = self.pod_networks();
+        let Some(first) = pods.first() else { return };
+        if founders.is_empty() || founders.iter().any(|founder| founder.is_ipv4() == first.is_ipv4()) {
+            return;
+        }
+        let reason = format!(
+            "the founders have {} addresses alone, and k3s starts only where pods have that family, too. {}",
+            names::family(!first.is_ipv4()),
+            other_networks(first.is_ipv4())
+        );
+        let value = format!("\"{}\"", self.merged.text(Key::K3sClusterCidr).unwrap_or_default());
+        self.doubts.push(ConfigError::unfit(self.merged, Key::K3sClusterCidr, value, reason));
+    }
+
+    /// Checks that every wanted server has room for its pods: the controller manager gives each node a part
+    /// of the network.
+    ///
+    /// If the operator brings their own network plug-in, that plug-in assigns the addresses.
+    pub fn room(&mut self) {
+        if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
+            return;
+        }
+        let table = self.merged.table(Key::K3sServerConfig);
+        let values = table.iter().filter(|(name, _)| plain_key(name) == "kube-controller-manager-arg");
+        let texts = values.flat_map(|(_, value)| strings(value));
+        let arguments: Vec<&str> = texts.flat_map(|text| text.split(',')).collect();
+        let configured = |name: &str| {
+            let of = |text: &&str| {
+                text.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=')?.trim().parse().ok()
+            };
+            arguments.iter().rev().find_map(of)
+        };
+        let servers = self.merged.whole(Key::Servers).unwrap_or(1);
+        for network in self.pod_networks() {
+            let (family, usual) = if network.is_ipv4() {
+                ("node-cidr-mask-size-ipv4", 24)
+            } else {
+                ("node-cidr-mask-size-ipv6", 64)
+            };
+            let part: u8 = configured(family).or_else(|| configured("node-cidr-mask-size")).unwrap_or(usual);
+            let nodes = match part.checked_sub(network.prefix()) {
+                Some(bits) => 1_u64.checked_shl(bits.into()).unwrap_or(u64::MAX),
+                None => 0,
+            };
+            if nodes < servers {
+                let nodes = if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") };
+                let larger = if network.is_ipv4() { "\"10.42.0.0/16\"" } else { "a /56" };
+                let fact = format!("{network} has room for the pods of {nodes}, a /{part} each");
+                let value = self.merged.text(Key::K3sClusterCidr).unwrap_or_default().to_owned();
+                let place = self.merged.origin(Key::K3sClusterCidr);
+                self.doubts.push(ConfigError::NoRoom { value, place, fact, larger });
+            }
+        }
+    }
+
+    /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an
+    /// equal hash.
+    pub fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
+        let spelt = |networks: &[muster_core::config::discovery::Cidr]| {
+            networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        };
+        let pods = self.text(Key::K3sClusterCidr, names::networks);
+        let services = self.text(Key::K3sServiceCidr, |text| {
+            let services = names::networks(text)?;
+            let pods = pods.as_deref().unwrap_or_default();
+            if let Some(pod) = pods.iter().find(|pod| services.iter().any(|service| service.overlaps(**pod)))
+            {
+                bail!("overlaps the pod network {pod} of k3s.cluster-cidr");
+            }
+            let families = |networks: &[muster_core::config::discovery::Cidr]| {
+                networks
+                    .iter()
+                    .map(|network| names::family(network.is_ipv4()))
+                    .collect::<Vec<_>>()
+                    .join(" and ")
+            };
+            if !pods.is_empty() && families(pods) != families(&services) {
+                bail!(
+                    "it has {}, and k3s.cluster-cidr has {}: both need the same families in the same order",
+                    families(&services),
+                    families(pods)
+                );
+            }
+            Ok(services)
+        });
+        let dns = self.text(Key::K3sClusterDns, |text| {
+            let all: Vec<IpAddr> = text
+                .split(',')
+                .map(|part| part.trim().parse().ok().context("not an IPv4 or IPv6 address"))
+                .collect::<Result<_, _>>()?;
+            let services = services.as_deref().unwrap_or_default();
+            let outside = |ip: &&IpAddr| !services.iter().any(|service| service.contains(**ip));
+            match all.iter().find(outside) {
+                Some(ip) if !services.is_empty() => {
+                    bail!("{ip} lies outside the service network {}", spelt(services))
+                }
+                _ => Ok(all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")),
+            }
+        });
+        (pods.as_deref().map(spelt), services.as_deref().map(spelt), dns)
+    }
+}

@@ -1,0 +1,184 @@
+//! Compares settings: between machines, between revisions, and between a file and a running cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_core::config::compared::{Compared, DIGEST_LENGTH, REGISTRIES, SERVER_CONFIG, list_parts};
+use muster_core::config::k3s_flags::{plain_key, procedures};
+use muster_core::config::revisions::Revision;
+use muster_core::founding::Parameters;
+use muster_core::identity::GroupToken;
+use muster_core::k3s::facts::digest_of;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::keys::Key;
+use super::sources::revision::masked;
+use super::{Loaded, SetBy, ShownSetting, argument_name, items};
+
+/// Muster 0.3.0 lacks these keys, so their defaults are no difference.
+const NEWER_KEYS: [&str; 3] = ["healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
+/// Rows that describe one machine, or that are compared in another way.
+const UNCOMPARED: [&str; 5] = ["token", "token-file", "node-name", "node-ip", "k3s.version"];
+
+/// The digests of all compared parts. They are too short to reveal a secret, and settings are masked first.
+pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
+    let text_of = |part: &str| {
+        if part == REGISTRIES {
+            return registries.to_owned();
+        }
+        read_held(shown, part).unwrap_or_else(|| read_section(shown, part))
+    };
+    list_parts().map(|part| digest_of(&text_of(part))[..DIGEST_LENGTH].to_owned()).collect()
+}
+
+fn read_section(shown: &[ShownSetting], section: &str) -> String {
+    let rows = shown.iter().filter(|row| row.key.starts_with(section));
+    let rows =
+        rows.filter(|row| !NEWER_KEYS.contains(&&*row.key) || row.origin != SetBy::Default.to_string());
+    rows.map(|row| row.value.to_string()).collect()
+}
+
+/// The servers' values of a flag or an argument that needs a procedure. `None` for any other name.
+fn read_held(shown: &[ShownSetting], name: &str) -> Option<String> {
+    let procedure = procedures().find(|one| one.name() == name)?;
+    let flag = find_shown(shown, &format!("{SERVER_CONFIG}.{}", procedure.flag));
+
+    let values = flag.into_iter().flat_map(items).filter_map(Value::as_str);
+    let values = values.filter_map(|item| match procedure.argument {
+        Some(argument) if argument_name(item) == argument => Some(item.split_once('=')?.1),
+        Some(_) => None,
+        None => Some(item),
+    });
+    Some(Vec::from_iter(values.filter(|value| *value != procedure.default)).join(","))
+}
+
+/// The masked value of a key, or of one flag in a table. `None` if it has none.
+pub fn find_value<'a>(loaded: &'a Loaded, name: &str) -> Option<&'a Value> {
+    find_shown(&loaded.shown, name)
+}
+
+fn find_shown<'a>(shown: &'a [ShownSetting], name: &str) -> Option<&'a Value> {
+    let row_of = |key: &str| shown.iter().find(|row| row.key == key);
+    if let Some(row) = row_of(name) {
+        return Some(&row.value).filter(|value| !value.is_null());
+    }
+
+    let (table, flag) = name.rsplit_once('.')?;
+    let mut flags = row_of(table)?.value.as_object()?.iter();
+    flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
+}
+
+/// One line for each difference. A file's content is never shown, because any part of it may be a secret.
+pub fn describe_differences(before: &Revision, after: &Revision, here: Option<&Loaded>) -> Vec<String> {
+    let describe = |revision: &Revision, name: &str| {
+        let file = revision.files.get(name).map(|text| format!("{} bytes", text.len()));
+        file.or_else(|| Some(masked(name, revision.values.get(name)?)))
+    };
+
+    let line = |name: &str| {
+        let old = describe(before, name).or_else(|| Some(find_value(here?, name)?.to_string()));
+        match (old, describe(after, name)) {
+            (Some(old), Some(new)) if before.files.contains_key(name) => {
+                format!("{name}: replaced, {old} -> {new}")
+            }
+            (Some(old), Some(new)) => format!("{name}: {old} -> {new}"),
+            (None, Some(new)) => format!("{name}: {new}"),
+            (_, None) => format!("{name}: removed"),
+        }
+    };
+    before.differences(after).into_iter().map(line).collect()
+}
+
+/// A machine's settings without their secrets. A server publishes them for `muster user-data --kubeconfig`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PublishedSettings {
+    /// The public IDs of the token, and then of the other one while the token changes.
+    pub token_ids: Vec<String>,
+    /// The masked values by their full names, without the defaults of Muster and of the image.
+    pub values: BTreeMap<String, Value>,
+    /// The names that a revision sets.
+    pub revised: BTreeSet<String>,
+    parameters: Parameters,
+    digests: String,
+}
+
+impl PublishedSettings {
+    pub fn of(loaded: &Loaded) -> Self {
+        let settings = &loaded.settings;
+        let previous =
+            settings.previous_token.clone().map(|token| GroupToken::Cluster(token).id(&settings.cluster));
+
+        let is_default =
+            |row: &ShownSetting| row.origin.starts_with("default") || row.origin.starts_with("/usr/");
+        let mut values = BTreeMap::new();
+        for row in loaded.shown.iter().filter(|row| !is_default(row) && !UNCOMPARED.contains(&&*row.key)) {
+            match row.value.as_object() {
+                Some(flags) => values.extend(
+                    flags
+                        .iter()
+                        .map(|(flag, value)| (format!("{}.{}", row.key, plain_key(flag)), value.clone())),
+                ),
+                None => _ = values.insert(row.key.clone(), row.value.clone()),
+            }
+        }
+
+        Self {
+            token_ids: [settings.token_id()].into_iter().chain(previous).collect(),
+            values,
+            revised: loaded.revision.values.keys().map(|name| plain_key(name).to_owned()).collect(),
+            parameters: settings.parameters(),
+            digests: digests(&loaded.shown, ""),
+        }
+    }
+
+    pub fn compared(&self) -> Compared<'_> {
+        let only_reports = self.values.get("healing.mode").is_some_and(|mode| mode == "off");
+
+        Compared { parameters: &self.parameters, digests: &self.digests, only_reports }
+    }
+
+    /// A value, or else its default.
+    pub fn read_value(&self, name: &str) -> Option<Value> {
+        self.values.get(name).cloned().or_else(|| Some(Key::named(name)?.default()?.json()))
+    }
+
+    /// One line for each value that differs on a new machine, unless a revision overrides it.
+    pub fn describe_changes(&self, new: &Self) -> Vec<String> {
+        let names = self.values.keys().chain(new.values.keys());
+        let names: Vec<&String> = names.filter(|name| !self.revised.contains(*name)).collect();
+
+        let with_defaults = |own: &Self| {
+            let values = names.iter().filter_map(|name| Some(((*name).clone(), own.read_value(name)?)));
+            Revision { values: values.collect(), ..Revision::default() }
+        };
+        describe_differences(&with_defaults(self), &with_defaults(new), None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::compared::list_other_parts;
+
+    use super::*;
+    use crate::{Env, Flags, load};
+
+    #[test]
+    fn the_parts_that_differ_are_named_except_those_that_a_worker_lacks() {
+        let of = |variables: &[(&str, &str)], registries| {
+            let env = Env::of(
+                &[&[("MUSTER_TOKEN", "correct-horse-battery-staple"), ("MUSTER_SERVERS", "1")], variables]
+                    .concat(),
+            );
+            digests(
+                &load(tempfile::tempdir().unwrap().path(), &env, &Flags::default()).unwrap().shown,
+                registries,
+            )
+        };
+        let ours = of(&[], "");
+        assert!(list_other_parts(&ours, &of(&[("MUSTER_ZONE", "b")], ""), false).is_empty());
+        let theirs = of(&[("MUSTER_HEALING_MODE", "off"), ("MUSTER_BACKUP_EVERY_MIN", "77")], "mirrors: {}");
+        assert_eq!(list_other_parts(&ours, &theirs, false), ["backup", "healing", REGISTRIES]);
+        assert_eq!(list_other_parts(&ours, &theirs, true), ["healing", REGISTRIES]);
+    }
+}

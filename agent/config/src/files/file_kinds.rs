@@ -1,0 +1,194 @@
+//! The kinds of files that a revision can carry: their names, their places, and who gets them. The places are those
+//! that k3s reads without a flag (`pkg/agent/config`, `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`).
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use muster_core::types::brief;
+
+pub const REGISTRIES: &str = "registries.yaml";
+pub const AUDIT: &str = "audit.yaml";
+pub const DROP_INS: &str = "config.yaml.d/";
+pub const CREDENTIAL_PROVIDERS: &str = "var/lib/rancher/credentialprovider/config.yaml";
+/// k3s writes these manifests at every start.
+pub const PACKAGED: [&str; 6] = ["ccm", "coredns", "local-storage", "rolebindings", "runtimes", "traefik"];
+/// Where a file that a setting names may lie. Other programs own the rest of the machine.
+const NAMED_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
+/// The files with k3s's tokens, which Muster writes.
+const TOKENS: [&str; 2] = ["muster-server-token", "muster-agent-token"];
+
+/// The directories of a machine that decide where its files are.
+pub trait Directories {
+    fn root(&self) -> &Path;
+    fn k3s_data(&self) -> &Path;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum FileKind {
+    Registries,
+    AuditPolicy,
+    DropIn,
+    Manifest,
+    ServerPod,
+    StaticPod,
+    Containerd,
+    Kubelet,
+    ServerFile,
+    File,
+}
+
+impl FileKind {
+    pub fn all() -> impl Iterator<Item = Self> {
+        <Self as clap::ValueEnum>::value_variants().iter().copied()
+    }
+
+    pub fn of(name: &str) -> Option<Self> {
+        Self::all().find(|kind| name.starts_with(kind.prefix()))
+    }
+
+    /// How the name of such a file begins in a revision.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Self::Registries => REGISTRIES,
+            Self::AuditPolicy => AUDIT,
+            Self::DropIn => DROP_INS,
+            Self::Manifest => "manifests/",
+            Self::ServerPod => "server-pods/",
+            Self::StaticPod => "static-pods/",
+            Self::Containerd => "containerd/",
+            Self::Kubelet => "kubelet.conf.d/",
+            Self::ServerFile => "server-files/",
+            Self::File => "files/",
+        }
+    }
+
+    /// The file or directory that the prefix stands for.
+    pub fn place(self, paths: &impl Directories) -> PathBuf {
+        match self {
+            Self::Registries | Self::DropIn => paths.root().join("etc/rancher/k3s").join(self.prefix()),
+            Self::AuditPolicy | Self::Manifest => paths.k3s_data().join("server").join(self.prefix()),
+            Self::ServerPod | Self::StaticPod => paths.k3s_data().join("agent/pod-manifests"),
+            Self::Containerd | Self::Kubelet => paths.k3s_data().join("agent/etc").join(self.prefix()),
+            Self::ServerFile | Self::File => paths.root().to_owned(),
+        }
+    }
+
+    pub fn is_for_agents(self) -> bool {
+        !matches!(self, Self::AuditPolicy | Self::Manifest | Self::ServerPod | Self::ServerFile)
+    }
+
+    /// Whether k3s reads every such file when it starts, and only then.
+    pub fn is_read_at_start(self) -> bool {
+        matches!(self, Self::Registries | Self::DropIn | Self::Containerd | Self::Kubelet)
+    }
+
+    /// Whether such a file counts only if a setting names it.
+    pub fn needs_setting(self) -> bool {
+        matches!(self, Self::AuditPolicy | Self::ServerFile | Self::File)
+    }
+
+    /// Whether a change on one machine stays until a revision changes the file. People edit these in place.
+    pub fn keeps_edits(self) -> bool {
+        !matches!(self, Self::Registries | Self::AuditPolicy | Self::DropIn | Self::Manifest)
+    }
+
+    /// The name in a revision of a file that lies where this kind belongs.
+    pub fn name_of(self, paths: &impl Directories, file: &Path) -> Option<String> {
+        let rest = file.strip_prefix(self.place(paths)).ok()?.to_str()?;
+        self.accepts(paths, rest).then(|| format!("{}{rest}", self.prefix()))
+    }
+
+    /// Whether this may follow the prefix. Files that k3s or Muster writes are left out.
+    fn accepts(self, paths: &impl Directories, rest: &str) -> bool {
+        let parts: Vec<&str> = rest.split('/').collect();
+        let is_file =
+            |endings: &[&str]| parts.len() == 1 && endings.iter().any(|ending| rest.ends_with(ending));
+        let is_musters = rest.contains("-muster");
+
+        match self {
+            Self::Registries | Self::AuditPolicy => rest.is_empty(),
+            _ if !parts.iter().all(|part| is_plain(part)) => false,
+            Self::DropIn => is_file(&[".yaml", ".yml"]),
+            Self::Manifest => is_file(&[".yaml", ".yml", ".json", ".skip"]),
+            Self::ServerPod | Self::StaticPod => parts.len() == 1,
+            Self::Containerd => match parts[..] {
+                ["config.toml.tmpl" | "config-v3.toml.tmpl"] | ["certs.d", _, _] => true,
+                ["config.toml.d" | "config-v3.toml.d", file] => file.ends_with(".toml") && !is_musters,
+                _ => false,
+            },
+            Self::Kubelet => {
+                is_file(&[".conf"])
+                    && !is_musters
+                    && !["00-k3s-defaults.conf", "10-cli-config.conf"].contains(&rest)
+            }
+            Self::ServerFile | Self::File => may_carry(paths, rest),
+        }
+    }
+
+    fn describe_names(self) -> &'static str {
+        match self {
+            Self::Registries | Self::AuditPolicy => "This kind of file has a fixed name",
+            Self::DropIn | Self::Manifest | Self::ServerPod | Self::StaticPod => {
+                "Use at most 100 letters, digits, - _ and . and end with .yaml"
+            }
+            Self::Containerd => "Use config-v3.toml.tmpl, config-v3.toml.d/NAME.toml or certs.d/HOST/NAME",
+            Self::Kubelet => "Use NAME.conf, with letters, digits, - _ and .",
+            Self::ServerFile | Self::File => {
+                "Muster carries files in /etc/muster, /etc/rancher/k3s and /etc/kubernetes, except its own and k3s's"
+            }
+        }
+    }
+}
+
+/// The colon is for the port of a registry.
+fn is_plain(part: &str) -> bool {
+    part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
+        && part.len() <= 105
+        && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
+}
+
+/// Whether a revision may write a file that a setting names. `rest` is its path without the first slash.
+fn may_carry(paths: &impl Directories, rest: &str) -> bool {
+    let path = paths.root().join(rest);
+    if path.parent() == Some(&paths.k3s_data().join("server")) {
+        // k3s's hardening guide puts policies there.
+        return [".yaml", ".yml", ".json"].iter().any(|ending| rest.ends_with(ending))
+            && !path.ends_with(AUDIT);
+    }
+
+    let is_of_k3s = rest.strip_prefix("etc/rancher/k3s/").is_some_and(|name| {
+        name.starts_with("config.") || ["k3s.yaml", REGISTRIES].contains(&name) || TOKENS.contains(&name)
+    });
+    let is_of_muster = rest.strip_prefix("etc/muster/").is_some_and(|name| {
+        name.ends_with(".toml") || ["conf.d", "token", "k3s-token", "k3s-agent-token"].contains(&name)
+    });
+    let is_inside = NAMED_DIRECTORIES.iter().any(|directory| rest.starts_with(&format!("{directory}/")));
+
+    (is_inside || rest == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
+}
+
+/// The place of a file of a revision.
+pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> {
+    let kind =
+        FileKind::of(name).with_context(|| format!("this Muster knows no file like {:?}", brief(name)))?;
+    let rest = &name[kind.prefix().len()..];
+    ensure!(
+        kind.accepts(paths, rest),
+        "the name {:?} is not allowed. {}",
+        brief(rest),
+        kind.describe_names()
+    );
+
+    Ok(if rest.is_empty() { kind.place(paths) } else { kind.place(paths).join(rest) })
+}
+
+/// Muster 0.3.0 refuses a revision with any other file, and changes nothing.
+pub fn is_known_to_0_3(name: &str) -> bool {
+    use FileKind::{AuditPolicy, DropIn, Manifest, Registries};
+    matches!(FileKind::of(name), Some(Registries | AuditPolicy | DropIn | Manifest))
+        && (name.ends_with(".yaml") || name.ends_with(".yml"))
+}
+
+pub fn agents_need(name: &str) -> bool {
+    FileKind::of(name).is_some_and(FileKind::is_for_agents)
+}

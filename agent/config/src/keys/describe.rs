@@ -1,0 +1,103 @@
+//! Describes the settings. The command-line help, the manual pages and the tables of `docs/settings.md`
+//! are generated from the table of keys.
+
+use std::fmt::Write;
+
+use muster_core::types::plain;
+
+use super::{Key, Value};
+
+impl Key {
+    /// The key's description without Markdown.
+    pub fn plain(self) -> String {
+        plain(self.text())
+    }
+
+    /// The first sentence of the description, for the short help.
+    pub fn first(self) -> String {
+        let plain = self.plain();
+        let end = plain.find(". ").unwrap_or(plain.len());
+        plain[..end].trim_end_matches('.').to_owned()
+    }
+
+    /// The default, in Markdown.
+    fn otherwise(self) -> String {
+        match self.default() {
+            _ if !self.unset().is_empty() => self.unset().to_owned(),
+            None => "none".to_owned(),
+            Some(Value::List(items)) => {
+                let items: Vec<String> = items.iter().map(|item| format!("\"{item}\"")).collect();
+                format!("`[{}]`", items.join(", "))
+            }
+            Some(value) => format!("`{}`", value.json()),
+        }
+    }
+}
+
+/// Puts the texts of the keys into the help of the flags that set them.
+pub fn with_texts(command: clap::Command) -> clap::Command {
+    command.mut_args(|arg| {
+        let flag = arg.get_long().map(|long| format!("--{long}"));
+        match Key::ALL.iter().find(|key| Some(key.flag()) == flag) {
+            Some(key) => arg.help(key.first()).long_help(key.plain()),
+            None => arg,
+        }
+    })
+}
+
+/// Every key with its default and text, for a person who reads help or a manual page.
+pub fn all_keys() -> String {
+    let mut text =
+        String::from("Example:\n  muster config show\n\nEvery setting of muster.toml, with its default:\n");
+    for key in Key::ALL {
+        let _ = write!(text, "\n  {} ({})\n      {}\n", key.name(), plain(&key.otherwise()), key.plain());
+    }
+    text
+}
+
+/// The key that an unknown flag probably meant. Most keys have no flag.
+pub fn key_of_flag(flag: &str) -> Option<&'static str> {
+    Key::ALL.iter().find(|key| key.flag() == flag).map(|key| key.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_sys::manual;
+
+    use super::*;
+
+    /// The sections in the order of the page; the first is that of keys without one.
+    const SECTIONS: [&str; 10] =
+        ["", "k3s", "host", "api", "balancer", "labels", "healing", "backup", "timing", "discovery"];
+
+    fn section(key: Key) -> &'static str {
+        key.name().split_once('.').map_or("", |(section, _)| section)
+    }
+
+    fn table(section: &str) -> String {
+        let mut text = String::from("| key | default | what |\n|---|---|---|\n");
+        for key in Key::ALL.iter().filter(|key| self::section(**key) == section) {
+            let _ = writeln!(text, "| `{}` | {} | {} |", key.name(), key.otherwise(), key.text());
+        }
+        text
+    }
+
+    #[test]
+    fn the_page_holds_the_generated_tables() {
+        assert!(Key::ALL.iter().all(|key| SECTIONS.contains(&section(*key))));
+        for section in SECTIONS {
+            let name = format!("keys {section}");
+            manual::stands("settings.md", name.trim_end(), &table(section));
+        }
+    }
+
+    #[test]
+    fn every_text_is_whole_sentences_and_reads_without_markdown() {
+        for key in Key::ALL {
+            let (text, plain) = (key.text(), key.plain());
+            assert!(text.ends_with('.') && text.starts_with(char::is_uppercase), "{}: {text}", key.name());
+            assert!(!plain.contains(['`', '|']) && !plain.contains("]("), "{plain}");
+            assert!((10..=160).contains(&key.first().len()), "{}: {}", key.name(), key.first());
+        }
+    }
+}

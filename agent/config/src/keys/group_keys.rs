@@ -1,0 +1,273 @@
+//! Compares cluster-wide keys in k3s's own files with Muster's settings, and translates them into those.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+
+use muster_core::config::discovery::Cidr;
+use muster_core::config::k3s_flags::{group_setting, plain_key};
+use muster_core::config::{DatastoreSettings, K3sSettings};
+use muster_core::database::DatabaseKind;
+use muster_core::types::url_host;
+use serde_json::Value;
+
+use crate::check::names;
+
+/// A k3s key that Muster's settings lack, or have with another value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unsettled {
+    /// The key, as k3s calls it.
+    pub key: String,
+    /// The TOML line for the `k3s` section, or the reason why Muster has no equivalent.
+    pub line: Result<String, &'static str>,
+}
+
+/// Whether a normalised k3s key corresponds to a cluster-wide setting of Muster.
+pub fn is_for_group(key: &str) -> bool {
+    group_setting(key).is_some()
+}
+
+/// Whether the key is permanent. The packaged components and flannel's backend can be changed later.
+pub fn is_permanent(key: &str) -> bool {
+    group_setting(key).is_some_and(|setting| !["k3s.disable", "k3s.flannel-backend"].contains(&setting))
+}
+
+/// The keys of a k3s file that the settings do not match.
+pub fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<Unsettled> {
+    let mut found = Vec::new();
+    for (key, value) in keys {
+        let given = texts(value);
+        let (Some(setting), false) = (group_setting(plain_key(key)), given.is_empty()) else { continue };
+        let line = match setting {
+            "k3s.cluster-cidr" => differs(setting, networks(&given), &settings.cluster_cidr),
+            "k3s.service-cidr" => differs(setting, networks(&given), &settings.service_cidr),
+            "k3s.cluster-dns" => {
+                let services = keys.get("service-cidr").map(|value| networks(&texts(value)));
+                let usual = || usual_dns(services.as_ref().unwrap_or(&settings.service_cidr));
+                differs(setting, given.join(","), &settings.cluster_dns.clone().unwrap_or_else(usual))
+            }
+            "k3s.data-dir" => {
+                let same = given.last().is_some_and(|given| Path::new(given) == settings.data_dir);
+                (!same).then(|| assign("data-dir", given.last().map_or("", String::as_str)))
+            }
+            // k3s has dropped this flag, and ignores it.
+            _ if plain_key(key) == "no-deploy" => None,
+            "k3s.disable" => disabled(&given, &settings.disable),
+            _ if setting != "k3s.datastore" => {
+                let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
+                shared.and_then(|(_, has)| differs(setting, given.join(","), has))
+            }
+            // The keys that accompany the endpoint go into the same section.
+            _ if plain_key(key) != "datastore-endpoint" => None,
+            // This is k3s's name for its embedded datastore.
+            _ if given == ["etcd"] && settings.datastore.is_none() => None,
+            _ => match EndpointParts::of(&given.join(","), keys) {
+                Err(reason) => {
+                    found.push(Unsettled { key: key.clone(), line: Err(reason) });
+                    None
+                }
+                Ok(place) => {
+                    (!settings.datastore.as_ref().is_some_and(|has| place.is(has))).then(|| place.line())
+                }
+            },
+        };
+        found.extend(line.map(|line| Unsettled { key: key.clone(), line: Ok(line) }));
+    }
+    found
+}
+
+/// The texts in a value: k3s takes a list, or one text with commas.
+pub fn texts(value: &Value) -> Vec<String> {
+    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    let text = |item: &Value| match item {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let all: Vec<String> = items.iter().map(text).collect();
+    all.iter()
+        .flat_map(|text| text.split(','))
+        .map(|text| text.trim().to_owned())
+        .filter(|t| !t.is_empty())
+        .collect()
+}
+
+/// The networks in Muster's spelling. k3s accepts any address inside a network as that network.
+pub fn networks(given: &[String]) -> String {
+    let plain =
+        |text: &String| Cidr::containing(text).map_or_else(|| text.clone(), |network| network.to_string());
+    given.iter().map(plain).collect::<Vec<_>>().join(",")
+}
+
+/// k3s's default: the tenth address of each service network.
+fn usual_dns(services: &str) -> String {
+    let tenth = |network: Cidr| match network.first() {
+        IpAddr::V4(first) => IpAddr::from(Ipv4Addr::from(u32::from(first).saturating_add(10))),
+        IpAddr::V6(first) => IpAddr::from(Ipv6Addr::from(u128::from(first).saturating_add(10))),
+    };
+    let all = services.split(',').filter_map(Cidr::containing).map(tenth);
+    all.map(|address| address.to_string()).collect::<Vec<_>>().join(",")
+}
+
+fn differs(setting: &str, given: String, has: &str) -> Option<String> {
+    (given != has).then(|| assign(setting.trim_start_matches("k3s."), &given))
+}
+
+/// The combined list of disabled components, if k3s's file disables more than the settings.
+fn disabled(given: &[String], has: &[String]) -> Option<String> {
+    let more = given.iter().filter(|name| names::component(name).is_ok() && !has.contains(name));
+    let all: Vec<&String> = has.iter().chain(more).collect();
+    (all.len() > has.len()).then(|| {
+        format!("disable = [{}]", all.into_iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", "))
+    })
+}
+
+fn assign(key: &str, text: &str) -> String {
+    format!("{key} = {}", quoted(text))
+}
+
+/// Quotes a TOML string, which has the same escapes as JSON.
+fn quoted(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+/// The parts of a k3s `datastore-endpoint`, without its password.
+struct EndpointParts {
+    kind: DatabaseKind,
+    host: String,
+    port: Option<u16>,
+    database: String,
+    user: String,
+    encrypted: bool,
+    /// The files that accompany the endpoint, by the names of their settings.
+    files: Vec<(&'static str, String)>,
+}
+
+impl EndpointParts {
+    fn of(endpoint: &str, keys: &BTreeMap<String, Value>) -> Result<Self, &'static str> {
+        const OTHERS: &str = "Muster keeps a cluster in k3s's own etcd, in PostgreSQL or in MySQL";
+        let (scheme, rest) = endpoint.split_once("://").ok_or(OTHERS)?;
+        let kind = match scheme {
+            "postgres" | "postgresql" => DatabaseKind::Postgres,
+            "mysql" => DatabaseKind::Mysql,
+            _ => return Err(OTHERS),
+        };
+        // A password may have any character: the last @ ends it.
+        let (who, at) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (at, query) = at.split_once('?').unwrap_or((at, ""));
+        let (authority, database) = at.split_once('/').unwrap_or((at, ""));
+        let authority = authority.trim_start_matches("tcp(").trim_end_matches(')');
+        let file = |key: &str| keys.get(key).and_then(|value| texts(value).pop());
+        let files: Vec<(&str, String)> = [
+            ("ca-file", "datastore-cafile"),
+            ("cert-file", "datastore-certfile"),
+            ("key-file", "datastore-keyfile"),
+        ]
+        .into_iter()
+        .filter_map(|(name, key)| Some((name, file(key)?)))
+        .collect();
+        let port = authority.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+        let or_k3s = |text: &str| if text.is_empty() { "k3s".to_owned() } else { text.to_owned() };
+        let encrypted = match kind {
+            DatabaseKind::Postgres => !query.split('&').any(|part| part == "sslmode=disable"),
+            // k3s encrypts its connections to MySQL only with one of these files.
+            DatabaseKind::Mysql => !files.is_empty(),
+        };
+        Ok(Self {
+            kind,
+            host: url_host(authority).to_owned(),
+            port: port.and_then(|(_, port)| port.parse().ok()),
+            database: or_k3s(database),
+            user: or_k3s(who.split(':').next().unwrap_or_default()),
+            encrypted,
+            files,
+        })
+    }
+
+    fn is(&self, settings: &DatastoreSettings) -> bool {
+        let port = self.port.unwrap_or(self.kind.port());
+        (self.kind, &self.host, port, &self.database)
+            == (settings.kind, &settings.host, settings.port, &settings.database)
+    }
+
+    fn line(&self) -> String {
+        let kind = if self.kind == DatabaseKind::Postgres { "postgres" } else { "mysql" };
+        let mut parts = vec![assign("kind", kind), assign("host", &self.host)];
+        parts.extend(self.port.map(|port| format!("port = {port}")));
+        parts.push(assign("database", &self.database));
+        parts.push(assign("user", &self.user));
+        parts.push(assign("password-file", "/etc/muster/datastore-password"));
+        parts.extend((!self.encrypted).then(|| assign("tls", "off")));
+        parts.extend(self.files.iter().map(|(name, path)| assign(name, path)));
+        format!("datastore = {{ {} }}", parts.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::testing::settings;
+    use serde_json::json;
+
+    use super::*;
+
+    fn lines(keys: Value) -> Vec<String> {
+        let keys = keys.as_object().unwrap().clone().into_iter().collect();
+        let line = |one: Unsettled| one.line.unwrap_or_else(|reason| format!("{}: {reason}", one.key));
+        unsettled(&keys, &settings(&[]).k3s).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn a_key_that_says_what_the_settings_say_is_settled_in_every_spelling() {
+        for same in [
+            json!({ "cluster-cidr": "10.42.0.0/16", "service-cidr": ["10.43.0.0/16"] }),
+            json!({ "cluster-cidr": "10.42.3.4/16", "cluster-domain": "cluster.local", "flannel-backend": "vxlan" }),
+            json!({ "cluster-dns": "10.43.0.10" }),
+            json!({ "data-dir": "/var/lib/rancher/k3s/", "cluster-dns": "", "disable": [], "cluster-init": true }),
+        ] {
+            assert_eq!(lines(same.clone()), [""; 0], "{same}");
+        }
+    }
+
+    #[test]
+    fn every_other_value_is_a_line_for_the_settings() {
+        let theirs = json!({
+            "cluster-cidr": "10.52.0.0/16,fd00:52::/56",
+            "service-cidr": ["10.53.0.0/16", "fd00:53::/112"],
+            "flannel-backend": "none",
+            "disable": "traefik,servicelb",
+            "d": "/data/\"k3s\"",
+        });
+        assert_eq!(
+            lines(theirs),
+            [
+                "cluster-cidr = \"10.52.0.0/16,fd00:52::/56\"",
+                "data-dir = \"/data/\\\"k3s\\\"\"",
+                "disable = [\"traefik\", \"servicelb\"]",
+                "flannel-backend = \"none\"",
+                "service-cidr = \"10.53.0.0/16,fd00:53::/112\"",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_database_is_named_without_its_password() {
+        for (endpoint, line) in [
+            (
+                "postgres://k3s:se@cret@192.0.2.156:5432/kine?sslmode=disable",
+                "datastore = { kind = \"postgres\", host = \"192.0.2.156\", port = 5432, database = \"kine\", user = \"k3s\", \
+                 password-file = \"/etc/muster/datastore-password\", tls = \"off\" }",
+            ),
+            (
+                "mysql://root:secret@tcp(db.example.org:3306)/",
+                "datastore = { kind = \"mysql\", host = \"db.example.org\", port = 3306, database = \"k3s\", user = \"root\", \
+                 password-file = \"/etc/muster/datastore-password\", tls = \"off\" }",
+            ),
+            (
+                "https://etcd1:2379",
+                "datastore-endpoint: Muster keeps a cluster in k3s's own etcd, in PostgreSQL or in MySQL",
+            ),
+        ] {
+            assert_eq!(lines(json!({ "datastore-endpoint": endpoint })), [line]);
+        }
+    }
+}

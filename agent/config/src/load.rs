@@ -1,0 +1,507 @@
+//! Loads the settings from their sources.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use muster_core::config::{Settings, revisions};
+use muster_core::decide::Fault;
+use muster_core::identity::GroupToken;
+use muster_core::identity::token::{self, K3sUser, TokenError};
+use muster_core::types::{Known, Secret, Why};
+use muster_sys::edge::fs;
+use muster_sys::edge::os::MetadataExt;
+
+use super::check::{self, Secrets};
+use super::keys::{Key, Value};
+use super::merge::{Merged, SetBy};
+use super::overridden::{Overridden, find_overridden};
+use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
+use super::show::{ShownSetting, masked_text, shown, token_row};
+use super::sources::fingerprint::SourceStamps;
+use super::sources::flags::Flags;
+use super::sources::inherited::{self, Inherited};
+use super::sources::k3s_files::{DatabaseMissing, K3sFiles};
+use super::sources::trust::Loose;
+use super::sources::{CREDENTIAL, Env, Places, SourceValues};
+use super::token::next_token_file;
+use super::token::token_file::{self, TokenUnread, around};
+
+/// The source of the cluster token, never its content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TokenSource {
+    /// The file that `token-file` names.
+    File(PathBuf),
+    /// The systemd credential `muster.token`.
+    Credential,
+    /// The environment variable `MUSTER_TOKEN`.
+    Environment,
+    /// The file in the state directory that a single machine made for itself.
+    Kept(PathBuf),
+}
+
+impl fmt::Display for TokenSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TokenSource::File(path) => write!(f, "file {}", path.display()),
+            TokenSource::Credential => write!(f, "systemd credential {CREDENTIAL}"),
+            TokenSource::Environment => f.write_str("environment MUSTER_TOKEN"),
+            TokenSource::Kept(path) => write!(f, "state file {}", path.display()),
+        }
+    }
+}
+
+/// A valid configuration.
+#[derive(Debug, Clone)]
+pub struct Loaded {
+    pub settings: Settings,
+    /// Every key with value and origin, secrets masked.
+    pub shown: Vec<ShownSetting>,
+    pub token_source: TokenSource,
+    /// The sources as they were just before they were read.
+    pub fingerprint: SourceStamps,
+    /// Probable mistakes, one line each. The agent accepts them.
+    pub notes: Vec<String>,
+    /// The probable mistakes that concern the value of a key.
+    pub doubted: Vec<Remark>,
+    /// Lines that a later source overrides. That may be meant, so it is no finding.
+    pub overridden: Vec<Overridden>,
+    /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
+    /// values.
+    pub kept: Option<Fault>,
+    /// Files that other users can change, with the command that corrects them. Only a machine that has run
+    /// before accepts them.
+    pub unprotected: Vec<(String, String)>,
+    /// The settings that come from k3s's own files.
+    pub inherited: Inherited,
+    /// Keys that are lost because a later file replaces their table. That may be meant, so it is no finding.
+    pub dropped: Vec<String>,
+    /// The cluster's settings that are part of these.
+    pub revision: revisions::Revision,
+    /// The keys that this machine overrides on purpose.
+    pub overrides: Vec<String>,
+}
+
+impl Loaded {
+    /// The warnings that an agent shows for as long as it runs with this configuration.
+    pub fn why(&self) -> Vec<Why> {
+        self.faults().iter().map(Fault::why).collect()
+    }
+
+    pub(super) fn faults(&self) -> Vec<Fault> {
+        let doubtful = (!self.notes.is_empty()).then(|| Fault::SettingsDoubtful(self.notes.clone()));
+        let unprotected =
+            (!self.unprotected.is_empty()).then(|| Fault::SettingsUnprotected(self.unprotected.clone()));
+        self.kept.iter().cloned().chain(unprotected).chain(doubtful).collect()
+    }
+}
+
+/// Reads, merges and checks the whole configuration. `root` is `/`, except in tests: every file is looked for
+/// beneath it.
+///
+/// # Errors
+/// With the first problem of each file and of the environment; or, when all could be read, with every value
+/// that is refused. Nothing is changed.
+pub fn load_with(
+    k3s_files: &dyn K3sFiles,
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
+) -> Result<Loaded, ConfigErrors> {
+    let places = Places::of(root, env, flags);
+    let mut fingerprint = places.fingerprint();
+    let SourceValues {
+        mut merged,
+        mut problems,
+        mut doubts,
+        mut notes,
+        emptied,
+        dropped,
+        revision,
+        overrides,
+    } = places.merge(env, flags, &mut fingerprint);
+    let past = Past::of(&places, &merged);
+    let inherited =
+        Inherited::read(k3s_files, &places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
+            problems.push(problem);
+            Inherited::default()
+        });
+    inherited.apply(&mut merged);
+    for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
+        let counts = if past == Past::Ran {
+            merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
+            format!(
+                "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
+                key.name()
+            )
+        } else {
+            "as not set".to_owned()
+        };
+        notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
+    }
+    // If the directory is missing, so is everything else, and those errors add nothing.
+    let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
+    if !problems.is_empty() || doubts.iter().any(lost) {
+        problems.extend(doubts.into_iter().filter(|doubt| !past.takes(doubt)));
+        return Err(ConfigErrors { problems, shown: shown(&merged), fingerprint });
+    }
+    let mut tokens = Tokens {
+        places: &places,
+        merged: &merged,
+        fingerprint: &mut fingerprint,
+        problems: Vec::new(),
+        doubts: Vec::new(),
+    };
+    let cluster = tokens.cluster(env);
+    let works = matches!(cluster, Some((GroupToken::Worker(_), _)));
+    if works {
+        tokens.refuse_of_servers();
+    }
+    let servers = |key: Key| (!works).then_some(key);
+    let previous = servers(Key::PreviousTokenFile).and_then(|key| tokens.named(key, token::parse));
+    let (cluster, previous) = followed(&mut tokens, cluster, previous);
+    let k3s = servers(Key::K3sTokenFile)
+        .and_then(|key| tokens.named(key, |text| token::parse_k3s(text, K3sUser::Server)));
+    let k3s_agent = tokens.named(Key::K3sAgentTokenFile, |text| token::parse_k3s(text, K3sUser::Agent));
+    for key in [
+        Key::DiscoveryHetznerTokenFile,
+        Key::DiscoveryOpenstackSecretFile,
+        Key::DiscoveryDigitaloceanTokenFile,
+    ] {
+        tokens.of_a_cloud(key);
+    }
+    let mut token_problems = tokens.problems;
+    doubts.append(&mut tokens.doubts);
+
+    let mut rows = vec![token_row(cluster.as_ref().map(|(token, source)| (token, source.to_string())))];
+    let source = cluster.as_ref().map(|(_, source)| source.clone());
+    let secrets = cluster.map(|(token, _)| Secrets { token, previous, k3s, k3s_agent });
+    // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it
+    // has.
+    let mut with_name = merged.clone();
+    if let Some((name, place)) = inherited::node_name(k3s_files, &places, &merged) {
+        with_name.set(Key::NodeName, Value::Text(name.clone()), place);
+        if let Err(reason) = super::node_name(&name) {
+            let value = format!("\"{}\"", shortened(&name));
+            doubts.push(ConfigError::unfit(&with_name, Key::NodeName, value, reason.to_string()));
+        }
+    }
+    rows.extend(shown(&with_name));
+    let mut remarks: Vec<Remark> = check::remarks::all(&merged).collect();
+    notes.extend(remarks.iter().map(|remark| remark.text.clone()));
+    let (checked, doubted) = check::settings(&merged, secrets);
+    doubts.extend(doubted);
+    let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));
+    token_problems.extend(refused);
+    let unprotected: Vec<_> = taken.iter().filter_map(ConfigError::unprotected).collect();
+    notes.extend(taken.iter().filter(|doubt| doubt.unprotected().is_none()).map(ConfigError::note));
+    remarks.extend(taken.iter().filter_map(Remark::of_doubt));
+    match (checked, source) {
+        (Ok(mut settings), Some(token_source)) if token_problems.is_empty() => {
+            let held =
+                if past == Past::Ran { hold_permanent(k3s_files, &places, &mut settings) } else { Ok(None) };
+            let Ok(kept) = held else {
+                let reason = "this machine's cluster is in an external database, for life. Put the section \
+                              [k3s.datastore] back. k3s keeps running";
+                let problem = ConfigError::refused(&merged, Key::DatastoreKind, "\"\"".into(), reason);
+                return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
+            };
+            Ok(Loaded {
+                settings,
+                shown: rows,
+                token_source,
+                fingerprint,
+                notes,
+                doubted: remarks,
+                overridden: find_overridden(&merged),
+                kept,
+                unprotected,
+                inherited,
+                dropped,
+                revision,
+                overrides,
+            })
+        }
+        (checked, _) => {
+            let mut problems = checked.err().unwrap_or_default();
+            problems.extend(token_problems);
+            Err(ConfigErrors { problems, shown: rows, fingerprint })
+        }
+    }
+}
+
+/// The tokens in force if the cluster has changed the configured one.
+fn followed(
+    tokens: &mut Tokens<'_>,
+    cluster: Option<(GroupToken, TokenSource)>,
+    previous: Option<Secret>,
+) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
+    let Some((GroupToken::Cluster(token), source)) = cluster else { return (cluster, previous) };
+    let (state, file) = (tokens.places.beneath(tokens.merged.state_dir()), next_token_file::FILE);
+    let next = file.read(&state).into_result().unwrap_or_else(|unread| {
+        // A user who cannot look into the state directory changes nothing with the configured token.
+        if let Known::Yes(()) = fs::known_there(&file.path(&state)) {
+            tokens.fingerprint.watch(&file.path(&state));
+            tokens.problems.push(ConfigError::NextToken { unread, advice: file.advice });
+        }
+        None
+    });
+    let next = next.filter(|next| next.follows(&token));
+    let (token, other) = next.map_or((token, None), |next| next.tokens());
+    (Some((GroupToken::Cluster(token), source)), previous.or(other))
+}
+
+/// Puts the permanent values of this machine's cluster into the settings, as far as they are known.
+fn hold_permanent(
+    k3s_files: &dyn K3sFiles,
+    places: &Places,
+    settings: &mut Settings,
+) -> Result<Option<Fault>, DatabaseMissing> {
+    let state = places.beneath(&settings.state_dir);
+    let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
+    let Some(certificate) = record.and_then(|record| record.certificate) else { return Ok(None) };
+    k3s_files.hold_permanent(&places.beneath(Path::new("/")), &state, &certificate.ca_hash, &mut settings.k3s)
+}
+
+#[cfg(test)]
+pub(super) fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
+    load_with(&super::NoK3sFiles, root, env, flags)
+}
+
+/// A machine's history. It decides whether settings that the previous version accepted are errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Past {
+    /// It has a ledger. A new version's stricter checks only warn, and the value is accepted as before.
+    Ran,
+    /// It is new and may only join. Its cluster may already use the doubtful values.
+    Joins,
+    /// It could create a cluster.
+    None,
+}
+
+impl Past {
+    fn of(places: &Places, merged: &Merged) -> Self {
+        let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
+        // Another user's file could name any state directory, so only a ledger that root owns counts.
+        let found = fs::known_metadata(&ledger).assume_absent("only a known owner is foreign");
+        let foreign = found.is_some_and(|at| places.trusted().fault(&at, true).is_some());
+        if !fs::known_there(&ledger).is_absent() && !foreign {
+            Self::Ran
+        } else if merged.text(Key::Founding) == Some("never") || merged.never_serves() {
+            Self::Joins
+        } else {
+            Self::None
+        }
+    }
+
+    fn takes(self, doubt: &ConfigError) -> bool {
+        match self {
+            Self::Ran => true,
+            Self::Joins => !doubt.only_if_ran_before(),
+            Self::None => false,
+        }
+    }
+}
+
+/// Like [`load_with`], for a start of the agent. It saves the settings taken from k3s's files. A single machine
+/// without a token (`servers = 1`, no seeds) first makes one and saves it as `<state-dir>/token`, mode 0600,
+/// never over another one. `draw` gives 32 random bytes.
+/// If that fails, nothing is left behind.
+pub fn load_making_token_with(
+    k3s_files: &dyn K3sFiles,
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
+    draw: impl FnOnce() -> io::Result<[u8; 32]>,
+) -> Result<Loaded, ConfigErrors> {
+    let saved = |loaded: Loaded| {
+        let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
+        match loaded.inherited.save(&state) {
+            Ok(()) => Ok(loaded),
+            Err(source) => {
+                let problems = vec![ConfigError::KeepInherited { source }];
+                Err(ConfigErrors { problems, shown: loaded.shown, fingerprint: loaded.fingerprint })
+            }
+        }
+    };
+    let errors = match load_with(k3s_files, root, env, flags) {
+        Ok(loaded) => return saved(loaded),
+        Err(errors) => errors,
+    };
+    let Some(path) = errors.lone_token().cloned() else { return Err(errors) };
+    let beneath = Places::of(root, env, flags).beneath(&path);
+    let kept = draw().and_then(|bytes| token_file::keep(&beneath, &token::generate(bytes)));
+    match kept {
+        Ok(()) => load_with(k3s_files, root, env, flags).and_then(saved),
+        Err(source) => {
+            Err(ConfigErrors { problems: vec![ConfigError::KeepToken { path, source }], ..errors })
+        }
+    }
+}
+
+/// Like [`load_with`], but a missing or wrong token is not an error, and the settings hold an empty one. For
+/// commands that run before a machine has its token, or as a user who may not read it.
+pub fn load_without_token_with(
+    k3s_files: &dyn K3sFiles,
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
+) -> Result<Settings, ConfigErrors> {
+    let mut errors = match load_with(k3s_files, root, env, flags) {
+        Ok(loaded) => return Ok(loaded.settings),
+        Err(errors) => errors,
+    };
+    let missing = |problem: &ConfigError| {
+        matches!(
+            problem,
+            ConfigError::NoToken { .. }
+                | ConfigError::TokenAbsent { .. }
+                | ConfigError::TokenUnreadable { .. }
+                | ConfigError::TokenAround { .. }
+                | ConfigError::Token { .. }
+                | ConfigError::NextToken { .. }
+        )
+    };
+    errors.problems.retain(|problem| !missing(problem));
+    if !errors.problems.is_empty() {
+        return Err(errors);
+    }
+    let merged = unchecked(k3s_files, root, env, flags);
+    let token = GroupToken::Cluster(Secret::new(String::new()));
+    let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
+    check::settings(&merged, Some(secrets)).0.map_err(|problems| ConfigErrors { problems, ..errors })
+}
+
+/// The merged values, including those from k3s's own files. A source that cannot be read is left out.
+pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Merged {
+    let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
+    let mut merged = places.merge(env, flags, &mut stamps).merged;
+    Inherited::read(k3s_files, &places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
+    merged
+}
+
+struct Tokens<'a> {
+    places: &'a Places,
+    merged: &'a Merged,
+    fingerprint: &'a mut SourceStamps,
+    problems: Vec<ConfigError>,
+    doubts: Vec<ConfigError>,
+}
+
+impl Tokens<'_> {
+    /// Reads the cluster token, or the worker token of an agent, from the first source that is given. A
+    /// source that is given but wrong is never skipped.
+    fn cluster(&mut self, env: &Env) -> Option<(GroupToken, TokenSource)> {
+        let works = self.merged.never_serves();
+        let parse = |text: &str| GroupToken::parse(text, works);
+        if let Some(path) = self.merged.text(Key::TokenFile) {
+            return Some((self.named(Key::TokenFile, parse)?, TokenSource::File(path.into())));
+        }
+        if let Some(directory) = &env.credentials {
+            let what = format!("the systemd credential {CREDENTIAL}");
+            match self.read(&directory.join(CREDENTIAL), what, parse) {
+                // A unit uses `SetCredential=muster.token:` to mark the credential as optional.
+                None | Some(Err(ConfigError::Token { source: TokenError::Empty, .. })) => {}
+                Some(token) => return Some((self.accept(token)?, TokenSource::Credential)),
+            }
+        }
+        if let Some(text) = &env.token {
+            let what = "the token in the environment variable MUSTER_TOKEN".to_owned();
+            let token = self.parse(text.expose(), what, parse);
+            return Some((self.accept(token)?, TokenSource::Environment));
+        }
+        let kept = self.merged.state_dir().join("token");
+        let absent = ConfigError::NoToken { kept: kept.clone(), lone: check::is_lone(self.merged) };
+        let token = self.read(&kept, format!("the token in {}", kept.display()), parse);
+        Some((self.accept(token.unwrap_or(Err(absent)))?, TokenSource::Kept(kept)))
+    }
+
+    /// Rejects the secrets of servers on a machine with a worker token: no worker needs them.
+    fn refuse_of_servers(&mut self) {
+        for key in [Key::PreviousTokenFile, Key::K3sTokenFile] {
+            if let Some(path) = self.merged.text(key) {
+                let value = format!("\"{}\"", masked_text(key, path));
+                let reason = "this machine has a worker token, and needs no secret of the servers. Remove the key and the file here";
+                self.problems.push(ConfigError::refused(self.merged, key, value, reason));
+            }
+        }
+    }
+
+    /// The token in the file that a key names. `None` if it names no file, or if the token is wrong, which is
+    /// recorded as a problem.
+    fn named<T>(&mut self, key: Key, parse: impl FnOnce(&str) -> Result<T, TokenError>) -> Option<T> {
+        // The check of values reports a relative path.
+        let path = self.merged.text(key).map(Path::new).filter(|path| path.has_root())?;
+        let place = self.merged.origin(key);
+        let absent = ConfigError::TokenAbsent { key: key.name(), path: path.to_owned(), place };
+        let token = self.read(path, format!("the token in {} ({})", path.display(), key.name()), parse);
+        self.accept(token.unwrap_or(Err(absent)))
+    }
+
+    /// A cloud's API secret is read at each lookup and may appear later. Only its ownership is checked here.
+    fn of_a_cloud(&mut self, key: Key) {
+        let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
+            return;
+        };
+        let beneath = self.places.beneath(path);
+        self.fingerprint.watch(&beneath);
+        if let Ok((_, Some(loose))) = token_file::read(&beneath, self.places.trusted()) {
+            let what = format!("the token in {} ({})", path.display(), key.name());
+            self.doubts.push(open_to_others(what, path, &beneath, loose));
+        }
+    }
+
+    /// The token in a file. `None` if there is no such file.
+    fn read<T>(
+        &mut self,
+        path: &Path,
+        what: String,
+        parse: impl FnOnce(&str) -> Result<T, TokenError>,
+    ) -> Option<Result<T, ConfigError>> {
+        let beneath = self.places.beneath(path);
+        self.fingerprint.watch(&beneath);
+        match token_file::read(&beneath, self.places.trusted()) {
+            Ok((text, loose)) => {
+                self.doubts.extend(loose.map(|loose| open_to_others(what.clone(), path, &beneath, loose)));
+                Some(self.parse(&text, what, parse))
+            }
+            Err(TokenUnread::Absent) => None,
+            Err(TokenUnread::Loose(loose)) => Some(Err(open_to_others(what, path, &beneath, loose))),
+            Err(TokenUnread::Failed(source)) => Some(Err(ConfigError::TokenUnreadable { what, source })),
+        }
+    }
+
+    /// Parses a token. The previous version took surrounding characters as part of it, so they still count,
+    /// with a warning.
+    fn parse<T>(
+        &mut self,
+        text: &str,
+        what: String,
+        parse: impl FnOnce(&str) -> Result<T, TokenError>,
+    ) -> Result<T, ConfigError> {
+        match (parse(text.trim()), around(text)) {
+            (Ok(token), around) => {
+                self.doubts.extend(around.map(|around| ConfigError::TokenAround { what, around }));
+                Ok(token)
+            }
+            // The wrong kind of token is a more useful error than the characters around it.
+            (Err(source @ (TokenError::Worker | TokenError::NotWorker)), _) | (Err(source), None) => {
+                Err(ConfigError::Token { what, source })
+            }
+            (Err(_), Some(around)) => Err(ConfigError::TokenAround { what, around }),
+        }
+    }
+
+    /// Returns the token, or records its problem.
+    fn accept<T>(&mut self, token: Result<T, ConfigError>) -> Option<T> {
+        token.map_err(|problem| self.problems.push(problem)).ok()
+    }
+}
+
+/// The error for a secret file that others can read or change.
+fn open_to_others(what: String, path: &Path, beneath: &Path, loose: Loose) -> ConfigError {
+    let mode = fs::known_metadata(beneath).assume_absent("the mode is only shown").map_or(0, |at| at.mode());
+    ConfigError::Loose { what, path: path.to_owned(), mode, wanted: 0o600, loose }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,174 @@
+//! Merges the sources: every key with its last value and the origin of that value.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::types::brief;
+
+use super::check::words::spelt;
+use super::keys::{Key, Value};
+
+/// The values that one file sets, each with its line.
+pub type Fragment = BTreeMap<Key, (Value, usize)>;
+
+/// The origin of a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SetBy {
+    File {
+        path: PathBuf,
+        /// The line of the key, counted from 1.
+        line: usize,
+    },
+    /// A parameter on the kernel's command line.
+    Kernel(String),
+    Environment(String),
+    /// A flag of the command line.
+    Flag(String),
+    /// The cluster's settings, by their number.
+    Revision(u64),
+    /// This machine's exceptions from them.
+    Override,
+    /// The built-in default.
+    Default,
+}
+
+impl fmt::Display for SetBy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SetBy::File { path, line } => write!(f, "{}:{line}", path.display()),
+            SetBy::Kernel(name) => write!(f, "kernel parameter {name}"),
+            SetBy::Environment(name) => write!(f, "environment {name}"),
+            SetBy::Flag(name) => write!(f, "flag {name}"),
+            SetBy::Revision(number) => write!(f, "revision {number}"),
+            SetBy::Override => f.write_str("/etc/muster/override.toml"),
+            SetBy::Default => f.write_str("default"),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Set {
+    pub(super) value: Value,
+    pub(super) origin: SetBy,
+}
+
+#[derive(Clone, PartialEq)]
+pub struct Merged {
+    values: BTreeMap<Key, Set>,
+    /// The values that later sources have replaced, the first source first.
+    replaced: BTreeMap<Key, Vec<Set>>,
+}
+
+impl Default for Merged {
+    fn default() -> Self {
+        let set = |key: &Key| Some((*key, Set { value: key.default()?, origin: SetBy::Default }));
+        Self { values: Key::ALL.iter().filter_map(set).collect(), replaced: BTreeMap::new() }
+    }
+}
+
+impl Merged {
+    /// Whether this machine never becomes a server: the worker token is enough for it.
+    pub(super) fn never_serves(&self) -> bool {
+        matches!(self.text(Key::Role), Some("agent" | "balancer"))
+    }
+
+    pub(super) fn state_dir(&self) -> &Path {
+        Path::new(self.text(Key::StateDir).unwrap_or_default())
+    }
+
+    /// Applies a file. Each key replaces the earlier value completely, even a list or table, so every value
+    /// has one source.
+    pub(super) fn lay_file(&mut self, path: &Path, fragment: Fragment) {
+        for (key, (value, line)) in fragment {
+            self.set(key, value, SetBy::File { path: path.to_owned(), line });
+        }
+    }
+
+    /// Names the keys that this file drops by replacing a table. An empty table is meant to do that.
+    pub(super) fn dropped_by(&self, path: &Path, fragment: &Fragment) -> Vec<String> {
+        let dropped = |(key, (value, line)): (&Key, &(Value, usize))| {
+            let (Value::Table(later), Set { value: Value::Table(earlier), origin }) =
+                (value, self.get(*key)?)
+            else {
+                return None;
+            };
+            let is_kept = |name: &str| later.keys().any(|other| plain_key(other) == name);
+            let lost: Vec<&str> =
+                earlier.keys().map(|name| plain_key(name)).filter(|name| !is_kept(name)).collect();
+            (!lost.is_empty() && !later.is_empty()).then(|| {
+                format!(
+                    "{}:{line} replaces the whole table {} of {origin}, so these keys have no effect: {}. To keep them, \
+                     repeat them in the later file",
+                    path.display(),
+                    key.name(),
+                    brief(&lost.join(", "))
+                )
+            })
+        };
+        fragment.iter().filter_map(dropped).collect()
+    }
+
+    /// Sets one value, trims it, and normalises the case of keywords.
+    pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
+        let value = match value {
+            Value::Text(text) => Value::Text(spelt(key, trimmed(text))),
+            // A program's arguments stay unchanged.
+            Value::List(items) if key != Key::DiscoveryExecCommand => {
+                Value::List(items.into_iter().map(|item| spelt(key, trimmed(item))).collect())
+            }
+            value => value,
+        };
+        let earlier = self.values.insert(key, Set { value, origin });
+        self.replaced.entry(key).or_default().extend(earlier);
+    }
+
+    /// Every value that a key was given. The last one counts.
+    pub(super) fn list_layers(&self, key: Key) -> Vec<&Set> {
+        self.replaced.get(&key).into_iter().flatten().chain(self.get(key)).collect()
+    }
+
+    pub(super) fn get(&self, key: Key) -> Option<&Set> {
+        self.values.get(&key)
+    }
+
+    pub(super) fn text(&self, key: Key) -> Option<&str> {
+        match self.values.get(&key) {
+            Some(Set { value: Value::Text(text), .. }) => Some(text),
+            _ => None,
+        }
+    }
+
+    pub(super) fn whole(&self, key: Key) -> Option<u64> {
+        match self.values.get(&key) {
+            Some(Set { value: Value::Whole(number), .. }) => Some(*number),
+            _ => None,
+        }
+    }
+
+    /// A list, empty if unset.
+    pub(super) fn list(&self, key: Key) -> &[String] {
+        match self.values.get(&key) {
+            Some(Set { value: Value::List(items), .. }) => items,
+            _ => &[],
+        }
+    }
+
+    /// A table, empty if unset.
+    pub(super) fn table(&self, key: Key) -> BTreeMap<String, serde_json::Value> {
+        match self.values.get(&key) {
+            Some(Set { value: Value::Table(table), .. }) => table.clone(),
+            _ => BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn origin(&self, key: Key) -> SetBy {
+        self.values.get(&key).map_or(SetBy::Default, |set| set.origin.clone())
+    }
+}
+
+/// Trims a value. Only a path may end in a space.
+fn trimmed(text: String) -> String {
+    if text.starts_with('/') { text } else { text.trim().to_owned() }
+}

@@ -1,0 +1,218 @@
+//! Configuration errors. Each is one line that names the place and the allowed values, and never a secret.
+
+use std::path::PathBuf;
+
+use muster_core::decide::Standstill;
+use muster_core::identity::token::TokenError;
+use muster_core::types::{Why, chain};
+
+use super::keys::Key;
+use super::merge::{Merged, SetBy};
+use super::show::{ShownSetting, escaped};
+use super::sources::fingerprint::SourceStamps;
+use super::sources::trust::Loose;
+use super::token::token_file::Around;
+
+/// A message about one setting.
+#[derive(Debug, Clone)]
+pub struct Remark {
+    /// The full name of a key, or of one flag in a table.
+    pub key: String,
+    pub text: String,
+}
+
+impl Remark {
+    /// `None` for a doubt about a file.
+    pub(super) fn of_doubt(doubt: &ConfigError) -> Option<Self> {
+        let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = doubt else { return None };
+        Some(Self { key: key.clone(), text: doubt.to_string() })
+    }
+}
+
+/// One error in the configuration. Nothing was changed; a person must correct the source that is named.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// A file, directory or link that may hold configuration and cannot be read. It is not treated as absent.
+    #[error("cannot read the configuration {}", path.display())]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    /// The text is not TOML: a typo, or a file that was caught half-written.
+    #[error("{place}: {message}")]
+    Syntax {
+        place: SetBy,
+        /// The suggested correction. It contains no secret.
+        message: String,
+    },
+    /// A configuration directory that was named but does not exist.
+    #[error("{place}: there is no directory {}. Name the one that holds muster.toml", path.display())]
+    NoDirectory { place: SetBy, path: PathBuf },
+    /// A file with settings whose name keeps it from being read.
+    #[error("{} is not read, because its name does not end in .toml. Run: mv {} {}", path.display(), path.display(), to.display())]
+    Misnamed { path: PathBuf, to: PathBuf },
+    /// A dangling link in place of a file with settings.
+    #[error("{} is a link to {}, which is not there. Restore that file, or remove the link", path.display(), target.display())]
+    DeadLink { path: PathBuf, target: PathBuf },
+    /// A user other than root can change the configuration, or read a secret.
+    #[error("{what} {loose} (mode {:04o}). Run: {}", mode & 0o7777, loose.remedy(path, *wanted))]
+    Loose {
+        /// The file or directory.
+        what: String,
+        path: PathBuf,
+        mode: u32,
+        /// The mode that it should have.
+        wanted: u32,
+        loose: Loose,
+    },
+    /// A key that does not exist.
+    #[error("{place}: unknown key `{key}`; {hint}")]
+    UnknownKey {
+        place: SetBy,
+        /// Its name with its section, or the variable.
+        key: String,
+        /// The nearest key, or a list of the valid ones.
+        hint: String,
+    },
+    /// A secret where everybody can read it.
+    #[error("{place}: a secret does not belong there: `{key}`; {hint}")]
+    InlineSecret { place: SetBy, key: String, hint: &'static str },
+    /// A value of another kind than the key takes.
+    #[error("{place}: `{key}` must be {wanted}. Here it is {found}")]
+    Kind { place: SetBy, key: String, wanted: String, found: String },
+    /// A value with which k3s does not start on a new machine. Existing members may still use it.
+    #[error("{key} = {value} ({place}): {reason}")]
+    Unfit { key: String, value: String, place: SetBy, reason: String },
+    /// A value that is not allowed.
+    #[error("{key} = {value} ({place}): {reason}")]
+    Refused {
+        key: String,
+        /// The value, masked where it could be a secret.
+        value: String,
+        place: SetBy,
+        reason: String,
+    },
+    /// A token file that the configuration names does not exist.
+    #[error("{key} = {} ({place}): there is no such file", path.display())]
+    TokenAbsent { key: &'static str, path: PathBuf, place: SetBy },
+    /// A file that must hold a token and cannot be read.
+    #[error("cannot read {what}")]
+    TokenUnreadable { what: String, source: std::io::Error },
+    #[error("{what} is refused")]
+    Token { what: String, source: TokenError },
+    /// The cluster has changed the token, and the new one is lost. The configured one is retired.
+    #[error(
+        "{unread}. It holds the token that replaced the configured one. Put a good copy back, or delete the file: {advice}"
+    )]
+    NextToken { unread: muster_core::types::Unread, advice: &'static str },
+    /// A token with surrounding characters that are probably not part of it.
+    #[error("{what} {}", around.words())]
+    TokenAround { what: String, around: Around },
+    /// A pod network that is too small for the wanted servers.
+    #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
+    NoRoom { value: String, place: SetBy, fact: String, larger: &'static str },
+    /// No token anywhere.
+    #[error(
+        "there is no cluster token. Copy that of the other machines into a file of mode 0600, and name the file as `token-file`. For a new \
+         cluster, `muster token new` makes one: once, for all machines. Looked for `token-file`, the systemd credential `muster.token`, the environment variable MUSTER_TOKEN and {}",
+        kept.display()
+    )]
+    NoToken {
+        /// Where a single machine keeps a token of its own.
+        kept: PathBuf,
+        /// Whether this is a single machine, which may make one.
+        lone: bool,
+    },
+    #[error("cannot save the settings that come from k3s's own files")]
+    KeepInherited { source: muster_sys::edge::fs::FsError },
+    /// The token of a single machine could not be put in place; no token file was left behind.
+    #[error("cannot keep a new token as {}", path.display())]
+    KeepToken { path: PathBuf, source: std::io::Error },
+}
+
+impl ConfigError {
+    pub(super) fn refused(merged: &Merged, key: Key, value: String, reason: impl Into<String>) -> Self {
+        Self::Refused { key: key.name().into(), value, place: merged.origin(key), reason: reason.into() }
+    }
+
+    pub(super) fn unfit(merged: &Merged, key: Key, value: String, reason: impl Into<String>) -> Self {
+        Self::Unfit { key: key.name().into(), value, place: merged.origin(key), reason: reason.into() }
+    }
+
+    /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
+    /// control root.
+    pub(super) fn only_if_ran_before(&self) -> bool {
+        matches!(self, Self::Loose { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
+    }
+
+    /// The problem with a file's owner or mode, and the command that fixes it.
+    pub(super) fn unprotected(&self) -> Option<(String, String)> {
+        match self {
+            Self::Loose { what, path, wanted, loose, .. } => {
+                Some((escaped(&format!("{what} {loose}")), escaped(&loose.remedy(path, *wanted))))
+            }
+            _ => None,
+        }
+    }
+
+    /// The message for a machine that already runs with this setting. The advice for new clusters would do
+    /// harm there.
+    pub fn note(&self) -> String {
+        match self {
+            Self::TokenAround { what, around } => escaped(&format!("{what} {}", around.kept())),
+            Self::NoRoom { fact, .. } => {
+                escaped(&format!("k3s.cluster-cidr: {fact}. A running cluster keeps its networks"))
+            }
+            _ => self.line(),
+        }
+    }
+
+    /// The error and its causes in one line. Line breaks and other control characters quoted from a file are
+    /// escaped.
+    pub fn line(&self) -> String {
+        escaped(&chain(self))
+    }
+}
+
+/// The most errors of one kind that are collected in one place. A file with more is not a configuration at
+/// all.
+pub(super) const MOST_PROBLEMS: usize = 20;
+
+/// Shortens a value for an error message.
+pub(super) fn shortened(value: &str) -> String {
+    const LONGEST: usize = 300;
+    value
+        .char_indices()
+        .nth(LONGEST)
+        .map_or_else(|| value.to_owned(), |(end, _)| format!("{}…", &value[..end]))
+}
+
+/// The errors of a load: the first problem of each file, or every value that the check refused. It also has
+/// the values that could be read.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", self.lines().join("; "))]
+pub struct ConfigErrors {
+    /// At least one, in the order of precedence of their sources.
+    pub problems: Vec<ConfigError>,
+    /// The merged values, for `muster config show`.
+    pub shown: Vec<ShownSetting>,
+    /// The state of the sources just before they were read. When it changes, they must be read again.
+    pub fingerprint: SourceStamps,
+}
+
+impl ConfigErrors {
+    /// One line for each problem.
+    pub fn lines(&self) -> Vec<String> {
+        self.problems.iter().map(ConfigError::line).collect()
+    }
+
+    /// Where a single machine without a token may make its own: set only when nothing else is wrong.
+    pub fn lone_token(&self) -> Option<&PathBuf> {
+        match self.problems.as_slice() {
+            [ConfigError::NoToken { kept, lone: true }] => Some(kept),
+            _ => None,
+        }
+    }
+
+    /// The reason that a parked agent reports.
+    pub fn why(&self) -> Why {
+        Standstill::SettingsRefused.why(self)
+    }
+}

@@ -1,0 +1,149 @@
+//! `muster config show`: the merged result with the origin of every value, secrets masked.
+
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::identity::GroupToken;
+use serde::Serialize;
+use serde_json::Value as Json;
+
+use super::check::names::{flag_begin, is_flag, masked_url};
+use super::keys::{Key, Value};
+use super::merge::Merged;
+
+const MASK: &str = "***";
+
+/// One key with the value in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ShownSetting {
+    /// The key with its section: `k3s.version`.
+    pub key: String,
+    /// Its value, masked where it is or could be a secret; null when there is none.
+    pub value: Json,
+    /// Its origin: `file:line`, `environment NAME`, `flag --name`, `default`, or the name of the token's
+    /// source.
+    pub origin: String,
+}
+
+/// Every key, in the order of the table of keys.
+pub(super) fn shown(merged: &Merged) -> Vec<ShownSetting> {
+    Key::ALL
+        .iter()
+        .map(|&key| {
+            let (value, origin) = match merged.get(key) {
+                Some(set) => (json(key, &set.value), set.origin.to_string()),
+                None if key == Key::Founders => {
+                    let (votes, why) = default_votes(merged);
+                    (votes.into(), format!("default, {why}"))
+                }
+                None => (Json::Null, "default".into()),
+            };
+            ShownSetting { key: key.name().to_owned(), value, origin }
+        })
+        .collect()
+}
+
+/// The row of the token, masked if there is one. A worker token is labelled as such.
+pub(super) fn token_row(token: Option<(&GroupToken, String)>) -> ShownSetting {
+    let (value, origin) = match token {
+        Some((GroupToken::Cluster(_), source)) => (MASK.into(), source),
+        Some((token @ GroupToken::Worker(_), source)) => {
+            (format!("{MASK} ({})", token.kind()).into(), source)
+        }
+        None => (Json::Null, "none".to_owned()),
+    };
+    ShownSetting { key: "token".to_owned(), value, origin }
+}
+
+/// Masks a text as needed for this key.
+pub(super) fn masked_text(key: Key, text: &str) -> String {
+    if key.names_secret_file() && !text.starts_with('/') {
+        // A secret that was put in place of its path must not reach the log.
+        return MASK.to_owned();
+    }
+    masked_url(text)
+}
+
+/// The votes that are needed if the configuration does not set founders, and the setting that they follow
+/// from.
+fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
+    let servers = merged.whole(Key::Servers);
+    match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {
+        Some(votes) if Some(votes) > servers => (Some(votes), "more than half of machines"),
+        _ => (servers, "as many as servers"),
+    }
+}
+
+pub(super) fn json(key: Key, value: &Value) -> Json {
+    match value {
+        Value::Text(text) => masked_text(key, text).into(),
+        Value::Whole(number) => (*number).into(),
+        Value::List(items) => items.iter().map(|item| masked_text(key, item)).collect(),
+        Value::Table(table) => {
+            Json::Object(table.iter().map(|(name, value)| (key_of(name), masked(name, value))).collect())
+        }
+    }
+}
+
+/// A k3s key for display. An invalid one is cut before anything that could be a value.
+pub fn key_of(name: &str) -> String {
+    if is_flag(plain_key(name)) { name.to_owned() } else { flag_begin(name) }
+}
+
+/// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an
+/// environment), and so may the arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
+pub(super) fn masked(name: &str, value: &Json) -> Json {
+    // `secrets-encryption = true` reveals no secret.
+    let tells = !matches!(value, Json::Bool(_) | Json::Null);
+    if tells && is_secret(name) {
+        return MASK.into();
+    }
+    match value {
+        Json::String(text) => {
+            let mut arguments = text.split(',').filter_map(|argument| argument.split_once('='));
+            match text.split_once('=') {
+                Some((first, _)) if arguments.any(|(name, _)| is_secret(name)) => {
+                    format!("{}={MASK}", masked_url(first)).into()
+                }
+                _ => masked_url(text).into(),
+            }
+        }
+        Json::Array(items) => items.iter().map(|item| masked("", item)).collect(),
+        Json::Object(table) => {
+            Json::Object(table.iter().map(|(name, value)| (name.clone(), masked(name, value))).collect())
+        }
+        other => other.clone(),
+    }
+}
+
+fn is_secret(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    ["token", "secret", "pass", "key", "auth", "credential", "endpoint", "env"]
+        .iter()
+        .any(|word| name.contains(word))
+}
+
+/// Escapes control characters as Rust does, to keep a text on one line.
+pub(super) fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() { out.extend(c.escape_default()) } else { out.push(c) }
+    }
+    out
+}
+
+/// The rows as a table for people: key, value, origin.
+pub fn table(rows: &[ShownSetting]) -> String {
+    let value = |row: &ShownSetting| match &row.value {
+        Json::Null => "-".to_owned(),
+        Json::String(text) => text.clone(),
+        Json::Array(items) => {
+            items.iter().map(|item| item.as_str().unwrap_or("?")).collect::<Vec<_>>().join(", ")
+        }
+        other => other.to_string(),
+    };
+    let head = ["KEY", "VALUE", "ORIGIN"].map(str::to_owned);
+    let rows = rows.iter().map(|row| [row.key.clone(), escaped(&value(row)), escaped(&row.origin)]);
+    let rows: Vec<[String; 3]> = std::iter::once(head).chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0).min(60);
+    let (first, second) = (width(0), width(1));
+    rows.iter().map(|[key, value, origin]| format!("{key:first$}  {value:second$}  {origin}\n")).collect()
+}

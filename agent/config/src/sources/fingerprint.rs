@@ -1,0 +1,111 @@
+//! Records the state of the sources when they were read, to detect changes.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use muster_sys::edge::os::MetadataExt;
+
+/// The metadata of one path. Times are wall-clock seconds and nanoseconds, compared only for equality.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Stamp {
+    Absent,
+    Unreadable(Option<i32>),
+    There {
+        inode: u64,
+        device: u64,
+        mode: u32,
+        owner: (u32, u32),
+        /// The size, and the times of the last changes.
+        content: Option<(u64, [i64; 4])>,
+    },
+}
+
+/// The state of the configuration's sources at one moment: paths, times, sizes, modes. If two differ, loading
+/// again may give another result.
+///
+/// Taken just before the sources are read, so that a change during the read is detected.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SourceStamps {
+    directories: Vec<PathBuf>,
+    files: Vec<PathBuf>,
+    stamps: Stamps,
+}
+
+/// By path, and whether a link there was followed.
+type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
+
+impl SourceStamps {
+    /// Looks at these files, and at these directories with everything in them that could be a drop-in.
+    #[expect(clippy::disallowed_methods, reason = "a stamp keeps the error")]
+    pub fn read(directories: Vec<PathBuf>, files: Vec<PathBuf>) -> Self {
+        let mut stamps = Stamps::new();
+        for directory in &directories {
+            // The directory's own times change with every temporary file in it, so only its entries count.
+            match std::fs::read_dir(directory) {
+                Ok(entries) => {
+                    let paths = entries.flatten().map(|entry| entry.path());
+                    paths.filter(|path| is_drop_in(path)).for_each(|path| add_stamp(&path, &mut stamps));
+                }
+                Err(error) => {
+                    stamps.insert((directory.clone(), true), failed(&error));
+                }
+            }
+        }
+        for path in &files {
+            add_stamp(path, &mut stamps);
+        }
+        Self { directories, files, stamps }
+    }
+
+    /// The same sources as they are now.
+    pub fn again(&self) -> Self {
+        Self::read(self.directories.clone(), self.files.clone())
+    }
+
+    /// Whether the sources are still as they were.
+    pub fn holds(&self) -> bool {
+        self.again() == *self
+    }
+
+    /// Records one more file that the configuration depends on. Call it before the file is read.
+    pub fn watch(&mut self, path: &Path) {
+        add_stamp(path, &mut self.stamps);
+        self.files.push(path.to_owned());
+    }
+}
+
+/// Whether a path is a drop-in: `*.toml`, and not hidden. Editors and `muster` itself write unfinished files
+/// as hidden ones.
+pub fn is_drop_in(path: &Path) -> bool {
+    let name = path.file_name().map(|name| name.to_string_lossy());
+    name.is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.'))
+}
+
+#[expect(clippy::disallowed_methods, reason = "a stamp keeps the error")]
+fn add_stamp(path: &Path, stamps: &mut Stamps) {
+    // Record both the link and its target, because either may be replaced.
+    let stamp = |metadata: std::io::Result<std::fs::Metadata>| match metadata {
+        Ok(at) => Stamp::There {
+            inode: at.ino(),
+            device: at.dev(),
+            mode: at.mode(),
+            owner: (at.uid(), at.gid()),
+            // Times of a directory or a device (`/dev/null`) change without its content.
+            content: (at.is_file() || at.is_symlink())
+                .then(|| (at.size(), [at.mtime(), at.mtime_nsec(), at.ctime(), at.ctime_nsec()])),
+        },
+        Err(error) => failed(&error),
+    };
+    let link = std::fs::symlink_metadata(path);
+    if link.as_ref().is_ok_and(std::fs::Metadata::is_symlink) {
+        stamps.insert((path.to_owned(), true), stamp(std::fs::metadata(path)));
+    }
+    stamps.insert((path.to_owned(), false), stamp(link));
+}
+
+fn failed(error: &std::io::Error) -> Stamp {
+    match error.kind() {
+        std::io::ErrorKind::NotFound => Stamp::Absent,
+        _ => Stamp::Unreadable(error.raw_os_error()),
+    }
+}

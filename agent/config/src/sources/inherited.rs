@@ -1,0 +1,148 @@
+//! Takes cluster-wide settings from k3s's own files, where Muster's key is unset.
+//!
+//! This happens only before a machine is in a cluster. The agent saves the inherited values, and they apply
+//! from then on: a later edit of those files cannot move k3s's data or change the cluster's networks. A
+//! member that an older version set up has saved nothing, and stays as it is.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use muster_core::k3s::ConfigFile;
+use muster_core::types::Known;
+use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::fs::{self, FsError};
+use serde::{Deserialize, Serialize};
+
+use super::Places;
+use super::fingerprint::SourceStamps;
+use super::k3s_files::{K3sFiles, OperatorsFile};
+use crate::check::names;
+use crate::keys::group_keys::{networks, texts};
+use crate::keys::{Key, Value};
+use crate::merge::{Merged, SetBy};
+use crate::problem::ConfigError;
+
+pub const FILE: StateFile<Inherited> =
+    StateFile::json("k3s-adopted.json", "first write the cluster's networks and data-dir into muster.toml");
+
+/// The keys that can be inherited. Each matches k3s's flag of the same name.
+const KEYS: [Key; 7] = [
+    Key::K3sDataDir,
+    Key::K3sClusterCidr,
+    Key::K3sServiceCidr,
+    Key::K3sClusterDns,
+    Key::K3sClusterDomain,
+    Key::K3sFlannelBackend,
+    Key::K3sDisable,
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Taken {
+    values: Vec<String>,
+    path: PathBuf,
+    line: usize,
+}
+
+/// The settings that come from k3s's files, by key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inherited(BTreeMap<String, Taken>);
+
+impl Inherited {
+    /// Reads the values from the files, or the saved values if this machine is in a cluster.
+    pub fn read(
+        k3s: &dyn K3sFiles,
+        places: &Places,
+        merged: &Merged,
+        watched: &mut SourceStamps,
+    ) -> Result<Self, ConfigError> {
+        let state = places.beneath(merged.state_dir());
+        if is_in_cluster(&state) {
+            return FILE.read(&state).into_result().map(Option::unwrap_or_default).map_err(|unread| {
+                watched.watch(&FILE.path(&state));
+                ConfigError::Unreadable {
+                    path: FILE.path(&state),
+                    source: std::io::Error::other(unread.cause),
+                }
+            });
+        }
+        let root = places.beneath(Path::new("/"));
+        let files = k3s.operators_files(&root);
+        watched.watch(&k3s.config_path(&root));
+        files.iter().for_each(|file| watched.watch(&file.path));
+        let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
+        let taken = unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &root)?)));
+        Ok(Self(taken.collect()))
+    }
+
+    pub fn apply(&self, merged: &mut Merged) {
+        for key in KEYS {
+            let Some(taken) = self.0.get(key.name()).filter(|_| merged.origin(key) == SetBy::Default) else {
+                continue;
+            };
+            let value = match key {
+                Key::K3sDisable => Value::List(taken.values.clone()),
+                _ => Value::Text(taken.values.join(",")),
+            };
+            merged.set(key, value, SetBy::File { path: taken.path.clone(), line: taken.line });
+        }
+    }
+
+    /// Saves the values for the time when this machine is in a cluster.
+    pub fn save(&self, state: &Path) -> Result<(), FsError> {
+        match FILE.read(state) {
+            Known::Absent if self.0.is_empty() => Ok(()),
+            Known::Yes(saved) if saved == *self => Ok(()),
+            _ => fs::create_directory(state, 0o700).and_then(|()| FILE.replace(state, self)),
+        }
+    }
+}
+
+/// A damaged ledger counts as membership of a cluster. A user who may not read the ledger cannot read the
+/// saved file either.
+fn is_in_cluster(state: &Path) -> bool {
+    match muster_sys::ledger::peek(state) {
+        Ok(record) => record.is_some_and(|record| {
+            record.certificate.is_some() || record.data != muster_core::ledger::Data::None
+        }),
+        Err(_) => fs::read(&state.join("ledger.json")).is_ok(),
+    }
+}
+
+/// The value in the last file that has the flag.
+fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<Taken> {
+    let flag = key.name().trim_start_matches("k3s.");
+    // k3s itself applies `disable` in a drop-in, and the gate refuses `data-dir` there.
+    let counts =
+        |file: &&OperatorsFile| !file.is_drop_in || !matches!(key, Key::K3sDisable | Key::K3sDataDir);
+    let (file, value) =
+        files.iter().filter(counts).rev().find_map(|file| Some((file, file.keys.get(flag)?)))?;
+    let mut values = texts(value);
+    match key {
+        Key::K3sClusterCidr | Key::K3sServiceCidr if !values.is_empty() => values = vec![networks(&values)],
+        // k3s ignores a name that is no component.
+        Key::K3sDisable => values.retain(|name| names::component(name).is_ok()),
+        _ => {}
+    }
+    (!values.is_empty()).then(|| Taken { values, path: shown(&file.path, root), line: file.line_of(flag) })
+}
+
+fn shown(path: &Path, root: &Path) -> PathBuf {
+    Path::new("/").join(path.strip_prefix(root).unwrap_or(path))
+}
+
+/// The node name in k3s's own `config.yaml`, while it decides this machine's name, and where it is set.
+pub fn node_name(k3s: &dyn K3sFiles, places: &Places, merged: &Merged) -> Option<(String, SetBy)> {
+    let root = places.beneath(Path::new("/"));
+    let file = k3s
+        .operators_files(&root)
+        .into_iter()
+        .rfind(|file| !file.is_drop_in && file.keys.contains_key("node-name"));
+    let file = file.filter(|_| merged.get(Key::NodeName).is_none())?;
+    let name = texts(&file.keys["node-name"]).pop()?.to_ascii_lowercase();
+    let written = k3s.config(&root);
+    let is_other = |has: &ConfigFile| has.by_muster && has.node_name.as_ref() != Some(&name);
+    let is_overruled =
+        is_in_cluster(&places.beneath(merged.state_dir())) && written.yes().is_some_and(is_other);
+    (!is_overruled)
+        .then(|| (name, SetBy::File { path: shown(&file.path, &root), line: file.line_of("node-name") }))
+}

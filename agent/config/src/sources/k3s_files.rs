@@ -1,0 +1,92 @@
+//! What the loader needs from k3s's own files. The crate that knows their formats reads them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::decide::Fault;
+use muster_core::k3s::ConfigFile;
+use muster_core::types::{CaHash, Known};
+use serde_json::Value;
+
+/// k3s's files beneath a root.
+pub trait K3sFiles: Sync {
+    /// The place of `config.yaml`.
+    fn config_path(&self, root: &Path) -> PathBuf;
+
+    /// `config.yaml` as it is on disk.
+    fn config(&self, root: &Path) -> Known<ConfigFile>;
+
+    /// The operator's files. A later one wins.
+    fn operators_files(&self, root: &Path) -> Vec<OperatorsFile>;
+
+    /// Puts the permanent values of the cluster with this CA into the settings, and reports the values that
+    /// they had instead.
+    fn hold_permanent(
+        &self,
+        root: &Path,
+        state: &Path,
+        ca: &CaHash,
+        settings: &mut K3sSettings,
+    ) -> Result<Option<Fault>, DatabaseMissing>;
+}
+
+/// An external database keeps the cluster, and the settings do not name it any more.
+pub struct DatabaseMissing;
+
+/// A machine on which k3s has never been installed.
+pub struct NoK3sFiles;
+
+impl K3sFiles for NoK3sFiles {
+    fn config_path(&self, root: &Path) -> PathBuf {
+        root.join("etc/rancher/k3s/config.yaml")
+    }
+
+    fn config(&self, _: &Path) -> Known<ConfigFile> {
+        Known::Absent
+    }
+
+    fn operators_files(&self, _: &Path) -> Vec<OperatorsFile> {
+        Vec::new()
+    }
+
+    fn hold_permanent(
+        &self,
+        _: &Path,
+        _: &Path,
+        _: &CaHash,
+        _: &mut K3sSettings,
+    ) -> Result<Option<Fault>, DatabaseMissing> {
+        Ok(None)
+    }
+}
+
+/// A readable file in which an operator sets k3s's flags.
+pub struct OperatorsFile {
+    pub path: PathBuf,
+    pub keys: BTreeMap<String, Value>,
+    pub is_drop_in: bool,
+    pub text: String,
+}
+
+impl OperatorsFile {
+    /// Whether it adds to a key of the earlier files. Otherwise it replaces that key.
+    pub fn appends(&self, key: &str) -> bool {
+        let appending = format!("{key}+");
+        self.text.lines().any(|line| line.split('#').next().is_some_and(|line| line.contains(&appending)))
+    }
+
+    /// The line that sets a flag, counted from 1.
+    pub fn line_of(&self, flag: &str) -> usize {
+        let sets =
+            |line: &str| !line.starts_with('#') && line.to_ascii_lowercase().replace('_', "-").contains(flag);
+        let exact = self.text.lines().position(|line| line.split(':').next().map(plain_key) == Some(flag));
+        exact.or_else(|| self.text.lines().position(sets)).unwrap_or(0) + 1
+    }
+}
+
+/// The items of a list. Any other value counts as a list of one.
+pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter()
+}

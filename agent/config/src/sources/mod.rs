@@ -1,0 +1,492 @@
+//! Finds and reads the sources of the configuration: drop-ins, kernel command line, environment and flags.
+//! The only place that reads the environment.
+
+pub(super) mod fingerprint;
+pub(super) mod flags;
+pub(super) mod fragment;
+pub mod inherited;
+pub(super) mod k3s_files;
+pub(super) mod kernel;
+pub mod revision;
+pub(super) mod syntax;
+pub(super) mod trust;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use muster_core::config::revisions::Revision;
+use muster_core::types::{Known, Secret};
+use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::os::{self, MetadataExt};
+
+use self::fingerprint::{SourceStamps, is_drop_in};
+use self::flags::Flags;
+use self::fragment::{inline_secret, unknown_hint};
+use self::kernel::{CommandLine, ToFetch};
+use self::trust::Trusted;
+use super::keys::{Key, Value, ValueKind};
+use super::merge::{Merged, SetBy};
+use super::problem::ConfigError;
+
+/// The drop-in that only an older Muster reads.
+pub(super) const FOR_OLDER: &str = "zz-for-older-muster.toml";
+
+/// Name of the systemd credential that holds the cluster token.
+pub(super) const CREDENTIAL: &str = "muster.token";
+
+/// Variables of the agent's environment that set no key.
+const OTHER_VARIABLES: [&str; 5] =
+    ["MUSTER_TOKEN", "MUSTER_CONFIG_DIR", "MUSTER_LOG", "MUSTER_OUTPUT", "MUSTER_SSH"];
+
+/// The part of the environment that configures the agent. Its token is never shown.
+#[derive(Clone, Default)]
+pub struct Env {
+    variables: BTreeMap<String, String>,
+    unreadable: BTreeSet<String>,
+    pub(super) token: Option<Secret>,
+    pub(super) credentials: Option<PathBuf>,
+    config_dir: Option<PathBuf>,
+    /// The first file of `KUBECONFIG`.
+    pub kubeconfig: Option<PathBuf>,
+    /// A revision to use in place of the saved one.
+    revision: Option<Revision>,
+    is_without_cluster: bool,
+}
+
+impl Env {
+    /// The environment of this process.
+    pub fn of_process() -> Self {
+        let mut env = Self::default();
+        for (name, value) in std::env::vars_os() {
+            let Ok(name) = name.into_string() else { continue };
+            match value.into_string() {
+                Ok(value) => env.set(name, value),
+                Err(_) if name.starts_with("MUSTER_") => {
+                    env.unreadable.insert(name);
+                }
+                Err(_) => {}
+            }
+        }
+        env
+    }
+
+    /// An environment made of these variables.
+    pub fn of(variables: &[(&str, &str)]) -> Self {
+        let mut env = Self::default();
+        for (name, value) in variables {
+            env.set((*name).to_owned(), (*value).to_owned());
+        }
+        env
+    }
+
+    /// The environment of a command that runs outside the unit, and needs the agent's token.
+    pub fn of_command() -> Self {
+        Self::of_process().with_credentials_of_the_unit(Path::new("/"))
+    }
+
+    /// Adds the token that systemd would pass to the unit: the system's credential first, then the file in the
+    /// credential store. A store that this user may not read does not hide `MUSTER_TOKEN`.
+    pub(super) fn with_credentials_of_the_unit(mut self, root: &Path) -> Self {
+        let places = ["/run/credentials/@system", "/etc/credstore"];
+        let file = |place: &str| root.join(place.trim_start_matches('/')).join(CREDENTIAL);
+        let given = places.into_iter().find(|place| match fs::known_there(&file(place)) {
+            Known::Yes(()) => true,
+            Known::Absent => false,
+            Known::Unknown(_) => self.token.is_none(),
+        });
+        self.credentials = self.credentials.or_else(|| given.map(PathBuf::from));
+        self
+    }
+
+    pub fn with_revision(self, revision: Revision) -> Self {
+        Self { revision: Some(revision), ..self }
+    }
+
+    /// Leaves out the cluster's settings, and this machine's exceptions from them.
+    pub fn without_cluster(self) -> Self {
+        Self { is_without_cluster: true, ..self }
+    }
+
+    /// The output format from MUSTER_OUTPUT, empty if unset.
+    pub fn output(&self) -> String {
+        self.variables.get("MUSTER_OUTPUT").map_or_else(String::new, |text| text.trim().to_owned())
+    }
+
+    /// The destination in MUSTER_SSH.
+    pub fn ssh(&self) -> Option<&str> {
+        self.variables.get("MUSTER_SSH").map(|text| text.trim()).filter(|text| !text.is_empty())
+    }
+
+    /// Whether a variable names the configuration, the state or the status of a Muster on this computer.
+    pub fn names_directory(&self) -> bool {
+        self.config_dir.is_some()
+            || ["MUSTER_STATE_DIR", "MUSTER_RUN_DIR"].iter().any(|name| self.variables.contains_key(*name))
+    }
+
+    fn set(&mut self, name: String, value: String) {
+        match name.as_str() {
+            "MUSTER_TOKEN" => self.token = Some(Secret::new(value)),
+            "MUSTER_CONFIG_DIR" => self.config_dir = (!value.trim().is_empty()).then(|| value.into()),
+            "KUBECONFIG" => {
+                self.kubeconfig = std::env::split_paths(&value).find(|file| !file.as_os_str().is_empty())
+            }
+            "CREDENTIALS_DIRECTORY" => self.credentials = Some(value.into()),
+            name if name.starts_with("MUSTER_") => {
+                self.variables.insert(name.to_owned(), value);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl fmt::Debug for Env {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Names only: a misspelt MUSTER_TOKEN is a variable like any other.
+        f.debug_struct("Env")
+            .field("variables", &self.variables.keys().collect::<Vec<_>>())
+            .field("token", &self.token)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The places of configuration files beneath a root, in order of precedence: the later wins.
+#[derive(Debug, Clone)]
+pub struct Places {
+    root: PathBuf,
+    places: Vec<SourceFile>,
+    /// The only directory that is read, and the source that named it.
+    only: Option<(PathBuf, SetBy)>,
+    trusted: Trusted,
+}
+
+#[derive(Debug, Clone)]
+enum SourceFile {
+    File(PathBuf),
+    /// A directory of drop-ins.
+    Directory(PathBuf),
+}
+
+/// The values from the sources, and their problems.
+#[derive(Default)]
+pub(super) struct SourceValues {
+    pub(super) merged: Merged,
+    /// The first problem of each file and of the environment.
+    pub(super) problems: Vec<ConfigError>,
+    /// Probable mistakes that do not show in the values.
+    pub(super) doubts: Vec<ConfigError>,
+    /// Remarks that need no action.
+    pub(super) notes: Vec<String>,
+    /// Lists that a file sets, and the empty variables of their names.
+    pub(super) emptied: Vec<(Key, String)>,
+    /// Keys that are lost because a later file replaces their table.
+    pub(super) dropped: Vec<String>,
+    pub(super) revision: Revision,
+    /// The keys of `override.toml`.
+    pub(super) overrides: Vec<String>,
+}
+
+impl Places {
+    /// The four places, or the one directory that the command line or the environment names.
+    pub(super) fn of(root: &Path, env: &Env, flags: &Flags) -> Self {
+        let flag = flags.config_dir.as_ref().map(|path| (path, SetBy::Flag("--config-dir".into())));
+        let variable = || Some((env.config_dir.as_ref()?, SetBy::Environment("MUSTER_CONFIG_DIR".into())));
+        // A relative path starts at the current directory, as usual.
+        let only = flag
+            .or_else(variable)
+            .map(|(path, place)| (std::path::absolute(path).unwrap_or_else(|_| path.clone()), place));
+        let places = match &only {
+            Some((only, _)) => {
+                vec![SourceFile::File(only.join("muster.toml")), SourceFile::Directory(only.join("conf.d"))]
+            }
+            None => vec![
+                SourceFile::Directory("/usr/lib/muster/conf.d".into()),
+                SourceFile::File("/etc/muster/muster.toml".into()),
+                SourceFile::Directory("/etc/muster/conf.d".into()),
+                SourceFile::Directory("/run/muster/conf.d".into()),
+            ],
+        };
+        let named = only.as_ref().map(|(path, _)| root.join(path.strip_prefix("/").unwrap_or(path)));
+        Self { root: root.to_owned(), places, only, trusted: Trusted::of(root, named.as_deref()) }
+    }
+
+    /// The users and groups who may change the configuration.
+    pub(super) fn trusted(&self) -> Trusted {
+        self.trusted
+    }
+
+    /// The location of a configured path under the root.
+    pub(super) fn beneath(&self, path: &Path) -> PathBuf {
+        self.root.join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    /// The current state of the sources.
+    pub(super) fn fingerprint(&self) -> SourceStamps {
+        let (mut directories, mut files) = (Vec::new(), Vec::new());
+        for place in &self.places {
+            match place {
+                SourceFile::File(path) => files.push(self.beneath(path)),
+                SourceFile::Directory(path) => directories.push(self.beneath(path)),
+            }
+        }
+        SourceStamps::read(directories, files)
+    }
+
+    /// The directories that hold the files, each once.
+    fn directories(&self) -> BTreeSet<PathBuf> {
+        let of = |place: &SourceFile| match place {
+            SourceFile::File(path) => path.parent().map(Path::to_owned),
+            SourceFile::Directory(path) => Some(path.clone()),
+        };
+        self.places.iter().filter_map(of).collect()
+    }
+
+    /// The problems of the directories: one that was named but does not exist, and those in which others can
+    /// put files.
+    fn misplaced(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
+        let mut doubts = Vec::new();
+        if let Some((only, place)) = &self.only {
+            watched.watch(&self.beneath(only));
+            if fs::known_directory(&self.beneath(only)).assume_absent("both are errors").is_none() {
+                doubts.push(ConfigError::NoDirectory { place: place.clone(), path: only.clone() });
+            }
+        }
+        for path in self.directories() {
+            let beneath = self.beneath(&path);
+            let Some(at) = fs::known_metadata(&beneath).assume_absent("reading it fails, too") else {
+                continue;
+            };
+            // A container's configuration is often a volume that everybody could write to, and that is
+            // mounted read-only.
+            if os::is_read_only(&beneath) {
+                continue;
+            }
+            if let Some(loose) = self.trusted.fault(&at, false) {
+                watched.watch(&beneath);
+                let what = format!("the directory {}", path.display());
+                doubts.push(ConfigError::Loose { what, path, mode: at.mode(), wanted: 0o755, loose });
+            }
+        }
+        doubts
+    }
+
+    /// The files to read in order of precedence, named as they are without the root. A file in a later
+    /// directory replaces the one of the same name in an earlier directory.
+    fn files(&self, problems: &mut Vec<ConfigError>) -> Vec<PathBuf> {
+        let mut files = Vec::new();
+        let mut taken = BTreeSet::new();
+        for place in self.places.iter().rev() {
+            match place {
+                SourceFile::File(path) => files.push(path.clone()),
+                SourceFile::Directory(directory) => match fs::known_names(&self.beneath(directory)) {
+                    Known::Absent => {}
+                    Known::Unknown(unread) => problems.push(ConfigError::Unreadable {
+                        path: directory.clone(),
+                        source: io::Error::other(unread.cause),
+                    }),
+                    Known::Yes(names) => files.extend(
+                        names
+                            .into_iter()
+                            .rev()
+                            .filter(|name| name != FOR_OLDER)
+                            .filter(|name| is_drop_in(Path::new(name)) && taken.insert(name.clone()))
+                            .map(|name| directory.join(name)),
+                    ),
+                },
+            }
+        }
+        files.reverse();
+        files
+    }
+
+    /// Files that hold settings and are not read, because of their names.
+    fn misnamed(&self, watched: &mut SourceStamps) -> Vec<ConfigError> {
+        let mut found = Vec::new();
+        for place in &self.places {
+            let (directory, only) = match place {
+                SourceFile::File(path) if fs::known_there(&self.beneath(path)).is_absent() => {
+                    (path.parent(), Some("muster"))
+                }
+                SourceFile::File(_) => continue,
+                SourceFile::Directory(path) => (Some(path.as_path()), None),
+            };
+            let Some(directory) = directory else { continue };
+            let names = fs::known_names(&self.beneath(directory))
+                .assume_absent("it only finds misnamed files")
+                .unwrap_or_default();
+            for name in
+                names.iter().filter(|name| only.is_none_or(|only| stem(name).eq_ignore_ascii_case(only)))
+            {
+                let Some(right) = renamed(name).filter(|right| !names.contains(right)) else { continue };
+                let path = directory.join(name);
+                watched.watch(&self.beneath(&path));
+                let text = text::read(&self.beneath(&path), text::MOST).ok().flatten().unwrap_or_default();
+                // A note for people, or another program's file, sets nothing.
+                if fragment::parse(&path, &text).is_ok_and(|fragment| !fragment.is_empty()) {
+                    found.push(ConfigError::Misnamed { to: directory.join(right), path });
+                }
+            }
+        }
+        found
+    }
+
+    /// Reads the kernel's command line. It is empty in a container, where it is the host's, and without
+    /// `/proc`.
+    fn command_line(&self) -> Result<CommandLine, ConfigError> {
+        let path = self.beneath(Path::new(kernel::COMMAND_LINE));
+        // A wrong guess would drop this machine's settings, or take those of its host.
+        let container = fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).into_result();
+        let container = container.map_err(|unread| ConfigError::Unreadable {
+            path: kernel::CONTAINER.into(),
+            source: io::Error::other(unread.cause),
+        })?;
+        if container.is_some() {
+            return Ok(CommandLine::default());
+        }
+        match fs::read(&path) {
+            // Invalid UTF-8 belongs to some other parameter.
+            Ok(bytes) => Ok(CommandLine::parse(&String::from_utf8_lossy(&bytes.unwrap_or_default()))),
+            Err(error) => Err(ConfigError::Unreadable {
+                path: kernel::COMMAND_LINE.into(),
+                source: io::Error::new(error.io().kind(), error.io().to_string()),
+            }),
+        }
+    }
+
+    /// Merges everything that is set over the defaults, and collects the problems.
+    pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
+        let mut values = SourceValues { doubts: self.misplaced(watched), ..SourceValues::default() };
+        let SourceValues { merged, problems, doubts, dropped, .. } = &mut values;
+        doubts.extend(self.misnamed(watched));
+        for path in self.files(problems) {
+            let beneath = self.beneath(&path);
+            let mut loose = None;
+            // A link to /dev/null reads as an empty file, which sets nothing: the file it replaces is gone.
+            let read = text::read_if(&beneath, text::MOST, |at| {
+                loose =
+                    self.trusted.fault(at, false).filter(|_| at.is_file()).map(|loose| (loose, at.mode()));
+                true
+            });
+            if let Some((loose, mode)) = loose {
+                let (what, path) = (format!("the configuration {}", path.display()), path.clone());
+                doubts.push(ConfigError::Loose { what, path, mode, wanted: 0o644, loose });
+            }
+            match read {
+                Ok(None) => {
+                    if let Some(target) = muster_sys::edge::fs::known_link(&beneath)
+                        .assume_absent("the read has just found nothing")
+                    {
+                        doubts.push(ConfigError::DeadLink { path, target });
+                    }
+                }
+                Ok(Some(text)) => match fragment::parse(&path, &text) {
+                    Ok(fragment) => {
+                        dropped.extend(merged.dropped_by(&path, &fragment));
+                        merged.lay_file(&path, fragment);
+                    }
+                    Err(problem) => problems.push(problem),
+                },
+                Err(source) => problems.push(ConfigError::Unreadable { path, source }),
+            }
+        }
+        match self.command_line() {
+            Ok(line) => {
+                problems.extend(line.problems);
+                for (key, value, origin) in line.values {
+                    merged.set(key, value, origin);
+                }
+            }
+            Err(problem) => problems.push(problem),
+        }
+        lay_environment(&mut values, env);
+        for (key, value) in flags.values() {
+            values.merged.set(key, value, SetBy::Flag(key.flag()));
+            values.emptied.retain(|(emptied, _)| *emptied != key);
+        }
+        revision::lay(self, env, &mut values, watched);
+        values
+    }
+}
+
+/// The part of a name before the first dot.
+fn stem(name: &str) -> &str {
+    name.split('.').next().unwrap_or_default()
+}
+
+/// The corrected name of a file that was probably meant to be read: `10-a.conf`, `10-a.toml.txt`,
+/// `10-a.TOML`. Backups and disabled files (`.bak`, `.off`) do not count.
+fn renamed(name: &str) -> Option<String> {
+    const MEANT: [&str; 6] = [".toml.txt", ".toml", ".conf", ".cfg", ".ini", ".txt"];
+    let lower = name.to_ascii_lowercase();
+    let ending = MEANT.iter().find(|ending| lower.ends_with(*ending))?;
+    let right = format!("{}.toml", name.get(..name.len() - ending.len())?);
+    (!name.starts_with('.') && right != name).then_some(right)
+}
+
+/// The files that the kernel's command line names for fetching before the configuration is read. Errors in
+/// the line are reported when the configuration is read.
+pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
+    let line = Places::of(root, &Env::default(), &Flags::default()).command_line();
+    line.map(|line| ToFetch::of(&line)).unwrap_or_default()
+}
+
+fn lay_environment(values: &mut SourceValues, env: &Env) {
+    let SourceValues { merged, problems, notes, emptied, .. } = values;
+    let kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {
+        place: SetBy::Environment(name.to_owned()),
+        key: name.to_owned(),
+        wanted: wanted.to_owned(),
+        found: found.to_owned(),
+    };
+    for name in &env.unreadable {
+        problems.push(kind(name, "UTF-8", "other bytes"));
+    }
+    for (name, text) in &env.variables {
+        if OTHER_VARIABLES.contains(&name.as_str()) {
+            continue;
+        }
+        let place = SetBy::Environment(name.clone());
+        let Some(&key) = Key::ALL.iter().find(|key| key.variable() == *name) else {
+            problems.push(unknown_variable(name, place));
+            continue;
+        };
+        // An empty variable was left unfilled. It does not override a file.
+        if text.trim().is_empty() && (key.kind() != ValueKind::List || merged.origin(key) != SetBy::Default) {
+            if key.kind() == ValueKind::List {
+                emptied.push((key, name.clone()));
+                continue;
+            }
+            notes.push(format!("the environment variable {name} is empty, and counts as not set"));
+            continue;
+        }
+        match key.kind() {
+            ValueKind::Text => merged.set(key, Value::Text(text.clone()), place),
+            ValueKind::Whole => match text.trim().parse() {
+                Ok(number) => merged.set(key, Value::Whole(number), place),
+                Err(_) => problems.push(kind(name, key.kind().words(), "other characters")),
+            },
+            ValueKind::List => merged.set(key, Value::listed(text), place),
+            ValueKind::WholeOrList => merged.set(key, Value::whole_or_listed(text), place),
+            ValueKind::Table => problems.push(kind(name, "a section in a file", "an environment variable")),
+        }
+    }
+}
+
+fn unknown_variable(name: &str, place: SetBy) -> ConfigError {
+    let plain = name.trim_start_matches("MUSTER_").to_ascii_lowercase().replace('_', "-");
+    let dotted = match plain.split_once('-') {
+        Some((section, rest)) if Key::is_section(section) => format!("{section}.{rest}"),
+        _ => plain.clone(),
+    };
+    if let Some(hint) = inline_secret(&dotted) {
+        return ConfigError::InlineSecret { place, key: name.to_owned(), hint };
+    }
+    let near = Key::nearest(&plain).and_then(Key::named).map(Key::variable);
+    let others = OTHER_VARIABLES.map(str::to_owned).into_iter();
+    let hint = others
+        .chain(near)
+        .min_by_key(|candidate| strsim::damerau_levenshtein(candidate, name))
+        .filter(|candidate| strsim::damerau_levenshtein(candidate, name) <= 4)
+        .map_or_else(|| unknown_hint(&dotted), |candidate| format!("did you mean `{candidate}`?"));
+    ConfigError::UnknownKey { place, key: name.to_owned(), hint }
+}

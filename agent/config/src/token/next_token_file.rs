@@ -1,0 +1,36 @@
+//! The file in which a machine keeps the token that replaced the configured one.
+
+use muster_core::config::next_token::NextToken;
+use muster_sys::edge::fs::state::StateFile;
+
+pub const FILE: StateFile<NextToken> = StateFile {
+    name: "next-token.json",
+    advice: "this machine then uses its token file, so first write the cluster's current token there",
+    parse: NextToken::parse,
+    encode: |next| Some(next.text()),
+};
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use muster_core::config::next_token::Stage;
+    use muster_core::founding::testing::id;
+    use muster_core::identity::successor;
+    use muster_core::types::{Known, Secret};
+
+    use super::*;
+
+    #[test]
+    fn a_saved_token_is_read_back_and_only_its_owner_can_read_it() {
+        let state = tempfile::tempdir().unwrap();
+        let token =
+            successor::next(&Secret::new("correct-horse-battery-staple".to_owned()), [7; 32]).unwrap();
+        let next =
+            NextToken { token, stage: Stage::Known, members: [id(1)].into(), made_unix: 5, leaked: true };
+        assert_eq!(FILE.read(state.path()), Known::Absent);
+        FILE.write(state.path(), &next).unwrap();
+        assert_eq!(FILE.read(state.path()), Known::Yes(next));
+        assert_eq!(std::fs::metadata(FILE.path(state.path())).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}

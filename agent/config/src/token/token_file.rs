@@ -1,0 +1,226 @@
+//! Reads token files, and detects text that people leave around a token: quotes, a variable's name, the text
+//! of an example.
+
+use std::fs::OpenOptions;
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use muster_core::identity::token;
+use muster_core::types::Secret;
+use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::os::{self, MetadataExt, OpenOptionsExt};
+use zeroize::Zeroizing;
+
+use crate::sources::trust::{Loose, Trusted};
+
+/// The content of a token file.
+pub enum TokenText {
+    Absent,
+    Unreadable(io::Error),
+    /// Others can read or replace the file, so it was not read.
+    Open(u32),
+    Text(Zeroizing<String>),
+}
+
+/// Why the text of a token was not read.
+pub enum TokenUnread {
+    Absent,
+    Loose(Loose),
+    Failed(io::Error),
+}
+
+/// Reads a local secret. Its ownership was checked with the configuration.
+pub fn read_token(path: &Path) -> TokenText {
+    match read(path, Trusted::of(Path::new("/"), None)) {
+        Ok((text, _)) => TokenText::Text(text),
+        Err(TokenUnread::Absent) => TokenText::Absent,
+        Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
+        Err(TokenUnread::Loose(_)) => TokenText::Open(
+            fs::known_metadata(path).assume_absent("it is only shown").map_or(0, |at| at.mode() & 0o7777),
+        ),
+    }
+}
+
+/// Reads a secret from a regular file that is neither world-readable nor world-writable, checked on the open
+/// descriptor. Also returns who else can change it.
+pub fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), TokenUnread> {
+    // Without O_NONBLOCK a pipe in the place of the file would hold the agent forever.
+    let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
+    let file = opened.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => TokenUnread::Absent,
+        _ => TokenUnread::Failed(error),
+    })?;
+    let at = file.metadata().map_err(TokenUnread::Failed)?;
+    if !at.is_file() {
+        return Err(TokenUnread::Failed(io::Error::other("it is not a regular file")));
+    }
+    let loose = trusted.fault(&at, true);
+    if let (Some(loose), true) = (loose, at.mode() & 0o006 != 0) {
+        return Err(TokenUnread::Loose(loose));
+    }
+    // Room for the longest token in UTF-16 with its newline, plus one byte to detect a longer file.
+    let limit = 2 * (token::LONGEST + 16);
+    let mut bytes = Zeroizing::new(Vec::with_capacity(limit));
+    file.take(limit as u64).read_to_end(&mut bytes).map_err(TokenUnread::Failed)?;
+    match text::decode(&bytes) {
+        Ok(text) => Ok((Zeroizing::new(text), loose)),
+        Err(error) => Err(TokenUnread::Failed(error.into())),
+    }
+}
+
+/// Text around a token that is not a part of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Around {
+    /// The text of an example.
+    Example,
+    /// An unreplaced template variable.
+    Variable,
+    Quotes,
+    /// The name of a variable or a setting, and `=` or `:`.
+    Name,
+    /// The output of `muster token new` with `--output json` or `MUSTER_OUTPUT=json`.
+    Json,
+    /// A value that SOPS or a vault encrypted, or a reference to one.
+    Encrypted,
+}
+
+impl Around {
+    /// Names the mistake and its fix.
+    pub fn words(self) -> &'static str {
+        match self {
+            Around::Example => "is the text of the example. Replace it by the output of: muster token new",
+            Around::Variable => {
+                "is a variable that was not replaced: cloud-init and Muster replace none. Write the output of muster token new there. Only if the \
+                 machines of a running cluster have this text, too, set founding = \"never\" instead"
+            }
+            Around::Encrypted => {
+                "is still encrypted, or refers to a vault: Muster decrypts nothing, and anyone who can read that text has the token. Write the \
+                 decrypted token there. Only if the machines of a running cluster have this text, too, set founding = \"never\" instead"
+            }
+            Around::Quotes => {
+                "has quotes around it. Remove them. Only if the machines of a running cluster have them, too, set founding = \"never\" instead"
+            }
+            Around::Name => {
+                "begins with a name and =. Remove both. Only if the machines of a running cluster have them, too, set founding = \"never\" \
+                 instead"
+            }
+            Around::Json => {
+                "is JSON, as `muster token new` prints it where MUSTER_OUTPUT=json is set. Write the text behind \"token\" alone. Only if the \
+                 machines of a running cluster have the JSON, too, set founding = \"never\" instead"
+            }
+        }
+    }
+
+    /// The message if the text already counts as part of the token. Removing it on one machine would cut that
+    /// machine off.
+    pub fn kept(self) -> &'static str {
+        match self {
+            Around::Example => "is the text of the example",
+            Around::Encrypted => {
+                "was never decrypted, so anyone who can read that text has the token. Replace it: muster token rotate --leaked"
+            }
+            Around::Variable => {
+                "is a variable that was not replaced, and counts as text. Leave it: the other machines need \
+                 the same token"
+            }
+            Around::Quotes => {
+                "has quotes around it, which count as a part of it. Leave them: the other machines need the same token"
+            }
+            Around::Name => {
+                "begins with a name and =, which count as a part of it. Leave them: the other machines need the same token"
+            }
+            Around::Json => {
+                "is JSON, which counts as the token. Leave it: the other machines need the same token"
+            }
+        }
+    }
+}
+
+/// The text around this token, if any.
+pub fn around(text: &str) -> Option<Around> {
+    let text = text.trim();
+    let ends = |open: &[char], close: &[char]| {
+        text.chars().count() > 1 && text.starts_with(open) && text.ends_with(close)
+    };
+    if ends(&['<'], &['>']) && text.contains(char::is_whitespace) {
+        return Some(Around::Example);
+    }
+    if ends(&['{'], &['}']) && text.contains("\"token\"") {
+        return Some(Around::Json);
+    }
+    if ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"]
+        .iter()
+        .any(|start| text.starts_with(start))
+    {
+        return Some(Around::Encrypted);
+    }
+    if muster_sys::template::is_unreplaced(text) {
+        return Some(Around::Variable);
+    }
+    let same = ['"', '\'', '`'].iter().any(|quote| ends(&[*quote], &[*quote]));
+    if same || ends(&['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}'], &['\u{201c}', '\u{201d}', '\u{2019}'])
+    {
+        return Some(Around::Quotes);
+    }
+    let (name, _) = text.split_once(['=', ':'])?;
+    let name = name.trim().to_ascii_lowercase();
+    let name = name.strip_prefix("export ").unwrap_or(&name).trim().replace('-', "_");
+    let named =
+        ["token", "muster_token", "k3s_token", "cluster_token", "token_file"].contains(&name.as_str());
+    named.then_some(Around::Name)
+}
+
+/// Saves a new token atomically with mode 0600, never over another one.
+pub fn keep(path: &Path, token: &Secret) -> io::Result<()> {
+    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
+    fs::create_directory(directory, 0o700)
+        .map_err(|error| io::Error::new(error.io().kind(), error.io().to_string()))?;
+    // `tempfile` makes its files with mode 0600.
+    let mut file = tempfile::Builder::new().prefix(".muster-").tempfile_in(directory)?;
+    os::set_mode(file.as_file(), 0o600)?;
+    file.write_all(token.expose().as_bytes())?;
+    file.write_all(b"\n")?;
+    file.as_file().sync_all()?;
+    match file.persist_noclobber(path) {
+        Ok(_) => os::sync_directory(directory),
+        // Another local process was faster, so use its token.
+        Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error.error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_people_leave_around_a_token_is_seen() {
+        for (text, wanted) in [
+            ("0123456789abcdef0123456789abcdef", None),
+            ("a=b:c/d+e==", None),
+            ("\"unfinished", None),
+            ("\"", None),
+            ("<no-blank-in-here>", Some(Around::Variable)),
+            ("${var.k3s_cluster_token}", Some(Around::Variable)),
+            ("{{ cluster_token }}", Some(Around::Variable)),
+            ("$K3S_CLUSTER_TOKEN", Some(Around::Variable)),
+            ("$6$salt$0123456789abcdef", None),
+            ("mytokenis:a-good-one", None),
+            ("\"0123456789abcdef\"\n", Some(Around::Quotes)),
+            ("'0123456789abcdef'", Some(Around::Quotes)),
+            ("`0123456789abcdef`", Some(Around::Quotes)),
+            ("\u{201c}0123456789abcdef\u{201d}", Some(Around::Quotes)),
+            ("TOKEN=0123456789abcdef", Some(Around::Name)),
+            ("MUSTER_TOKEN=\"0123456789abcdef\"", Some(Around::Name)),
+            ("export MUSTER_TOKEN=0123456789abcdef", Some(Around::Name)),
+            ("token = \"0123456789abcdef\"", Some(Around::Name)),
+            ("token: 0123456789abcdef", Some(Around::Name)),
+            ("{\"token\":\"muster-2026-0123456789abcdef\"}\n", Some(Around::Json)),
+            ("{0123456789abcdef}", None),
+            ("ENC[AES256_GCM,data:abc123def456,iv:xyz=,tag:t==,type:str]", Some(Around::Encrypted)),
+            ("<replace this line: the output of muster token new>", Some(Around::Example)),
+        ] {
+            assert_eq!(around(text), wanted, "{text}");
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! PostgreSQL.
+
+use std::error::Error;
+use std::time::Duration;
+
+use muster_core::database::Fault;
+use muster_core::types::first_cause;
+use tokio::net::TcpStream;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::{Client, Config, Connection, Statement};
+
+use super::DatabaseAddress;
+use super::sql::{self, Cell, NO_ROW, ServerInfo, SqlError, SqlErrorKind, SqlRow};
+use super::tls::{self, Connector, Encrypted};
+
+/// How long a second connection may take.
+const SECOND_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One connection. It is polled only while a query waits, so it ends with its owner.
+pub(super) struct PostgresSession {
+    client: Client,
+    connection: Connection<TcpStream, Encrypted>,
+    place: DatabaseAddress,
+    /// The local port of the connection.
+    port: u16,
+}
+
+impl PostgresSession {
+    /// Connects to the named database on this server.
+    pub(super) async fn open(place: &DatabaseAddress, database: &str) -> Result<Self, SqlError> {
+        let connector = Connector::new(place)?;
+        let addresses = sql::addresses(place).await?;
+        let refused = |error: std::io::Error| SqlError::from(format!("no connection: {error}"));
+        let stream = TcpStream::connect(&*addresses).await.map_err(refused)?;
+        let port = stream.local_addr().map_err(refused)?.port();
+        let mut config = Config::new();
+        config
+            .user(&place.user)
+            .password(place.password.expose())
+            .dbname(database)
+            .application_name("muster")
+            .ssl_mode(if connector.encrypts() { SslMode::Require } else { SslMode::Disable });
+        let (client, connection) =
+            config.connect_raw(stream, connector).await.map_err(|error| sql_error(place, &error))?;
+        Ok(Self { client, connection, place: place.clone(), port })
+    }
+
+    /// Runs a query that leaves no state on the server, so that a pooler may use any connection.
+    pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
+        let (statement, values) = (numbered(statement), typed(values));
+        let rows =
+            moved(&self.place, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
+        rows.iter()
+            .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(SqlRow))
+            .collect::<Result<_, _>>()
+            .map_err(|error| sql_error(&self.place, &error))
+    }
+
+    /// Runs one statement that returns no rows. Returns the number of changed rows.
+    pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
+        let (statement, values) = (numbered(statement), typed(values));
+        moved(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
+    }
+
+    pub(super) async fn close(self) {
+        drop(self.client);
+        // The connection ends by itself once the client is dropped. An error while closing changes nothing.
+        let _ = self.connection.await;
+    }
+}
+
+/// Awaits an answer while polling the connection.
+async fn moved<T>(
+    place: &DatabaseAddress,
+    connection: &mut Connection<TcpStream, Encrypted>,
+    answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T, SqlError> {
+    let answer = tokio::select! {
+        biased;
+        answer = answer => answer,
+        ended = connection => match ended {
+            Err(error) => Err(error),
+            Ok(()) => return Err("the server ended the connection".into()),
+        },
+    };
+    answer.map_err(|error| sql_error(place, &error))
+}
+
+/// Converts the values to text parameters for the driver.
+fn typed<'a>(values: &'a [&str]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+    values.iter().map(|value| (value as &(dyn ToSql + Sync), Type::TEXT)).collect()
+}
+
+/// The statement with `$1`, `$2` in the place of each `?`.
+fn numbered(statement: &str) -> String {
+    let mut parts = statement.split('?');
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.zip(1..).fold(first, |text, (part, number)| format!("{text}${number}{part}"))
+}
+
+impl<'a> FromSql<'a> for Cell {
+    fn from_sql(of: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
+        Ok(match *of {
+            Type::BOOL => Cell::Number(bool::from_sql(of, raw)?.into()),
+            Type::INT2 => Cell::Number(i16::from_sql(of, raw)?.into()),
+            Type::INT4 => Cell::Number(i32::from_sql(of, raw)?.into()),
+            Type::INT8 => Cell::Number(i64::from_sql(of, raw)?),
+            _ => Cell::Bytes(raw.to_vec()),
+        })
+    }
+
+    fn from_sql_null(_: &Type) -> Result<Self, Box<dyn Error + Sync + Send>> {
+        Ok(Cell::Null)
+    }
+
+    fn accepts(of: &Type) -> bool {
+        let numbers = [Type::BOOL, Type::INT2, Type::INT4, Type::INT8];
+        numbers.contains(of) || [Type::TEXT, Type::VARCHAR, Type::NAME, Type::BYTEA].contains(of)
+    }
+}
+
+/// Converts an error of the driver or the server.
+fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError {
+    let Some(refusal) = error.as_db_error() else {
+        return tls::refused(place, error).unwrap_or_else(|| first_cause(error)).into();
+    };
+    let code = refusal.code();
+    let why = match *code {
+        SqlState::INVALID_CATALOG_NAME => SqlErrorKind::NoDatabase,
+        SqlState::UNDEFINED_TABLE => SqlErrorKind::NoTable,
+        SqlState::DUPLICATE_DATABASE
+        | SqlState::DUPLICATE_TABLE
+        | SqlState::DUPLICATE_OBJECT
+        | SqlState::UNIQUE_VIOLATION => SqlErrorKind::Exists,
+        SqlState::T_R_SERIALIZATION_FAILURE | SqlState::T_R_DEADLOCK_DETECTED | SqlState::OBJECT_IN_USE => {
+            SqlErrorKind::Again
+        }
+        SqlState::INSUFFICIENT_PRIVILEGE | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
+            SqlErrorKind::Denied
+        }
+        _ => SqlErrorKind::Other,
+    };
+    let text = if *code == SqlState::INVALID_PASSWORD {
+        sql::refused(place)
+    } else {
+        format!("it says: {}", refusal.message())
+    };
+    SqlError { why, text }
+}
+
+/// The server, its limits, and this user's privileges here.
+const SERVER: &str = "
+    SELECT current_setting('server_version'),
+        (SELECT min(most) FROM (VALUES
+            (current_setting('max_connections')::int8),
+            ((SELECT datconnlimit::int8 FROM pg_database WHERE datname = current_database())),
+            ((SELECT rolconnlimit::int8 FROM pg_roles WHERE rolname = current_user))
+        ) AS limits (most) WHERE most >= 0),
+        current_setting('transaction_read_only') = 'on',
+        current_schema()::text,
+        coalesce(has_schema_privilege(current_schema(), 'CREATE'), false),
+        to_regclass('kine') IS NOT NULL,
+        coalesce((SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('kine')), true),
+        (SELECT min(datname::text) FROM pg_database
+            WHERE lower(datname) = lower(current_database()) AND datname <> current_database()),
+        (SELECT min(relname::text) FROM pg_class
+            WHERE lower(relname) = 'kine' AND relname <> 'kine' AND pg_table_is_visible(oid)),
+        inet_client_port(),
+        to_regclass('muster_founder') IS NOT NULL,
+        to_regclass('muster_backup') IS NOT NULL";
+
+/// The server and this user's privileges, seen from another database.
+const WITHOUT: &str = "
+    SELECT current_setting('server_version'), current_setting('max_connections')::int8,
+        (SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user),
+        (SELECT min(datname::text) FROM pg_database WHERE lower(datname) = lower(?))";
+
+/// The server process that handles the query.
+const PROCESS: &str =
+    "SELECT pid || ' since ' || backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid()";
+
+/// Whether kine's table sorts names bytewise, as k3s needs, and its collation. A language's collation ignores
+/// the slash, or puts `a` before `B`.
+const SORTED: &str = "
+    SELECT sample.name < '/a0' AND sample.name > '/B', (
+        SELECT CASE collname WHEN 'default' THEN datcollate::text ELSE collname::text END
+        FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation, pg_database
+        WHERE attrelid = to_regclass('kine') AND attname = 'name' AND datname = current_database())
+    FROM (SELECT name FROM kine WHERE false UNION ALL SELECT '/a/b') AS sample";
+
+impl PostgresSession {
+    /// The server's properties, and the faults that would cause failures later.
+    pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
+        let rows = self.ask(SERVER, &[]).await?;
+        let row = rows.first().ok_or(NO_ROW)?;
+        let mut faults = few(row);
+        let schema = row.text(3);
+        if row.is(2) {
+            faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
+        }
+        if schema.is_empty() {
+            faults.push(Fault::Rights("create tables: no schema of its search path exists".to_owned()));
+        } else if !row.is(4) {
+            faults.push(Fault::Rights(format!("create tables in the schema {schema}")));
+        }
+        if !row.is(6) {
+            faults.push(Fault::Rights("change the table kine: it belongs to another user".to_owned()));
+        }
+        faults.extend(
+            [7, 8].map(|at| row.text(at)).into_iter().filter(|name| !name.is_empty()).map(Fault::Case),
+        );
+        let (kine, founder, backup) = (row.is(5), row.is(10), row.is(11));
+        if kine {
+            let sorted = self.ask(SORTED, &[]).await?;
+            faults.extend(sorted.first().filter(|row| !row.is(0)).map(|row| Fault::Collation(row.text(1))));
+        }
+        if row.number(9) != Some(self.port.into()) && self.forgets_statements().await {
+            faults.push(Fault::Pooled);
+        }
+        Ok(ServerInfo { release: release(row), kine, founder, backup, faults })
+    }
+
+    /// Whether a pooler loses prepared statements between transactions. k3s prepares each statement once per
+    /// connection. This is tested only if the server sees a client other than this machine.
+    async fn forgets_statements(&mut self) -> bool {
+        let look = async {
+            let mut other = PostgresSession::open(&self.place, &self.place.database).await.ok()?;
+            let prepared = moved(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
+            let Ok(prepared) = prepared else { return Some(true) };
+            let first = self.run(&prepared).await;
+            // While the other connection is in a transaction, no other client gets its process. A pooler that
+            // pools by statement permits no transaction.
+            let forgets = match (first, other.simple("BEGIN").await) {
+                (Ok(first), Ok(())) if other.run_once().await.ok()? == first => {
+                    self.run(&prepared).await.is_err()
+                }
+                (first, begun) => first.is_err() || begun.is_err(),
+            };
+            let _ = other.simple("ROLLBACK").await;
+            other.close().await;
+            Some(forgets)
+        };
+        // A pooler that keeps a process for each client may have none left. That shows that it does not share
+        // them.
+        tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, look).await.ok().flatten() == Some(true)
+    }
+
+    /// The server process that handles a prepared statement.
+    async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
+        let row = moved(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
+        row.try_get(0).map_err(|error| sql_error(&self.place, &error))
+    }
+
+    async fn run_once(&mut self) -> Result<String, SqlError> {
+        let rows = self.ask(PROCESS, &[]).await?;
+        Ok(rows.first().ok_or(NO_ROW)?.text(0))
+    }
+
+    async fn simple(&mut self, statement: &str) -> Result<(), SqlError> {
+        moved(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
+    }
+
+    /// Like `server`, for a server that lacks this database.
+    pub(super) async fn without(&mut self) -> Result<ServerInfo, SqlError> {
+        let database = self.place.database.clone();
+        let rows = self.ask(WITHOUT, &[&database]).await?;
+        let row = rows.first().ok_or(NO_ROW)?;
+        let mut faults = few(row);
+        if !row.is(2) {
+            faults.push(Fault::Rights(format!("create the database {database}")));
+        }
+        faults.extend(Some(row.text(3)).filter(|name| !name.is_empty()).map(Fault::Case));
+        Ok(ServerInfo { release: release(row), faults, ..ServerInfo::default() })
+    }
+}
+
+/// The release in the first column.
+fn release(row: &SqlRow) -> String {
+    format!("PostgreSQL {}", row.text(0).split(' ').next().unwrap_or_default())
+}
+
+/// The fault of a server whose connection limit, in the second column, is too low.
+fn few(row: &SqlRow) -> Vec<Fault> {
+    Vec::from_iter(sql::too_few(row.number(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_value_has_its_number() {
+        assert_eq!(numbered("a = ? AND b = ?"), "a = $1 AND b = $2");
+        assert_eq!(numbered("SELECT 1"), "SELECT 1");
+    }
+}

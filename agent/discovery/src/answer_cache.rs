@@ -1,0 +1,68 @@
+//! The last good answer for each name of one source. If a name fails for a while, its peers must not be lost
+//! only because another name answers.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use muster_core::types::lock;
+use tokio::time::Instant;
+
+/// How long an answer replaces failed ones. An outdated address costs only a datagram.
+pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
+/// The most names to remember. A service has more targets only by mistake.
+const MAX_NAMES: usize = 256;
+
+/// Addresses, and the time of the answer.
+type CachedAnswer = (Vec<SocketAddr>, Instant);
+
+/// Answers by name.
+#[derive(Default)]
+pub struct AnswerCache(Mutex<BTreeMap<String, CachedAnswer>>);
+
+impl AnswerCache {
+    /// Stores a good answer. `since` is the time of its oldest part.
+    pub fn keep(&self, name: &str, addresses: &[SocketAddr], since: Instant) {
+        let mut answers = lock(&self.0);
+        if answers.len() >= MAX_NAMES && !answers.contains_key(name) {
+            let oldest = answers.iter().min_by_key(|(_, (_, since))| *since).map(|(name, _)| name.clone());
+            oldest.and_then(|name| answers.remove(&name));
+        }
+        answers.insert(name.to_owned(), (addresses.to_vec(), since));
+    }
+
+    /// The last good answer, if it is not too old and has addresses.
+    pub fn last(&self, name: &str) -> Option<(Vec<SocketAddr>, Instant)> {
+        let answers = lock(&self.0);
+        answers.get(name).filter(|(found, since)| !found.is_empty() && since.elapsed() <= LONGEST).cloned()
+    }
+}
+
+/// The note for an earlier answer that is used because the new one failed.
+pub fn note(cause: &str, since: Instant) -> String {
+    format!("{cause}; its answer of {} s ago is still used", since.elapsed().as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_is_kept_for_a_day_and_names_are_bounded() {
+        let (answers, one) = (AnswerCache::default(), [SocketAddr::from(([10, 0, 0, 1], 1))]);
+        answers.keep("a", &one, Instant::now());
+        answers.keep("nobody", &[], Instant::now());
+        tokio::time::sleep(LONGEST).await;
+        assert_eq!(answers.last("a").unwrap().0, one);
+        assert_eq!((answers.last("b"), answers.last("nobody")), (None, None));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(answers.last("a"), None);
+        for n in 0..1_000 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            answers.keep(&n.to_string(), &one, Instant::now());
+        }
+        assert_eq!(answers.0.lock().unwrap().len(), MAX_NAMES);
+        assert!(answers.last("999").is_some() && answers.last("0").is_none(), "the oldest make room");
+    }
+}

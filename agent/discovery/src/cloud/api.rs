@@ -1,0 +1,288 @@
+//! Requests to the APIs of clouds: errors, tokens that expire, and pages.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_config::{TokenText, read_token};
+use muster_core::config::discovery::CloudSettings;
+use muster_core::types::{Fate, Instance, Secret, brief};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::HttpResponse;
+use muster_sys::edge::http::web::{Web, WebRequest};
+use muster_sys::template::is_variable;
+use reqwest::Method;
+use serde_json::Value;
+
+use super::Failure;
+
+/// Longest time for one exchange with an API, and with the metadata service on the link.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const LINK_PATIENCE: Duration = Duration::from_secs(3);
+/// Most bytes of one answer.
+const MOST_BYTES: usize = 8 << 20;
+/// The most pages of one list. A larger group is not supported.
+pub(super) const MOST_PAGES: usize = 20;
+/// A token that expires within this time is not used.
+const TOKEN_EXPIRY_MARGIN: Duration = Duration::from_secs(20);
+/// The pause after "too many requests" if the server names none.
+const THROTTLE_PAUSE: Duration = Duration::from_secs(30);
+/// The address of the metadata services.
+pub(super) const METADATA: &str = "http://169.254.169.254";
+
+/// The client for cloud APIs.
+#[derive(Clone)]
+pub(super) struct Api {
+    pub(super) web: Arc<Web>,
+}
+
+/// A request to the API of a cloud.
+pub(super) struct CloudRequest<'a> {
+    /// The name of the request in errors, such as `DescribeInstances`.
+    pub(super) what: &'a str,
+    pub(super) method: Method,
+    pub(super) url: String,
+    pub(super) headers: Vec<(&'a str, &'a str)>,
+    pub(super) secrets: Vec<(&'a str, &'a Secret)>,
+    pub(super) body: Option<Vec<u8>>,
+}
+
+impl<'a> CloudRequest<'a> {
+    pub(super) fn get(what: &'a str, url: String) -> Self {
+        let (headers, secrets) = (vec![("accept", "application/json")], Vec::new());
+        Self { what, method: Method::GET, url, headers, secrets, body: None }
+    }
+}
+
+impl Api {
+    /// Sends the request. Any status is an answer.
+    pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
+        let near = request.url.starts_with(METADATA);
+        let call = WebRequest {
+            method: request.method.clone(),
+            url: &request.url,
+            headers: &request.headers,
+            secrets: &request.secrets,
+            body: request.body.clone(),
+            deadline: if near { LINK_PATIENCE } else { REQUEST_TIMEOUT },
+            most_bytes: MOST_BYTES,
+        };
+        self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
+    }
+
+    /// GET with a secret in a header. Any status is an answer.
+    pub(super) async fn get_with(
+        &self,
+        secret: (&str, &Secret),
+        what: &str,
+        url: String,
+    ) -> Result<HttpResponse, Failure> {
+        self.send(&CloudRequest { secrets: vec![secret], ..CloudRequest::get(what, url) }).await
+    }
+
+    /// Sends the request. Only a successful status is an answer.
+    pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
+        accept(request.what, self.send(request).await?)
+    }
+
+    pub(super) async fn json(&self, request: &CloudRequest<'_>) -> Result<Value, Failure> {
+        accept_json(request.what, self.send(request).await?)
+    }
+}
+
+/// The JSON of a successful response.
+pub(super) fn accept_json(what: &str, reply: HttpResponse) -> Result<Value, Failure> {
+    read_json(what, &accept(what, reply)?)
+}
+
+/// The body of a response that is one word or line.
+pub(super) fn read_text(reply: &HttpResponse) -> String {
+    String::from_utf8_lossy(&reply.body).trim().to_owned()
+}
+
+pub(super) fn read_json(what: &str, reply: &HttpResponse) -> Result<Value, Failure> {
+    // Errors do not quote the body, because it may contain a credential.
+    serde_json::from_slice(&reply.body).map_err(|_| Failure::new(format!("{what}: the answer is not JSON")))
+}
+
+/// Turns a failed response into an error with the status and the server's own code. It never quotes the whole
+/// response, which may repeat the request.
+pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Failure> {
+    if (200..300).contains(&reply.status) {
+        return Ok(reply);
+    }
+    let explanation =
+        error_text(&reply.body).map(|explanation| format!(" ({explanation})")).unwrap_or_default();
+    let throttled = reply.status == 429
+        || ["RequestLimitExceeded", "Throttling"].iter().any(|word| explanation.contains(word))
+        || reason(&reply.body).as_deref() == Some("rateLimitExceeded");
+    // A service that is out of order answers 503, too. Both need a pause.
+    if throttled || reply.status == 503 {
+        let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
+        let cause = if throttled { "asked too often" } else { "out of order, status 503" };
+        return Err(Failure { again, ..Failure::new(format!("{what}: {cause}{explanation}")) });
+    }
+    Err(Failure::new(match reply.status {
+        401 | 403 => format!("{what}: not permitted, status {}{explanation}", reply.status),
+        status => format!("{what}: status {status}{explanation}"),
+    }))
+}
+
+/// The code or message in an error of an API: JSON in the usual forms, or AWS's XML.
+pub(super) fn error_text(body: &[u8]) -> Option<String> {
+    if let Ok(json) = serde_json::from_slice::<Value>(body) {
+        let places = ["/error/message", "/error/code", "/error_description", "/message", "/id", "/error"];
+        // OpenStack names its errors: `{"forbidden": {"message": ...}}`.
+        let named = || json.as_object()?.values().find_map(|error| error.get("message")?.as_str());
+        let found = places.iter().find_map(|place| json.pointer(place)?.as_str()).or_else(named);
+        return found.map(|text| brief(&muster_core::types::shorten(text, 200)));
+    }
+    let text = std::str::from_utf8(body).ok()?;
+    let document = roxmltree::Document::parse(text).ok()?;
+    let code = document.descendants().find(|node| node.tag_name().name() == "Code")?;
+    code.text().map(|text| brief(text).chars().take(80).collect())
+}
+
+/// Google's reason for an error, which is in a field of its own: a limit on the rate comes with the status of
+/// a missing permission.
+fn reason(body: &[u8]) -> Option<String> {
+    let json: Value = serde_json::from_slice(body).ok()?;
+    json.pointer("/error/errors/0/reason")?.as_str().map(str::to_owned)
+}
+
+/// A token with its expiry.
+#[derive(Default)]
+pub(super) struct CachedToken(Option<(Secret, Duration)>);
+
+impl CachedToken {
+    pub(super) fn good(&self) -> Option<Secret> {
+        let (token, until) = self.0.as_ref()?;
+        (clock::since_boot() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())
+    }
+
+    pub(super) fn keep(&mut self, token: Secret, life: Duration) -> Secret {
+        self.0 = Some((token.clone(), clock::since_boot() + life));
+        token
+    }
+
+    pub(super) fn forget(&mut self) {
+        self.0 = None;
+    }
+}
+
+/// Reads a secret from its file for each lookup, so that it can be replaced without a restart.
+pub(super) async fn secret_file(settings: &CloudSettings) -> Result<Secret, Failure> {
+    let Some(path) = settings.token_file.clone() else {
+        return Err(Failure::new("no token file is configured"));
+    };
+    let shown = path.display().to_string();
+    let fail = |cause: String| Failure::new(format!("{shown}: {cause}"));
+    match tokio::task::spawn_blocking(move || read_token(&path)).await {
+        Ok(TokenText::Text(text)) if is_variable(&text) => {
+            Err(fail("it holds a variable that was not replaced. Write the secret there".to_owned()))
+        }
+        Ok(TokenText::Text(text)) if !text.trim().is_empty() => Ok(Secret::new(text.trim().to_owned())),
+        Ok(TokenText::Text(_)) => Err(fail("it is empty".to_owned())),
+        Ok(TokenText::Absent) => Err(fail("it is not there".to_owned())),
+        Ok(TokenText::Open(mode)) => {
+            Err(fail(format!("every user can read or replace it (mode {mode:o}): chmod 600")))
+        }
+        Ok(TokenText::Unreadable(error)) => Err(fail(error.to_string())),
+        Err(error) => Err(fail(error.to_string())),
+    }
+}
+
+/// `Bearer` with a token, as a header's secret value.
+pub(super) fn bearer(token: &Secret) -> Secret {
+    Secret::new(format!("Bearer {}", token.expose()))
+}
+
+pub(super) fn text<'a>(value: &'a Value, place: &str) -> Option<&'a str> {
+    value.pointer(place)?.as_str()
+}
+
+pub(super) fn items<'a>(value: &'a Value, place: &str) -> impl Iterator<Item = &'a Value> {
+    value.pointer(place).and_then(Value::as_array).into_iter().flatten()
+}
+
+pub(super) fn ip(value: &Value, place: &str) -> Option<IpAddr> {
+    text(value, place)?.parse().ok()
+}
+
+/// The base of an API, without a slash at its end.
+pub(super) fn base<'a>(configured: &'a Option<String>, usual: &'a str) -> &'a str {
+    configured.as_deref().unwrap_or(usual)
+}
+
+/// The URL of the next page. It must be on the same server, because the token is sent with it.
+pub(super) fn next_page(base: &str, next: Option<&str>) -> Result<Option<String>, Failure> {
+    match next {
+        None | Some("") => Ok(None),
+        Some(next) if is_same_place(base, next) => Ok(Some(next.to_owned())),
+        Some(_) => Err(Failure::new("the next page is at another server")),
+    }
+}
+
+/// Whether a URL is below another one. A server may add the default port.
+fn is_same_place(base: &str, next: &str) -> bool {
+    let (Ok(base), Ok(next)) = (reqwest::Url::parse(base), reqwest::Url::parse(next)) else { return false };
+    let below = next.path().strip_prefix(base.path().trim_end_matches('/'));
+    base.origin() == next.origin() && below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether a text from another machine can be part of a host name, as a region or a domain.
+pub(super) fn is_host_part(text: &str) -> bool {
+    !text.is_empty()
+        && text.len() <= 100
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte))
+}
+
+/// The error for a list with too many pages.
+pub(super) fn endless(what: &str) -> Failure {
+    Failure::new(format!("{what}: the list has no end ({MOST_PAGES} pages)"))
+}
+
+/// A cloud that can tell what has become of an instance.
+#[async_trait]
+pub(super) trait InstanceApi: Send {
+    /// This machine's instance, from the metadata service.
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure>;
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The region comes from a metadata service, and becomes part of the name of the server that gets the
+    /// role's credentials.
+    #[test]
+    fn what_leads_to_another_server_is_no_region() {
+        assert!(is_host_part("eu-west-1") && is_host_part("amazonaws.com.cn"));
+        for bad in ["", "evil.example/", "x#", "x?", "user@x", "x:80", "a b", "EU", "x\n"] {
+            assert!(!is_host_part(bad), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_next_page_is_taken_from_the_same_place_alone() {
+        let base = "https://management.azure.com";
+        for (next, same) in [
+            ("https://management.azure.com/subscriptions/s?page=2", true),
+            ("https://management.azure.com:443/subscriptions/s?page=2", true),
+            ("https://management.azure.com?page=2", true),
+            ("http://management.azure.com/subscriptions/s", false),
+            ("https://management.azure.com:8443/subscriptions/s", false),
+            ("https://management.azure.com.other.test/subscriptions/s", false),
+            ("https://other.test/https://management.azure.com/", false),
+            ("/subscriptions/s?page=2", false),
+        ] {
+            assert_eq!(next_page(base, Some(next)).is_ok(), same, "{next}");
+        }
+        assert!(next_page("https://cloud.test/nova", Some("https://cloud.test/novalis")).is_err());
+        assert_eq!(next_page(base, Some("")), Ok(None));
+    }
+}

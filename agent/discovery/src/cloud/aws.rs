@@ -1,0 +1,445 @@
+//! Amazon EC2: the metadata service in its second version, `autoscaling:DescribeAutoScalingInstances` and
+//! `autoscaling:DescribeAutoScalingGroups` for a group, `ec2:DescribeInstances` for addresses. Signed with
+//! the instance's role.
+
+mod hooks;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::decide::group::{Answers, GroupSeen};
+use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_sys::edge::http::HttpResponse;
+use muster_sys::edge::http::aws::{AccessKey, aws_domain};
+use reqwest::Method;
+use roxmltree::{Document, Node};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::api::InstanceApi;
+use super::{
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, base, endless, is_host_part, read_json, read_text, text,
+};
+
+/// The requested lifetime of a token for the metadata service.
+const TOKEN_LIFE: Duration = Duration::from_secs(300);
+
+pub(super) struct Aws {
+    settings: CloudSettings,
+    token: CachedToken,
+    identity: Option<AwsInstance>,
+    transition: Option<hooks::Transition>,
+    group_id: Option<Box<str>>,
+}
+
+/// Facts that never change on a machine.
+#[derive(Clone)]
+struct AwsInstance {
+    instance: String,
+    account: String,
+    region: String,
+    zone: String,
+    /// The domain of the services: `amazonaws.com` in most regions.
+    domain: String,
+}
+
+struct AwsGroup {
+    name: String,
+    max: Option<u32>,
+    instances: Vec<(String, String)>,
+}
+
+type QueryParameters<'a> = Vec<(&'a str, String)>;
+
+struct SpotNotice {
+    /// When the instance ends, in UTC.
+    time: Option<String>,
+}
+
+impl Aws {
+    pub(super) fn new(settings: CloudSettings) -> Self {
+        Self { settings, token: CachedToken::default(), identity: None, transition: None, group_id: None }
+    }
+
+    /// Asks the metadata service, with its token. If it rejects the token, a new one is used once.
+    async fn metadata(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
+        let base = base(&self.settings.metadata, METADATA).to_owned();
+        for _ in 0..2 {
+            let token = match self.token.good() {
+                Some(token) => token,
+                None => {
+                    let life = TOKEN_LIFE.as_secs().to_string();
+                    let request = CloudRequest {
+                        method: Method::PUT,
+                        headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", &life)],
+                        ..CloudRequest::get("metadata token", format!("{base}/latest/api/token"))
+                    };
+                    let reply = api.ask(&request).await?;
+                    let token = read_text(&reply);
+                    let lifetime = reply.header("x-aws-ec2-metadata-token-ttl-seconds");
+                    let life = lifetime
+                        .and_then(|lifetime| lifetime.parse().ok())
+                        .map_or(TOKEN_LIFE, Duration::from_secs);
+                    self.token.keep(Secret::new(token), life)
+                }
+            };
+            let request = CloudRequest {
+                headers: Vec::new(),
+                secrets: vec![("x-aws-ec2-metadata-token", &token)],
+                ..CloudRequest::get("metadata", format!("{base}/latest/{path}"))
+            };
+            let reply = api.send(&request).await?;
+            match reply.status {
+                401 => self.token.forget(),
+                404 => return Ok(None),
+                _ => return accept("metadata", reply).map(Some),
+            }
+        }
+        Err(Failure::new("metadata: its tokens are not taken"))
+    }
+
+    async fn identity(&mut self, api: &Api) -> Result<AwsInstance, Failure> {
+        if let Some(identity) = &self.identity {
+            return Ok(identity.clone());
+        }
+        let reply = self.metadata(api, "dynamic/instance-identity/document").await?;
+        let reply = reply.ok_or_else(|| Failure::new("metadata: no identity document"))?;
+        let document = read_json("metadata", &reply)?;
+        let field = |name: &str| {
+            let found = text(&document, name).map(str::to_owned);
+            found.ok_or_else(|| Failure::new(format!("metadata: the identity document has no {name}")))
+        };
+        let region = field("/region")?;
+        let domain = self.metadata(api, "meta-data/services/domain").await.ok().flatten();
+        let domain = domain.map(|reply| read_text(&reply));
+        let domain = domain.unwrap_or_else(|| aws_domain(&region).to_owned());
+        // Both become part of the name of the server that gets the role's credentials.
+        if !is_host_part(&region) || !is_host_part(&domain) {
+            return Err(Failure::new("metadata: its region or domain cannot be part of a host name"));
+        }
+        let identity = AwsInstance {
+            instance: field("/instanceId")?,
+            account: field("/accountId").unwrap_or_default(),
+            region,
+            zone: field("/availabilityZone")?,
+            domain,
+        };
+        self.identity = Some(identity.clone());
+        Ok(identity)
+    }
+
+    pub(super) async fn role(&mut self, api: &Api) -> Result<AccessKey, Failure> {
+        let AwsInstance { region, domain, .. } = self.identity(api).await?;
+        let place = "meta-data/iam/security-credentials/";
+        let role = self.metadata(api, place).await?.map(|reply| read_text(&reply));
+        let role = role.filter(|role| !role.is_empty() && !role.contains(['/', '\n', '?', '#']));
+        let role = role
+            .ok_or_else(|| Failure::new("this instance has no role: give it one, see docs/discovery.md"))?;
+        let reply = self.metadata(api, &format!("{place}{role}")).await?;
+        let reply = reply.ok_or_else(|| Failure::new("the role has no credentials"))?;
+        let json = read_json("role credentials", &reply)?;
+        let field = |name: &str| {
+            let found = text(&json, name).map(str::to_owned);
+            found.ok_or_else(|| Failure::new(format!("role credentials: no {name}")))
+        };
+        Ok(AccessKey {
+            id: field("/AccessKeyId")?,
+            secret: Secret::new(field("/SecretAccessKey")?),
+            session: Some(Secret::new(field("/Token")?)),
+            region: Some(region),
+            domain: Some(domain),
+        })
+    }
+
+    /// Calls one of the query APIs.
+    async fn query(
+        &mut self,
+        api: &Api,
+        service: &str,
+        action: &str,
+        parameters: &[(&str, String)],
+    ) -> Result<String, Failure> {
+        let reply = self.send(api, service, action, parameters).await?;
+        let reply = accept(action, reply)?;
+        String::from_utf8(reply.body).map_err(|_| Failure::new(format!("{action}: the answer is not text")))
+    }
+
+    async fn send(
+        &mut self,
+        api: &Api,
+        service: &str,
+        action: &str,
+        parameters: &[(&str, String)],
+    ) -> Result<HttpResponse, Failure> {
+        let key = self.role(api).await?;
+        let AwsInstance { region, domain, .. } = self.identity(api).await?;
+        let region = self.settings.region.clone().unwrap_or(region);
+        let usual = format!("https://{service}.{region}.{domain}");
+        let url = format!("{}/", of_service(base(&self.settings.endpoint, &usual), service));
+        let version = if service == "ec2" { "2016-11-15" } else { "2011-01-01" };
+        let mut body = format!("Action={action}&Version={version}");
+        for (name, value) in parameters {
+            body.push_str(&format!("&{}={}", url_encoded(name), url_encoded(value)));
+        }
+        let headers = key.sign_form(service, &region, &url, &body).map_err(Failure::new)?;
+        api.send(&CloudRequest {
+            what: action,
+            method: Method::POST,
+            url,
+            headers: Vec::new(),
+            secrets: headers.iter().map(|(name, value)| (name.as_str(), value)).collect(),
+            body: Some(body.into_bytes()),
+        })
+        .await
+    }
+
+    /// The name of the local group, and its details. The list needs only the name.
+    async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
+        let identity = self.identity(api).await?;
+        let what = "DescribeAutoScalingInstances";
+        let xml =
+            self.query(api, "autoscaling", what, &[("InstanceIds.member.1", identity.instance)]).await?;
+        let name = find_text(&parse(what, &xml)?, "AutoScalingGroupName");
+        let name = name.ok_or_else(|| Failure::new("this instance is in no autoscaling group"))?;
+        let group = self.described(api, &name).await;
+        Ok((name, group))
+    }
+
+    async fn described(&mut self, api: &Api, name: &str) -> Result<AwsGroup, Failure> {
+        let what = "DescribeAutoScalingGroups";
+        let parameters = [("AutoScalingGroupNames.member.1", name.to_owned())];
+        let xml = self.query(api, "autoscaling", what, &parameters).await?;
+        let document = parse(what, &xml)?;
+        let members = document.descendants().filter(|node| node.tag_name().name() == "member");
+        let instance = |node| Some((child_text(node, "AvailabilityZone")?, child_text(node, "InstanceId")?));
+        Ok(AwsGroup {
+            name: name.to_owned(),
+            max: find_text(&document, "MaxSize").and_then(|max| max.parse().ok()),
+            instances: members.filter_map(instance).collect(),
+        })
+    }
+
+    /// The group's machines by their ids, zone by zone: while a zone is down, EC2 fails every list that names
+    /// no ids.
+    async fn by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
+        let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (zone, id) in &group.instances {
+            zones.entry(zone).or_default().push(id);
+        }
+        let what = "DescribeInstances";
+        let (mut found, mut failed) = (Vec::new(), None);
+        for ids in zones.values().flat_map(|ids| ids.chunks(100)) {
+            let names: Vec<String> = (1..=ids.len()).map(|n| format!("InstanceId.{n}")).collect();
+            let parameters: QueryParameters =
+                names.iter().zip(ids).map(|(name, id)| (name.as_str(), (*id).to_owned())).collect();
+            match self.query(api, "ec2", what, &parameters).await {
+                Ok(xml) => found.extend(machines(&parse(what, &xml)?)),
+                Err(failure) => failed = Some(failure),
+            }
+        }
+        match failed {
+            Some(failure) if found.is_empty() => Err(failure),
+            _ => Ok(found),
+        }
+    }
+
+    /// The notice that this instance will be taken away.
+    async fn ending(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+        if let Some(SpotNotice { time }) = self.read_spot_notice(api).await? {
+            return Ok(Some(format!("spot: terminate at {}", time.as_deref().unwrap_or("any moment"))));
+        }
+        let fate = match self.read_target_state(api).await?.as_deref() {
+            Some("Terminated" | "Warmed:Terminated") => "is to be terminated",
+            Some(state) if state.starts_with("Warmed:") => "belongs in the warm pool",
+            _ => return Ok(None),
+        };
+        Ok(Some(format!("autoscaling: this instance {fate}")))
+    }
+
+    async fn read_spot_notice(&mut self, api: &Api) -> Result<Option<SpotNotice>, Failure> {
+        let spot = self.metadata(api, "meta-data/spot/instance-action").await?;
+        Ok(spot.and_then(|reply| {
+            let json: Value = serde_json::from_slice(&reply.body).ok()?;
+            // `stop` and `hibernate` bring the machine back.
+            let ends = text(&json, "/action")? == "terminate";
+            ends.then(|| SpotNotice { time: text(&json, "/time").map(str::to_owned) })
+        }))
+    }
+
+    /// The state that the group is moving this instance to; `None` outside a group.
+    async fn read_target_state(&mut self, api: &Api) -> Result<Option<String>, Failure> {
+        let reply = self.metadata(api, "meta-data/autoscaling/target-lifecycle-state").await?;
+        Ok(reply.as_ref().map(read_text))
+    }
+}
+
+#[async_trait]
+impl Provider for Aws {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let AwsInstance { zone, instance, .. } = self.identity(api).await?;
+        Ok(format!("aws:///{zone}/{instance}"))
+    }
+
+    async fn answer_group(
+        &mut self,
+        api: &Api,
+        answers: Answers,
+        now: Instant,
+    ) -> Result<GroupSeen, Failure> {
+        self.answer_hooks(api, answers, now).await
+    }
+
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let zone = Some(self.identity(api).await?.zone);
+        Ok(OwnInstance { zone, ending: self.ending(api).await })
+    }
+
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
+        let mut listing = Listing::new();
+        let mut own = None;
+        let (key, value) = match self.settings.find.clone() {
+            Find::Group => {
+                let (name, group) = self.group(api).await?;
+                (listing.group_max, own) = match group {
+                    Ok(group) => (Ok(group.max), Some(group)),
+                    Err(failure) => (Err(failure), None),
+                };
+                ("aws:autoscaling:groupName".to_owned(), name)
+            }
+            Find::Tag(key, value) => (key, value.unwrap_or_default()),
+            Find::Metadata => return Ok(listing),
+        };
+        let what = "DescribeInstances";
+        let mut token: Option<String> = None;
+        for _ in 0..MOST_PAGES {
+            let mut parameters: QueryParameters = vec![
+                ("Filter.1.Name", format!("tag:{key}")),
+                ("Filter.1.Value.1", literal(&value)),
+                ("MaxResults", "200".to_owned()),
+            ];
+            parameters.extend(token.take().map(|token| ("NextToken", token)));
+            let xml = match (self.query(api, "ec2", what, &parameters).await, &own) {
+                (Ok(xml), _) => xml,
+                (Err(failure), Some(group)) if failure.again.is_none() && !group.instances.is_empty() => {
+                    tracing::debug!(group = group.name, cause = failure.cause, "asked by ids, zone by zone");
+                    listing.machines = self.by_zone(api, group).await.map_err(|_| failure)?;
+                    return Ok(listing);
+                }
+                (Err(failure), _) => return Err(failure),
+            };
+            let document = parse(what, &xml)?;
+            listing.machines.extend(machines(&document));
+            token = find_text(&document, "nextToken").filter(|token| !token.is_empty());
+            if token.is_none() {
+                return Ok(listing);
+            }
+        }
+        Err(endless(what))
+    }
+
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        Ok(self.look_up(api, id).await? == Fate::Terminated)
+    }
+}
+
+#[async_trait]
+impl InstanceApi for Aws {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let own = self.identity(api).await?;
+        Ok(Instance::new(&format!("aws/{}/{}", own.account, own.region), &own.instance))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+        let what = "DescribeInstances";
+        let reply = self.send(api, "ec2", what, &[("InstanceId.1", id.to_owned())]).await?;
+        if reply.status == 400
+            && super::error_text(&reply.body).as_deref() == Some("InvalidInstanceID.NotFound")
+        {
+            return Ok(Fate::Unlisted);
+        }
+        let reply = accept(what, reply)?;
+        let xml = String::from_utf8_lossy(&reply.body).into_owned();
+        let machines = machines(&parse(what, &xml)?);
+        Ok(match machines.iter().find(|machine| machine.id == id) {
+            Some(machine) if machine.state == InstanceState::Gone => Fate::Terminated,
+            Some(_) => Fate::Exists,
+            None => Fate::Unlisted,
+        })
+    }
+}
+
+/// The URL of a service. A configured endpoint is that of EC2, and autoscaling has one of the same form.
+fn of_service(endpoint: &str, service: &str) -> String {
+    match endpoint.split_once("://ec2") {
+        Some((scheme, rest)) if rest.starts_with(['.', '-']) => format!("{scheme}://{service}{rest}"),
+        _ => endpoint.to_owned(),
+    }
+}
+
+/// Escapes `*` and `?`, so that a filter does not treat them as wildcards.
+fn literal(value: &str) -> String {
+    value.replace('\\', r"\\").replace('*', r"\*").replace('?', r"\?")
+}
+
+fn parse<'a>(what: &str, xml: &'a str) -> Result<Document<'a>, Failure> {
+    // An XML entity may expand to anything. AWS sends no document type, so a response with one is rejected.
+    let options = roxmltree::ParsingOptions { allow_dtd: false, ..roxmltree::ParsingOptions::default() };
+    Document::parse_with_options(xml, options)
+        .map_err(|error| Failure::new(format!("{what}: not XML: {error}")))
+}
+
+fn named<'a, 'b>(node: Node<'a, 'b>, name: &'a str) -> impl Iterator<Item = Node<'a, 'b>> {
+    node.children().filter(move |child| child.tag_name().name() == name)
+}
+
+fn child_text(node: Node<'_, '_>, name: &str) -> Option<String> {
+    named(node, name).next()?.text().map(|text| text.trim().to_owned())
+}
+
+fn find_text(document: &Document<'_>, name: &str) -> Option<String> {
+    let node = document.descendants().find(|node| node.tag_name().name() == name)?;
+    node.text().map(|text| text.trim().to_owned())
+}
+
+fn machines(document: &Document<'_>) -> Vec<CloudMachine> {
+    let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
+    sets.flat_map(|set| named(set, "item"))
+        .filter_map(|item| {
+            let id = child_text(item, "instanceId")?;
+            let state = match child_text(named(item, "instanceState").next()?, "name")?.as_str() {
+                "pending" | "running" => InstanceState::Running,
+                // A machine in `shutting-down` still runs its programs.
+                "terminated" => InstanceState::Gone,
+                _ => InstanceState::Other,
+            };
+            let four = child_text(item, "privateIpAddress").and_then(|ip| ip.parse().ok());
+            let six = item
+                .descendants()
+                .filter(|node| node.tag_name().name() == "ipv6Address")
+                .filter_map(|node| node.text()?.trim().parse().ok());
+            Some(CloudMachine { id, ips: four.into_iter().chain(six).collect(), state })
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn autoscaling_has_an_endpoint_of_the_same_form_as_ec2() {
+        for (configured, wanted) in [
+            ("https://ec2.eu-west-1.api.aws", "https://autoscaling.eu-west-1.api.aws"),
+            ("https://ec2-fips.us-east-1.amazonaws.com", "https://autoscaling-fips.us-east-1.amazonaws.com"),
+            ("http://127.0.0.1:8080", "http://127.0.0.1:8080"),
+            ("https://ec2proxy.example.com", "https://ec2proxy.example.com"),
+        ] {
+            assert_eq!(of_service(configured, "autoscaling"), wanted);
+            assert_eq!(of_service(configured, "ec2"), configured);
+        }
+        assert_eq!(literal(r"a*b?c\d"), r"a\*b\?c\\d");
+    }
+}

@@ -1,0 +1,322 @@
+//! Completes Muster's lifecycle hooks for this instance, and sends heartbeats until then. The instance ID
+//! identifies a lifecycle action, so no queue is needed.
+
+use std::time::Duration;
+
+use muster_core::config::discovery::Find;
+use muster_core::decide::group::{Answers, GroupFailure, GroupSeen, identify_group};
+use muster_core::decide::hand_over::HOOK_PERIOD;
+use muster_sys::edge::clock;
+use tokio::time::Instant;
+
+use super::{Api, Aws, Failure, SpotNotice, accept, child_text, find_text, parse};
+use crate::cloud::error_text;
+
+/// How often the group is asked while this instance moves between two states.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const LONGEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest heartbeat timeout that AWS allows. No retry waits longer, because a hook may be running out.
+const SHORTEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// If heartbeats fail, the hook's last seconds count as a notice, so that a server still gives up its vote.
+const LAST_CALL: Duration = Duration::from_secs(90);
+const SPOT_NOTICE: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HookKind {
+    Launch,
+    Terminate,
+}
+
+impl HookKind {
+    /// A hook with any other name belongs to another tool.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Launch => "muster-launch",
+            Self::Terminate => "muster-terminate",
+        }
+    }
+
+    fn transition(self) -> &'static str {
+        match self {
+            Self::Launch => "autoscaling:EC2_INSTANCE_LAUNCHING",
+            Self::Terminate => "autoscaling:EC2_INSTANCE_TERMINATING",
+        }
+    }
+
+    fn may_wait_in(self, state: &str) -> bool {
+        match state {
+            "Pending:Wait" => self == Self::Launch,
+            "Terminating:Wait" | "Warmed:Terminating:Wait" => self == Self::Terminate,
+            // A new instance enters the warm pool by the launch hook, and a used one by the other hook.
+            "Warmed:Pending:Wait" => true,
+            _ => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Hook {
+    kind: HookKind,
+    timeout: Duration,
+}
+
+/// This instance's place in an autoscaling group.
+struct Membership {
+    instance: String,
+    group: String,
+    state: String,
+}
+
+/// The instance's way to one target state.
+pub(super) struct Transition {
+    target: String,
+    began: Instant,
+    answers: Answers,
+    /// Muster's hooks that are not completed yet; `None` until the group has listed them.
+    hooks: Option<Vec<Hook>>,
+    /// When to call the API again; `None` once nothing is left to answer.
+    due: Option<Instant>,
+    back_off: Duration,
+    awaits_arrival: bool,
+    /// When the termination hook runs out without another heartbeat.
+    held_until: Option<Instant>,
+    failure: Option<GroupFailure>,
+}
+
+impl Transition {
+    fn begin(target: String, now: Instant) -> Self {
+        Self {
+            target,
+            began: now,
+            answers: Answers::default(),
+            hooks: None,
+            due: Some(now),
+            back_off: POLL_INTERVAL,
+            awaits_arrival: false,
+            held_until: None,
+            failure: None,
+        }
+    }
+
+    fn schedule(&mut self, outcome: Result<Option<Duration>, GroupFailure>, now: Instant) {
+        match outcome {
+            Ok(pause) => {
+                self.due = pause.map(|pause| now + pause);
+                self.back_off = POLL_INTERVAL;
+                self.failure = None;
+            }
+            Err(failure) => {
+                self.due = Some(now + self.back_off);
+                self.back_off = SHORTEST_TIMEOUT.min(self.back_off * 2);
+                self.failure = Some(failure);
+            }
+        }
+    }
+}
+
+impl SpotNotice {
+    fn count_time_left(&self, now_unix: i64) -> Duration {
+        let Some(end) = &self.time else { return SPOT_NOTICE };
+
+        // Times in this format sort like their texts.
+        let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) + "Z" >= *end;
+        (0..SPOT_NOTICE.as_secs()).find(has_ended).map_or(SPOT_NOTICE, Duration::from_secs)
+    }
+}
+
+impl Aws {
+    /// Fails only if the metadata service does. A failure of the API is part of the result.
+    pub(super) async fn answer_hooks(
+        &mut self,
+        api: &Api,
+        answers: Answers,
+        now: Instant,
+    ) -> Result<GroupSeen, Failure> {
+        let mut seen = GroupSeen::default();
+        if answers.is_ending
+            && let Some(notice) = self.read_spot_notice(api).await?
+        {
+            seen.notice_period = Some(notice.count_time_left(clock::wall_seconds()));
+        }
+        // No hook delays the end of a spot instance.
+        let is_reclaimed = seen.notice_period.is_some();
+
+        let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
+        seen.has_lifecycle = true;
+        seen.in_warm_pool = target.starts_with("Warmed:");
+        if self.settings.find == Find::Metadata {
+            return Ok(seen);
+        }
+
+        let ongoing = self.transition.take().filter(|transition| transition.target == target);
+        let mut transition = ongoing.unwrap_or_else(|| Transition::begin(target, now));
+        if transition.due.is_some_and(|due| now >= due || answers != transition.answers) {
+            transition.answers = answers;
+            let outcome = self.advance(api, &mut transition, now).await;
+            transition.schedule(outcome, now);
+        }
+
+        seen.id.clone_from(&self.group_id);
+        seen.awaits_arrival = transition.awaits_arrival;
+        seen.hook_holds = !is_reclaimed && transition.held_until.is_some_and(|until| now < until);
+        seen.failure.clone_from(&transition.failure);
+        if seen.hook_holds && seen.failure.is_some() {
+            seen.hook_expires_in =
+                transition.held_until.map(|until| until - now).filter(|left| *left <= LAST_CALL);
+        }
+        self.transition = Some(transition);
+        Ok(seen)
+    }
+
+    /// Answers the hooks that wait. Returns the pause until the next call, if one is needed.
+    async fn advance(
+        &mut self,
+        api: &Api,
+        transition: &mut Transition,
+        now: Instant,
+    ) -> Result<Option<Duration>, GroupFailure> {
+        let Some(member) = self.describe_membership(api).await? else {
+            // A new instance may not be listed yet.
+            return Ok((transition.target != "Detached").then_some(POLL_INTERVAL));
+        };
+        self.group_id = Some(identify_group(&member.group));
+
+        let hooks = match transition.hooks.clone() {
+            Some(hooks) => hooks,
+            None => transition.hooks.insert(self.describe_hooks(api, &member.group).await?).clone(),
+        };
+        transition.awaits_arrival = false;
+        if hooks.is_empty() || member.state == transition.target {
+            return Ok(None);
+        }
+
+        let mut pause = POLL_INTERVAL;
+        for hook in hooks {
+            if hook.kind.may_wait_in(&member.state) {
+                self.answer_hook(api, &member, hook, transition, now).await?;
+                pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
+            } else if hook.kind == HookKind::Terminate {
+                // The group takes an instance out of its balancers before the hook begins.
+                transition.held_until = (member.state == "Terminating").then(|| now + hook.timeout);
+            }
+        }
+        Ok(Some(pause))
+    }
+
+    async fn answer_hook(
+        &mut self,
+        api: &Api,
+        member: &Membership,
+        hook: Hook,
+        transition: &mut Transition,
+        now: Instant,
+    ) -> Result<(), GroupFailure> {
+        let answers = transition.answers;
+        let is_launch = hook.kind == HookKind::Launch;
+        let mut parameters = vec![
+            ("AutoScalingGroupName", member.group.clone()),
+            ("LifecycleHookName", hook.kind.name().to_owned()),
+            ("InstanceId", member.instance.clone()),
+        ];
+
+        let is_done = if is_launch { answers.has_arrived } else { answers.may_go };
+        if is_done {
+            parameters.push(("LifecycleActionResult", "CONTINUE".to_owned()));
+            if self.call_group(api, "CompleteLifecycleAction", &parameters).await?.is_some() {
+                tracing::info!(hook = hook.kind.name(), "the lifecycle hook is completed");
+                transition.hooks.get_or_insert_default().retain(|other| other.kind != hook.kind);
+            }
+            return Ok(());
+        }
+
+        transition.awaits_arrival |= is_launch;
+        let is_leaving = answers.is_ending && now < transition.began + HOOK_PERIOD;
+        let needs_time = if is_launch { answers.needs_time } else { is_leaving };
+        if needs_time {
+            let accepted = self.call_group(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
+            if !is_launch {
+                transition.held_until = accepted.map(|_| now + hook.timeout);
+            }
+        }
+        Ok(())
+    }
+
+    async fn describe_membership(&mut self, api: &Api) -> Result<Option<Membership>, GroupFailure> {
+        let action = "DescribeAutoScalingInstances";
+        let instance = self.identity(api).await?.instance;
+        let xml = self.call_group(api, action, &[("InstanceIds.member.1", instance.clone())]).await?;
+
+        let document = parse(action, xml.as_deref().unwrap_or_default())?;
+        let group = find_text(&document, "AutoScalingGroupName");
+        let state = find_text(&document, "LifecycleState");
+        Ok(group.zip(state).map(|(group, state)| Membership { instance, group, state }))
+    }
+
+    async fn describe_hooks(&mut self, api: &Api, group: &str) -> Result<Vec<Hook>, GroupFailure> {
+        let action = "DescribeLifecycleHooks";
+        let xml = self.call_group(api, action, &[("AutoScalingGroupName", group.to_owned())]).await?;
+
+        let document = parse(action, xml.as_deref().unwrap_or_default())?;
+        Ok(document.descendants().filter_map(read_own_hook).collect())
+    }
+
+    /// Calls the autoscaling API. `None` if the hook in the request does not wait for this instance.
+    async fn call_group(
+        &mut self,
+        api: &Api,
+        action: &str,
+        parameters: &[(&str, String)],
+    ) -> Result<Option<String>, GroupFailure> {
+        let reply = self.send(api, "autoscaling", action, parameters).await?;
+        let body = String::from_utf8_lossy(&reply.body).into_owned();
+
+        if error_text(&reply.body).is_some_and(|code| code.starts_with("AccessDenied")) {
+            return Err(GroupFailure::Denied { permission: format!("autoscaling:{action}") });
+        }
+        // AWS has no error code of its own for this.
+        if reply.status == 400 && body.contains("No active Lifecycle Action") {
+            return Ok(None);
+        }
+        accept(action, reply)?;
+        Ok(Some(body))
+    }
+}
+
+fn read_own_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {
+    let name = child_text(node, "LifecycleHookName")?;
+    let transition = child_text(node, "LifecycleTransition")?;
+    let kind = [HookKind::Launch, HookKind::Terminate]
+        .into_iter()
+        .find(|kind| kind.name() == name && kind.transition() == transition)?;
+
+    let seconds = child_text(node, "HeartbeatTimeout").and_then(|text| text.parse::<u16>().ok());
+    let timeout = SHORTEST_TIMEOUT.max(Duration::from_secs(seconds.unwrap_or_default().into()));
+    Some(Hook { kind, timeout })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_throttled_call_is_retried_within_half_a_minute_before_the_hooks_are_known() {
+        let now = Instant::now();
+        let mut transition = Transition::begin("Terminated".to_owned(), now);
+
+        let pauses = [(); 6].map(|()| {
+            transition.schedule(Err(GroupFailure::Request("Throttling".to_owned())), now);
+            (transition.due.unwrap() - now).as_secs()
+        });
+
+        assert_eq!(pauses, [5, 10, 20, 30, 30, 30]);
+    }
+
+    #[test]
+    fn a_notice_that_is_found_late_leaves_less_time() {
+        let notice = SpotNotice { time: Some("1970-01-01T00:10:00Z".to_owned()) };
+
+        let left = [0, 480, 570, 700].map(|now| notice.count_time_left(now).as_secs());
+
+        assert_eq!(left, [120, 120, 30, 0]);
+    }
+}

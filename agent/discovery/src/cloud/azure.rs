@@ -1,0 +1,379 @@
+//! Azure: reads the instance metadata service, and lists the network interfaces of the scale set, or of the
+//! resource group by tag. The list needs a managed identity that may read them.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::decide::group::{Answers, GroupSeen, identify_group};
+use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::HttpResponse;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::api::InstanceApi;
+use super::{
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept, accept_json, base, bearer, endless, ip, items, next_page, read_json, text,
+};
+
+const API: &str = "https://management.azure.com";
+const EVENTS: &str = "scheduledevents?api-version=2020-07-01";
+const INTERFACES: &str = "providers/Microsoft.Network/networkInterfaces?api-version=2023-09-01";
+const SCALE_SETS: &str = "providers/Microsoft.Compute/virtualMachineScaleSets";
+const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
+/// The shortest delay that a scale set can have.
+const TERMINATION_NOTICE: Duration = Duration::from_secs(300);
+
+pub(super) struct Azure {
+    settings: CloudSettings,
+    token: CachedToken,
+    /// Whether the scheduled events ever answered.
+    was_reported: bool,
+    group_id: Option<Box<str>>,
+}
+
+struct AzureInstance {
+    subscription: String,
+    resources: String,
+    scale_set: Option<String>,
+    resource_id: Option<String>,
+    name: String,
+    zone: Option<String>,
+}
+
+struct ScaleSet {
+    name: String,
+    is_flexible: bool,
+}
+
+/// The time until an event ends its machines; `None` if they survive it.
+pub(super) fn count_time_left(event: &Value, now_unix: i64) -> Option<Duration> {
+    let promised = match event["EventType"].as_str()? {
+        "Preempt" => PREEMPTION_NOTICE,
+        "Terminate" => TERMINATION_NOTICE,
+        _ => return None,
+    };
+    let Some(Ok(end)) = event["NotBefore"].as_str().map(httpdate::parse_http_date) else {
+        return Some(promised);
+    };
+
+    let now = UNIX_EPOCH + Duration::from_secs(now_unix.unsigned_abs());
+    Some(end.duration_since(now).unwrap_or_default().min(promised))
+}
+
+impl Azure {
+    pub(super) fn new(settings: CloudSettings) -> Self {
+        Self { settings, token: CachedToken::default(), was_reported: false, group_id: None }
+    }
+
+    async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
+        let base = base(&self.settings.metadata, METADATA);
+        let url = format!("{base}/metadata/{path}");
+        let request =
+            CloudRequest { headers: vec![("metadata", "true")], ..CloudRequest::get("metadata", url) };
+        api.json(&request).await
+    }
+
+    async fn identity(&self, api: &Api) -> Result<AzureInstance, Failure> {
+        let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
+        let field = |place: &str| text(&json, place).filter(|text| !text.is_empty()).map(str::to_owned);
+        let needed = |place: &str| field(place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
+        // Some regions answer with capitals. The disk driver reports the zone without, and the kubelet compares.
+        let location = field("/compute/location").map(|location| location.to_ascii_lowercase());
+        // A zone is a number within its location.
+        let zone = match (location, field("/compute/zone")) {
+            (Some(location), Some(zone)) => Some(format!("{location}-{zone}")),
+            (location, _) => location,
+        };
+        Ok(AzureInstance {
+            subscription: needed("/compute/subscriptionId")?,
+            resources: needed("/compute/resourceGroupName")?,
+            scale_set: field("/compute/vmScaleSetName"),
+            resource_id: field("/compute/resourceId"),
+            name: needed("/compute/name")?,
+            zone,
+        })
+    }
+
+    async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
+        if let Some(token) = self.token.good() {
+            return Ok(token);
+        }
+        // Sovereign clouds have their own URL, and tokens for it.
+        let (token, life) = self.fetch_token(api, base(&self.settings.endpoint, API)).await?;
+        Ok(self.token.keep(bearer(&token), life))
+    }
+
+    /// A token of the managed identity for this service, and how long it is valid.
+    pub(super) async fn fetch_token(&self, api: &Api, service: &str) -> Result<(Secret, Duration), Failure> {
+        let resource = url_encoded(service);
+        let path = format!("identity/oauth2/token?api-version=2018-02-01&resource={resource}");
+        let json = self.metadata(api, &path).await?;
+        let token = text(&json, "/access_token")
+            .ok_or_else(|| Failure::new("the managed identity gives no token"))?;
+        let life = text(&json, "/expires_in").and_then(|life| life.parse().ok()).unwrap_or(0);
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
+    }
+
+    async fn get(&mut self, api: &Api, what: &str, url: &str) -> Result<HttpResponse, Failure> {
+        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await?;
+        if reply.status != 401 {
+            return Ok(reply);
+        }
+        self.token.forget();
+        api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await
+    }
+
+    /// `None` if Azure itself, and not a proxy, reports that there is no such machine.
+    async fn read_machine(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
+        let what = "virtual machine";
+        let url = format!("{}{path}?api-version=2023-09-01", base(&self.settings.endpoint, API));
+        let reply = self.get(api, what, &url).await?;
+        if reply.status == 404 && read_json(what, &reply)?.pointer("/error/code").is_some() {
+            return Ok(None);
+        }
+        accept(what, reply).map(Some)
+    }
+
+    /// Reads all pages of a list, and keeps what `select` returns.
+    async fn read_pages<T>(
+        &mut self,
+        api: &Api,
+        what: &str,
+        mut url: String,
+        select: impl Fn(&Value) -> Option<T>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut selected = Vec::new();
+        for _ in 0..MOST_PAGES {
+            let json = accept_json(what, self.get(api, what, &url).await?)?;
+            selected.extend(items(&json, "/value").filter_map(&select));
+            match next_page(base(&self.settings.endpoint, API), text(&json, "/nextLink"))? {
+                Some(next) => url = next,
+                None => return Ok(selected),
+            }
+        }
+        Err(endless(what))
+    }
+
+    async fn list_scale_set(
+        &mut self,
+        api: &Api,
+        top: &str,
+        set: &ScaleSet,
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let what = "network interfaces";
+        if !set.is_flexible {
+            let name = url_encoded(&set.name);
+            let url = format!("{top}/{SCALE_SETS}/{name}/networkInterfaces?api-version=2018-10-01");
+            return self.read_pages(api, what, url, machine).await;
+        }
+
+        // A Flexible scale set has no list of its own. It names its machines `SET_SUFFIX`.
+        let select = |card: &Value| {
+            let machine = machine(card)?;
+            let (prefix, _) = machine.id.rsplit('/').next()?.rsplit_once('_')?;
+            prefix.eq_ignore_ascii_case(&set.name).then_some(machine)
+        };
+        self.read_pages(api, what, format!("{top}/{INTERFACES}"), select).await
+    }
+
+    /// The machines whose network interface or scale set has the tag.
+    async fn list_tagged(
+        &mut self,
+        api: &Api,
+        top: &str,
+        has_tag: &(dyn Fn(&Value) -> bool + Sync),
+    ) -> Result<Vec<CloudMachine>, Failure> {
+        let select = |card: &Value| if has_tag(card) { machine(card) } else { None };
+        let mut machines =
+            self.read_pages(api, "network interfaces", format!("{top}/{INTERFACES}"), select).await?;
+
+        let select = |set: &Value| {
+            let name = text(set, "/name")?.to_owned();
+            let is_flexible = text(set, "/properties/orchestrationMode") == Some("Flexible");
+            has_tag(set).then_some(ScaleSet { name, is_flexible })
+        };
+        let url = format!("{top}/{SCALE_SETS}?api-version=2023-09-01");
+        let sets = match self.read_pages(api, "scale sets", url, select).await {
+            Ok(sets) => sets,
+            // A cluster of single machines needs no permission for scale sets.
+            Err(_) if !machines.is_empty() => Vec::new(),
+            Err(failure) => return Err(failure),
+        };
+
+        for set in sets {
+            let mut members = self.list_scale_set(api, top, &set).await?;
+            members.retain(|member| machines.iter().all(|known| known.ips != member.ips));
+            machines.extend(members);
+        }
+        Ok(machines)
+    }
+
+    /// The largest size that an autoscale setting allows the scale set.
+    async fn group_max(&mut self, api: &Api, top: &str, scale_set: &str) -> Result<Option<u32>, Failure> {
+        let url = format!("{top}/providers/Microsoft.Insights/autoscalesettings?api-version=2022-10-01");
+        let what = "autoscale settings";
+        let json = accept_json(what, self.get(api, what, &url).await?)?;
+        let end = format!("/virtualmachinescalesets/{}", scale_set.to_ascii_lowercase());
+        let ours = items(&json, "/value").filter(|setting| {
+            let target = text(setting, "/properties/targetResourceUri").unwrap_or_default();
+            target.to_ascii_lowercase().ends_with(&end)
+        });
+        let profiles = ours.flat_map(|setting| items(setting, "/properties/profiles"));
+        Ok(profiles.filter_map(|profile| text(profile, "/capacity/maximum")?.parse().ok()).max())
+    }
+
+    /// Lets Azure delete this machine before its notice has run out.
+    async fn approve_termination(&self, api: &Api, name: &str, events: &Value) -> Result<(), Failure> {
+        // An approval counts for all machines of the event, and the others may not have left.
+        let own = items(events, "/Events").find(|event| {
+            event["EventType"] == "Terminate"
+                && event["EventStatus"] == "Scheduled"
+                && event["Resources"] == json!([name])
+        });
+        let Some(event) = own else { return Ok(()) };
+
+        let url = format!("{}/metadata/{EVENTS}", base(&self.settings.metadata, METADATA));
+        let approval = json!({ "StartRequests": [{ "EventId": event["EventId"] }] });
+        let request = CloudRequest {
+            method: Method::POST,
+            headers: vec![("metadata", "true"), ("content-type", "application/json")],
+            body: Some(approval.to_string().into_bytes()),
+            ..CloudRequest::get("approval of the notice", url)
+        };
+        api.ask(&request).await.map(drop)
+    }
+
+    /// The notice that this machine will be taken away.
+    async fn ending(&mut self, api: &Api, name: &str) -> Result<Option<String>, Failure> {
+        let events = self.metadata(api, EVENTS).await;
+        // The first request enables the events, which takes up to two minutes.
+        let first = if self.was_reported { "" } else { "; Azure may still be switching them on" };
+        let events = events.map_err(|failure| Failure {
+            cause: format!("scheduled events: {}{first}", failure.cause),
+            ..failure
+        })?;
+        self.was_reported = true;
+        Ok(items(&events, "/Events").find_map(|event| {
+            let kind = text(event, "/EventType").filter(|kind| matches!(*kind, "Preempt" | "Terminate"))?;
+            let ours = items(event, "/Resources").any(|resource| resource.as_str() == Some(name));
+            let when = text(event, "/NotBefore").filter(|when| !when.is_empty()).unwrap_or("any moment");
+            ours.then(|| format!("azure: {kind}, not before {when}"))
+        }))
+    }
+}
+
+#[async_trait]
+impl Provider for Azure {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let AzureInstance { resources, scale_set, resource_id, .. } = self.identity(api).await?;
+        self.group_id = scale_set.map(|name| identify_group(&format!("{resources}/{name}").to_lowercase()));
+
+        let id = resource_id.unwrap_or_default();
+        match id.splitn(6, '/').collect::<Vec<_>>()[..] {
+            // Azure does not keep the case of a resource group, so its controllers use lower case.
+            ["", "subscriptions", subscription, _, group, machine] => Ok(format!(
+                "azure:///subscriptions/{subscription}/resourceGroups/{}/{machine}",
+                group.to_lowercase()
+            )),
+            _ => Err(Failure::new("metadata: no /compute/resourceId")),
+        }
+    }
+
+    async fn answer_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+        let mut seen = GroupSeen { id: self.group_id.clone(), ..GroupSeen::default() };
+        if !answers.is_ending {
+            return Ok(seen);
+        }
+
+        let name = self.identity(api).await?.name;
+        let events = self.metadata(api, EVENTS).await?;
+        let own = items(&events, "/Events")
+            .filter(|event| items(event, "/Resources").any(|machine| *machine == name));
+        let periods = own.filter_map(|event| count_time_left(event, clock::wall_seconds()));
+        seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
+
+        if answers.may_go {
+            seen.failure = self.approve_termination(api, &name, &events).await.err().map(Into::into);
+        }
+        Ok(seen)
+    }
+
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let identity = self.identity(api).await?;
+        Ok(OwnInstance { ending: self.ending(api, &identity.name).await, zone: identity.zone })
+    }
+
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
+        let identity = self.identity(api).await?;
+        let base = base(&self.settings.endpoint, API).to_owned();
+        let top = format!(
+            "{base}/subscriptions/{}/resourceGroups/{}",
+            url_encoded(&identity.subscription),
+            url_encoded(&identity.resources)
+        );
+        let mut listing = Listing::new();
+        match self.settings.find.clone() {
+            Find::Metadata => {}
+            Find::Tag(key, value) => {
+                let has_tag = |resource: &Value| resource["tags"][&key].as_str() == value.as_deref();
+                listing.machines = self.list_tagged(api, &top, &has_tag).await?;
+            }
+            Find::Group => {
+                let name =
+                    identity.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
+                let is_flexible =
+                    identity.resource_id.is_some_and(|id| id.contains("Microsoft.Compute/virtualMachines/"));
+                listing.group_max = self.group_max(api, &top, &name).await;
+                listing.machines = self.list_scale_set(api, &top, &ScaleSet { name, is_flexible }).await?;
+            }
+        }
+        Ok(listing)
+    }
+
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        Ok(self.read_machine(api, id).await?.is_none())
+    }
+}
+
+/// An ID is `PATH#VM-ID`, because a later machine may have the same path.
+#[async_trait]
+impl InstanceApi for Azure {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
+        let field = |name: &str| {
+            json["compute"][name].as_str().ok_or_else(|| Failure::new(format!("metadata: no {name}")))
+        };
+
+        let id = format!("{}#{}", field("resourceId")?, field("vmId")?);
+        Ok(Instance::new(&format!("azure/{}", field("subscriptionId")?), &id))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+        let parts = id.split_once('#').filter(|(path, _)| is_machine_path(path));
+        let (path, vm_id) = parts.ok_or_else(|| Failure::new("the ID is not that of a virtual machine"))?;
+        let Some(reply) = self.read_machine(api, path).await? else { return Ok(Fate::Terminated) };
+
+        let json = read_json("virtual machine", &reply)?;
+        let is_replaced = text(&json, "/properties/vmId").is_some_and(|now| !now.eq_ignore_ascii_case(vm_id));
+        Ok(if is_replaced { Fate::Terminated } else { Fate::Exists })
+    }
+}
+
+fn is_machine_path(id: &str) -> bool {
+    id.starts_with("/subscriptions/") && !id.contains(['?', '#', ' '])
+}
+
+fn machine(card: &Value) -> Option<CloudMachine> {
+    // The id becomes part of a later request, so it must be the path of a machine.
+    let id = text(card, "/properties/virtualMachine/id")?;
+    if !is_machine_path(id) {
+        return None;
+    }
+    let addresses = items(card, "/properties/ipConfigurations");
+    let ips = addresses.filter_map(|address| ip(address, "/properties/privateIPAddress")).collect();
+    Some(CloudMachine { id: id.to_owned(), ips, state: InstanceState::Running })
+}

@@ -1,0 +1,256 @@
+//! Google Compute Engine: uses the metadata server and the Compute API. The API needs a service account with
+//! `compute.instances.list`, and `compute.autoscalers.list` for a group's largest size.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{CloudSettings, Find, GCP_KUBELET_GRACE};
+use muster_core::decide::group::{Answers, GroupSeen, identify_group};
+use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_sys::edge::http::HttpResponse;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::api::InstanceApi;
+use super::{
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept_json, base, bearer, endless, ip, items, read_json, read_text, text,
+};
+
+const API: &str = "https://compute.googleapis.com";
+const PREEMPTION_NOTICE: Duration = Duration::from_secs(30);
+/// The part of a shutdown that is left when the kubelet has stopped its pods.
+const SHUTDOWN_PERIOD: Duration = Duration::from_secs(90).saturating_sub(GCP_KUBELET_GRACE);
+/// The fields that are requested from a list.
+pub(super) const FIELDS: &str = "nextPageToken,items/*/instances(id,name,status,zone,metadata/items,\
+    networkInterfaces(networkIP,ipv6Address,ipv6AccessConfigs/externalIpv6))";
+
+pub(super) struct Gcp {
+    settings: CloudSettings,
+    token: CachedToken,
+    group_id: Option<Box<str>>,
+}
+
+impl Gcp {
+    pub(super) fn new(settings: CloudSettings) -> Self {
+        Self { settings, token: CachedToken::default(), group_id: None }
+    }
+
+    async fn metadata(&self, api: &Api, path: &str) -> Result<Value, Failure> {
+        let base = base(&self.settings.metadata, METADATA);
+        let request = CloudRequest {
+            headers: vec![("metadata-flavor", "Google")],
+            ..CloudRequest::get("metadata", format!("{base}/computeMetadata/v1/{path}"))
+        };
+        let reply = api.ask(&request).await?;
+        // A server that answers without the header is not Google's.
+        if reply.header("metadata-flavor") != Some("Google") {
+            return Err(Failure::new("metadata: the answer is not that of Google's server"));
+        }
+        match serde_json::from_slice(&reply.body) {
+            Ok(json) => Ok(json),
+            Err(_) => Ok(Value::String(read_text(&reply))),
+        }
+    }
+
+    async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
+        if let Some(token) = self.token.good() {
+            return Ok(token);
+        }
+        let (token, life) = self.fetch_token(api).await?;
+        Ok(self.token.keep(bearer(&token), life))
+    }
+
+    /// A token of the service account, and how long it is valid.
+    pub(super) async fn fetch_token(&self, api: &Api) -> Result<(Secret, Duration), Failure> {
+        let json = self.metadata(api, "instance/service-accounts/default/token").await?;
+        let token =
+            text(&json, "/access_token").ok_or_else(|| Failure::new("the service account gives no token"))?;
+        let life = json.pointer("/expires_in").and_then(Value::as_u64).unwrap_or(0);
+        Ok((Secret::new(token.to_owned()), Duration::from_secs(life)))
+    }
+
+    async fn get(&mut self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
+        let url = format!("{}/compute/v1/{path}", base(&self.settings.endpoint, API));
+        let reply = api.get_with(("authorization", &self.token(api).await?), what, url.clone()).await?;
+        if reply.status != 401 {
+            return Ok(reply);
+        }
+        self.token.forget();
+        api.get_with(("authorization", &self.token(api).await?), what, url).await
+    }
+
+    async fn project(&self, api: &Api) -> Result<String, Failure> {
+        match self.metadata(api, "project/project-id").await? {
+            Value::String(id) if !id.is_empty() => Ok(id),
+            _ => Err(Failure::new("metadata: no project id")),
+        }
+    }
+
+    /// The largest size of a managed group, where an autoscaler drives it.
+    async fn group_max(&mut self, api: &Api, project: &str, manager: &str) -> Result<Option<u32>, Failure> {
+        // projects/1/zones/z/instanceGroupManagers/name, or regions/r in the place of zones/z.
+        let place: Vec<&str> = manager.split('/').collect();
+        let [.., kind @ ("zones" | "regions"), place, "instanceGroupManagers", name] = place[..] else {
+            return Ok(None);
+        };
+        let path = format!("projects/{}/{kind}/{}/autoscalers", url_encoded(project), url_encoded(place));
+        let what = "autoscalers.list";
+        let json = accept_json(what, self.get(api, what, &path).await?)?;
+        let end = format!("/instanceGroupManagers/{name}");
+        let ours = items(&json, "/items")
+            .find(|item| text(item, "/target").is_some_and(|target| target.ends_with(&end)));
+        let max = ours.and_then(|ours| ours.pointer("/autoscalingPolicy/maxNumReplicas")?.as_u64());
+        Ok(max.and_then(|max| u32::try_from(max).ok()))
+    }
+}
+
+/// The last part of a URL or path.
+fn last(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+#[async_trait]
+impl Provider for Gcp {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let project = self.project(api).await?;
+        let json = self.metadata(api, "instance/?recursive=true").await?;
+        let manager =
+            text(&json, "/attributes/created-by").filter(|by| by.contains("/instanceGroupManagers/"));
+        self.group_id = manager.map(identify_group);
+
+        let field = |place| text(&json, place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
+        Ok(format!("gce://{project}/{}/{}", last(field("/zone")?), field("/name")?))
+    }
+
+    async fn answer_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+        Ok(GroupSeen {
+            id: self.group_id.clone(),
+            notice_period: answers.is_ending.then_some(PREEMPTION_NOTICE),
+            shutdown_period: Some(SHUTDOWN_PERIOD),
+            ..GroupSeen::default()
+        })
+    }
+
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let json = self.metadata(api, "instance/?recursive=true").await?;
+        let zone = text(&json, "/zone").map(|zone| last(zone).to_owned());
+        let preempted = text(&json, "/preempted") == Some("TRUE");
+        // After maintenance Google restarts the machine, unless that is disabled.
+        let returns = text(&json, "/scheduling/automaticRestart") != Some("FALSE");
+        let maintenance =
+            text(&json, "/maintenanceEvent").filter(|event| !returns && event.starts_with("TERMINATE"));
+        let ending = preempted
+            .then(|| "gcp: this instance is preempted".to_owned())
+            .or_else(|| maintenance.map(|event| format!("gcp: {event}")));
+        Ok(OwnInstance { zone, ending: Ok(ending) })
+    }
+
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
+        let project = self.project(api).await?;
+        let mut listing = Listing::new();
+        let (filter, group) = match self.settings.find.clone() {
+            Find::Metadata => return Ok(listing),
+            Find::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
+            Find::Group => {
+                let by = self.metadata(api, "instance/attributes/created-by").await?;
+                let by = by.as_str().filter(|by| by.contains("/instanceGroupManagers/"));
+                let by = by
+                    .ok_or_else(|| Failure::new("this instance is in no managed instance group"))?
+                    .to_owned();
+                listing.group_max = self.group_max(api, &project, &by).await;
+                (String::new(), Some(by))
+            }
+        };
+        let mut page = String::new();
+        for _ in 0..MOST_PAGES {
+            // A zone that does not answer must not fail the others, and an instance's metadata may be large.
+            let mut path = format!(
+                "projects/{}/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
+                url_encoded(&project),
+                url_encoded(FIELDS)
+            );
+            if !filter.is_empty() {
+                path.push_str(&format!("&filter={}", url_encoded(&filter)));
+            }
+            if !page.is_empty() {
+                path.push_str(&format!("&pageToken={}", url_encoded(&page)));
+            }
+            let what = "instances.list";
+            let json = accept_json(what, self.get(api, what, &path).await?)?;
+            let zones = json.pointer("/items").and_then(Value::as_object).into_iter().flatten();
+            for instance in zones.flat_map(|(_, zone)| items(zone, "/instances")) {
+                let by =
+                    items(instance, "/metadata/items").find(|item| text(item, "/key") == Some("created-by"));
+                if group.is_some() && by.and_then(|by| text(by, "/value")) != group.as_deref() {
+                    continue;
+                }
+                listing.machines.extend(machine(instance));
+            }
+            page = text(&json, "/nextPageToken").unwrap_or_default().to_owned();
+            if page.is_empty() {
+                return Ok(listing);
+            }
+        }
+        Err(endless("instances.list"))
+    }
+
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        let project = self.project(api).await?;
+        let [zone, name, number] = id.split('/').collect::<Vec<_>>()[..] else { return Ok(false) };
+        let path = format!(
+            "projects/{}/zones/{}/instances/{}",
+            url_encoded(&project),
+            url_encoded(zone),
+            url_encoded(name)
+        );
+        let what = "instances.get";
+        let reply = self.get(api, what, &path).await?;
+        if reply.status == 404 {
+            // An answer of Google itself, not of a proxy.
+            return read_json(what, &reply).map(|json| json.pointer("/error/code").is_some());
+        }
+        // A group gives the name of a machine to the one that replaces it.
+        let json = accept_json(what, reply)?;
+        Ok(text(&json, "/id").is_some_and(|now| now != number))
+    }
+}
+
+#[async_trait]
+impl InstanceApi for Gcp {
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let project = self.project(api).await?;
+        let json = self.metadata(api, "instance/?recursive=true").await?;
+
+        // The metadata server writes the ID as a number, and the API as a string.
+        let id = || {
+            Some(format!(
+                "{}/{}/{}",
+                last(text(&json, "/zone")?),
+                text(&json, "/name")?,
+                json["id"].as_u64()?
+            ))
+        };
+        let id = id().ok_or_else(|| Failure::new("metadata: no zone, name or ID"))?;
+        Ok(Instance::new(&format!("gcp/{project}"), &id))
+    }
+
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+        Ok(if self.is_gone(api, id).await? { Fate::Terminated } else { Fate::Exists })
+    }
+}
+
+fn machine(instance: &Value) -> Option<CloudMachine> {
+    let zone = last(text(instance, "/zone")?);
+    let id = format!("{zone}/{}/{}", text(instance, "/name")?, text(instance, "/id")?);
+    let state = match text(instance, "/status")? {
+        "PROVISIONING" | "STAGING" | "RUNNING" => InstanceState::Running,
+        // TERMINATED is a machine that was stopped, and may be started again.
+        _ => InstanceState::Other,
+    };
+    let addresses = |card: &Value| {
+        let outer = ip(card, "/ipv6AccessConfigs/0/externalIpv6");
+        [ip(card, "/networkIP"), ip(card, "/ipv6Address"), outer].into_iter().flatten().collect::<Vec<_>>()
+    };
+    Some(CloudMachine { id, ips: items(instance, "/networkInterfaces").flat_map(addresses).collect(), state })
+}

@@ -1,0 +1,87 @@
+//! Hetzner Cloud: reads the zone from the metadata service, and lists the servers with a label. The list
+//! needs a project's read-only token.
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::types::url_encoded;
+use muster_sys::edge::http::HttpResponse;
+use serde_json::Value;
+
+use super::{
+    Api, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES, OwnInstance,
+    Provider, accept, accept_json, base, bearer, endless, ip, items, read_json, read_text, secret_file, text,
+};
+
+const API: &str = "https://api.hetzner.cloud";
+
+pub(super) struct Hetzner {
+    pub(super) settings: CloudSettings,
+}
+
+impl Hetzner {
+    async fn get(&self, api: &Api, what: &str, path: &str) -> Result<HttpResponse, Failure> {
+        let token = bearer(&secret_file(&self.settings).await?);
+        let url = format!("{}/v1/{path}", base(&self.settings.endpoint, API));
+        api.get_with(("authorization", &token), what, url).await
+    }
+
+    async fn metadata(&self, api: &Api, name: &str) -> Result<String, Failure> {
+        let url = format!("{}/hetzner/v1/metadata/{name}", base(&self.settings.metadata, METADATA));
+        let request = CloudRequest { headers: Vec::new(), ..CloudRequest::get("metadata", url) };
+        Ok(read_text(&api.ask(&request).await?))
+    }
+}
+
+#[async_trait]
+impl Provider for Hetzner {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        Ok(format!("hcloud://{}", self.metadata(api, "instance-id").await?))
+    }
+
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let zone = self.metadata(api, "availability-zone").await?;
+        let plain = zone.len() <= 64 && zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        Ok(OwnInstance::of((plain && !zone.is_empty()).then_some(zone)))
+    }
+
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
+        let Find::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
+        let selector = url_encoded(&format!("{key}=={}", value.unwrap_or_default()));
+        let (what, mut listing, mut page) = ("servers", Listing::new(), 1_u64);
+        for _ in 0..MOST_PAGES {
+            let path = format!("servers?label_selector={selector}&per_page=50&page={page}");
+            let json = accept_json(what, self.get(api, what, &path).await?)?;
+            listing.machines.extend(items(&json, "/servers").filter_map(machine));
+            match json.pointer("/meta/pagination/next_page").and_then(Value::as_u64) {
+                Some(next) if next > page => page = next,
+                _ => return Ok(listing),
+            }
+        }
+        Err(endless(what))
+    }
+
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        let reply = self.get(api, "server", &format!("servers/{}", url_encoded(id))).await?;
+        if reply.status == 404 {
+            return read_json("server", &reply).map(|json| text(&json, "/error/code") == Some("not_found"));
+        }
+        accept("server", reply).map(|_| false)
+    }
+}
+
+fn machine(server: &Value) -> Option<CloudMachine> {
+    let state = match text(server, "/status")? {
+        "running" | "starting" | "initializing" => InstanceState::Running,
+        _ => InstanceState::Other,
+    };
+    let mut ips: Vec<_> = items(server, "/private_net").filter_map(|net| ip(net, "/ip")).collect();
+    if ips.is_empty() {
+        ips.extend(ip(server, "/public_net/ipv4/ip"));
+    }
+    // A server has an IPv6 network, and uses its first address.
+    let six = text(server, "/public_net/ipv6/ip").and_then(|net| net.split('/').next());
+    ips.extend(six.and_then(|net| format!("{net}1").parse::<IpAddr>().ok()));
+    Some(CloudMachine { id: server.pointer("/id")?.as_u64()?.to_string(), ips, state })
+}

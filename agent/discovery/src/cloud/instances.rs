@@ -1,0 +1,143 @@
+//! Asks a cloud about machines by the instance IDs that they have recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::config::discovery::{CloudKind, CloudSettings};
+use muster_core::types::{Fate, Instance, InstancesSeen};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::web::Web;
+use tokio::time::Instant;
+
+use super::api::InstanceApi;
+use super::{Api, Failure, MOST_ALONE, aws, azure, gcp};
+
+const MAX_LOOKUPS_PER_ROUND: usize = 8;
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
+
+/// A question that is repeated less often as it gets older.
+struct Retry {
+    first: Instant,
+    next: Instant,
+}
+
+impl Retry {
+    fn new() -> Self {
+        Self { first: Instant::now(), next: Instant::now() }
+    }
+
+    fn postpone(&mut self) -> Duration {
+        let delay = (self.first.elapsed() / 4).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        self.next = Instant::now() + delay;
+        delay
+    }
+}
+
+pub struct InstanceLookup {
+    /// The configured clouds. The one that knows this machine is the first.
+    clouds: Vec<Box<dyn InstanceApi>>,
+    api: Option<Api>,
+    own_retry: Retry,
+    /// Whether the API has found this machine.
+    is_confirmed: bool,
+    open: BTreeMap<Instance, Retry>,
+    pub seen: InstancesSeen,
+}
+
+impl InstanceLookup {
+    pub fn new(clouds: &[CloudSettings]) -> Self {
+        let client = |cloud: &CloudSettings| -> Option<Box<dyn InstanceApi>> {
+            match cloud.kind {
+                CloudKind::Aws => Some(Box::new(aws::Aws::new(cloud.clone()))),
+                CloudKind::Gcp => Some(Box::new(gcp::Gcp::new(cloud.clone()))),
+                CloudKind::Azure => Some(Box::new(azure::Azure::new(cloud.clone()))),
+                CloudKind::Hetzner | CloudKind::OpenStack | CloudKind::DigitalOcean => None,
+            }
+        };
+        Self {
+            clouds: clouds.iter().filter(|cloud| cloud.looks_up_instances()).filter_map(client).collect(),
+            api: None,
+            own_retry: Retry::new(),
+            is_confirmed: false,
+            open: BTreeMap::new(),
+            seen: InstancesSeen::default(),
+        }
+    }
+
+    /// Sends the requests that are due. Returns the pause until the next round; `None` if no question is open.
+    pub async fn run_round(&mut self, wanted: &BTreeSet<Instance>) -> Option<Duration> {
+        let Err(failure) = self.ask(wanted).await else {
+            return (!self.open.is_empty()).then_some(ROUND_INTERVAL);
+        };
+
+        self.seen.failure = Some(failure.cause);
+        let pause = if self.is_confirmed { ROUND_INTERVAL } else { self.own_retry.postpone() };
+        Some(pause.max(failure.again.unwrap_or_default().min(MOST_ALONE)))
+    }
+
+    async fn ask(&mut self, wanted: &BTreeSet<Instance>) -> Result<(), Failure> {
+        let api = self.connect()?;
+        let own = self.confirm_own_instance(&api).await?;
+
+        self.seen.retain(|instance| wanted.contains(instance), clock::since_boot());
+        self.open.retain(|instance, _| wanted.contains(instance));
+        for instance in wanted {
+            if instance.scope() == own.scope() && !self.seen.is_terminated(instance) {
+                self.open.entry(instance.clone()).or_insert_with(Retry::new);
+            }
+        }
+
+        for _ in 0..MAX_LOOKUPS_PER_ROUND {
+            let due = self.open.iter_mut().filter(|(_, retry)| retry.next <= Instant::now());
+            let Some((instance, retry)) = due.min_by_key(|(_, retry)| retry.next) else { break };
+            let instance = instance.clone();
+            retry.postpone();
+
+            let fate = self.clouds[0].look_up(&api, instance.id()).await?;
+            self.seen.record(instance.clone(), fate, clock::since_boot());
+            if self.seen.is_terminated(&instance) {
+                self.open.remove(&instance);
+            }
+            self.seen.failure = None;
+        }
+        Ok(())
+    }
+
+    fn connect(&mut self) -> Result<Api, Failure> {
+        if let Some(api) = &self.api {
+            return Ok(api.clone());
+        }
+        let web = Arc::new(Web::new().map_err(Failure::new)?);
+        Ok(self.api.insert(Api { web }).clone())
+    }
+
+    /// An API that does not find this machine, as in a wrong region, would report every other one as gone, too.
+    async fn confirm_own_instance(&mut self, api: &Api) -> Result<Instance, Failure> {
+        let own = self.identify(api).await?;
+        if !self.is_confirmed {
+            if self.clouds[0].look_up(api, own.id()).await? != Fate::Exists {
+                return Err(Failure::new(format!(
+                    "the cloud's API does not know this machine, {}",
+                    own.id()
+                )));
+            }
+            (self.is_confirmed, self.seen.failure) = (true, None);
+        }
+        Ok(own)
+    }
+
+    /// Asks only the metadata service, so that a server is in the heartbeat even while the API throttles it.
+    async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
+        if let Some(own) = &self.seen.own {
+            return Ok(own.clone());
+        }
+
+        // Each attempt takes another cloud.
+        let next = self.clouds.pop().ok_or_else(|| Failure::new("no cloud is configured"))?;
+        self.clouds.insert(0, next);
+        Ok(self.seen.own.insert(self.clouds[0].identify(api).await?).clone())
+    }
+}

@@ -1,0 +1,309 @@
+//! Small clients for the documented APIs of clouds. This file has the shared parts: when to send requests,
+//! and which facts stay valid while they fail. `machines.rs` remembers which machine had which address, to
+//! recognise dead machines.
+//!
+//! The machine's metadata service has its zone and notices. It needs no permission, and every lookup queries
+//! it. Addresses come from an API that needs permission. It is queried less often, and not during a pause
+//! that it has requested. Each file names its calls.
+
+mod api;
+mod aws;
+mod azure;
+mod credentials;
+mod digitalocean;
+mod gcp;
+mod hetzner;
+mod instances;
+mod lifecycle;
+mod machines;
+mod openstack;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_core::config::Settings;
+use muster_core::config::discovery::{CloudKind, CloudSettings, Find};
+use muster_core::decide::group::{Answers, GroupSeen};
+use muster_core::discovery::pace::Pace;
+use muster_sys::edge::http::web::Web;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use self::api::{
+    Api, CachedToken, CloudRequest, METADATA, MOST_PAGES, accept, accept_json, base, bearer, endless,
+    error_text, ip, is_host_part, items, next_page, read_json, read_text, secret_file, text,
+};
+use self::machines::Machines;
+use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+
+/// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
+/// the list.
+const DEADLINE: Duration = Duration::from_secs(25);
+const NEAR: Duration = Duration::from_secs(8);
+const RESERVE: Duration = Duration::from_secs(2);
+/// The longest time for requests about machines that are no longer listed, because they must not delay the
+/// list.
+const MISSING_PATIENCE: Duration = Duration::from_secs(5);
+/// Pauses between lists: once enough peers are live, and before that the first one, doubled up to the
+/// longest.
+const SETTLED_PAUSE: Duration = Duration::from_secs(60);
+/// The same for Hetzner and DigitalOcean, which limit the requests per hour of the whole project, including
+/// those for volumes and load balancers.
+const SETTLED_SPARING: Duration = Duration::from_secs(15 * 60);
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// Lookups come up to a fifth early, so a list that is due within this time is requested now.
+const EARLY_LOOKUP_MARGIN: Duration = Duration::from_secs(5);
+/// The longest pause that an API can ask for.
+const MOST_ALONE: Duration = Duration::from_secs(600);
+/// How long an earlier answer stays valid while new requests fail.
+const ANSWER_LIFETIME: Duration = Duration::from_secs(60 * 60);
+
+pub use self::credentials::store_access;
+pub use self::instances::InstanceLookup;
+
+/// The state of a machine in a cloud.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum InstanceState {
+    /// The machine is running or starting.
+    Running,
+    /// The machine no longer exists. Its id is never used again.
+    Gone,
+    /// Stopped, or in another state that may change.
+    Other,
+}
+
+#[derive(Debug, Clone)]
+struct CloudMachine {
+    id: String,
+    ips: Vec<IpAddr>,
+    state: InstanceState,
+}
+
+/// This machine's facts from the metadata service.
+#[derive(Debug, Clone)]
+struct OwnInstance {
+    zone: Option<String>,
+    /// The notice that this machine will be taken away, if there is one. After a failure it is unknown.
+    ending: Result<Option<String>, Failure>,
+}
+
+impl OwnInstance {
+    /// The facts from a service that has no notices.
+    fn of(zone: Option<String>) -> Self {
+        Self { zone, ending: Ok(None) }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Listing {
+    machines: Vec<CloudMachine>,
+    /// The largest size of the group, if it has one. After a failure it is unknown.
+    group_max: Result<Option<u32>, Failure>,
+}
+
+impl Listing {
+    fn new() -> Self {
+        Self { machines: Vec::new(), group_max: Ok(None) }
+    }
+}
+
+/// One cloud's API.
+#[async_trait]
+trait Provider: Send {
+    /// This machine's provider ID, from the metadata service. It is read before the group is answered.
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
+    /// Answers this machine's group, in a cloud whose groups wait for that.
+    async fn answer_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
+        Ok(GroupSeen::default())
+    }
+    /// Zone and notices, from the metadata service.
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure>;
+    /// Lists all matching machines.
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure>;
+    /// Whether the machine of this id, which is no longer listed, no longer exists.
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure>;
+}
+
+/// A fact that may change. A failed request neither sets nor clears it.
+struct CachedFact<T>(Option<(T, Instant)>);
+
+impl<T: Clone> CachedFact<T> {
+    fn update(&mut self, answer: Result<Option<T>, Failure>) -> Result<(), Failure> {
+        self.0 = answer?.map(|value| (value, Instant::now()));
+        Ok(())
+    }
+
+    fn now(&self) -> Option<T> {
+        self.0.as_ref().filter(|(_, at)| at.elapsed() <= ANSWER_LIFETIME).map(|(value, _)| value.clone())
+    }
+}
+
+pub struct Cloud {
+    settings: CloudSettings,
+    port: u16,
+    api: Result<Api, Failure>,
+    provider: Box<dyn Provider>,
+    zone: Option<String>,
+    ending: CachedFact<String>,
+    group_max: CachedFact<u32>,
+    machines: Machines,
+    list_state: ListState,
+}
+
+/// The state of the last list request.
+#[derive(Default)]
+struct ListState {
+    at: Option<Instant>,
+    /// How many lists there were since enough peers were live.
+    times: u32,
+    /// The end of the pause that the API requested.
+    left_alone: Option<Instant>,
+    /// Why the last list failed.
+    failed: Option<String>,
+    note: Option<String>,
+}
+
+impl ListState {
+    fn is_due(&self, now: Instant, settled: Option<Duration>) -> bool {
+        let doubled = FIRST_PAUSE.saturating_mul(1 << self.times.min(16)).min(LONGEST_PAUSE);
+        let pause = settled.unwrap_or(doubled);
+        self.left_alone.is_none_or(|until| now >= until)
+            && self.at.is_none_or(|at| now + EARLY_LOOKUP_MARGIN >= at + pause)
+    }
+
+    fn back_off(&mut self, failure: &Failure) {
+        self.left_alone = failure.again.map(|again| Instant::now() + again.min(MOST_ALONE));
+    }
+}
+
+impl Cloud {
+    /// A client for each configured cloud. `port` is the gossip port of peers.
+    pub fn all(settings: &Settings, port: u16) -> Vec<Self> {
+        let web = std::cell::LazyCell::new(|| Web::new().map(Arc::new).map_err(Failure::new));
+        let connect = |cloud| Self::new(cloud, port, web.clone());
+        settings.discovery.clouds.iter().cloned().map(connect).collect()
+    }
+
+    pub(super) fn new(settings: CloudSettings, port: u16, web: Result<Arc<Web>, Failure>) -> Self {
+        let provider: Box<dyn Provider> = match settings.kind {
+            CloudKind::Aws => Box::new(aws::Aws::new(settings.clone())),
+            CloudKind::Gcp => Box::new(gcp::Gcp::new(settings.clone())),
+            CloudKind::Azure => Box::new(azure::Azure::new(settings.clone())),
+            CloudKind::Hetzner => Box::new(hetzner::Hetzner { settings: settings.clone() }),
+            CloudKind::OpenStack => Box::new(openstack::OpenStack::new(settings.clone())),
+            CloudKind::DigitalOcean => Box::new(digitalocean::DigitalOcean { settings: settings.clone() }),
+        };
+        let api = web.map(|web| Api { web });
+        let machines = Machines::of(settings.kind.word());
+        let (ending, group_max, list_state) = (CachedFact(None), CachedFact(None), ListState::default());
+        Self { settings, port, api, provider, zone: None, ending, group_max, machines, list_state }
+    }
+
+    /// The facts that are valid now, even if later requests failed.
+    fn facts(&self) -> Facts {
+        Facts {
+            zone: self.zone.clone(),
+            group_max: self.group_max.now(),
+            held: self.machines.held.clone(),
+            terminated: self.machines.dead.clone(),
+            ending: self.ending.now(),
+        }
+    }
+
+    /// Requests the list, then looks up the machines that are missing from it.
+    async fn list(&mut self, api: &Api, end: Instant) -> Result<Vec<SocketAddr>, Failure> {
+        let answer = timeout_at(end, self.provider.list(api)).await;
+        let listing =
+            answer.unwrap_or_else(|_| Err(Failure::new("the list did not come to its end in time")))?;
+        self.list_state.note = match self.group_max.update(listing.group_max) {
+            Ok(()) => None,
+            Err(failure) => {
+                self.list_state.back_off(&failure);
+                Some(format!("the largest size of the group is not known: {}", failure.cause))
+            }
+        };
+        let running = self.machines.update(&listing.machines);
+        let end = (Instant::now() + MISSING_PATIENCE).min(end + RESERVE / 2);
+        for id in self.machines.missing(&listing.machines) {
+            match timeout_at(end, self.provider.is_gone(api, &id)).await {
+                Ok(Ok(gone)) => self.machines.set_gone(&id, gone),
+                // A failed request proves nothing. It is repeated after the others.
+                Ok(Err(_)) => {}
+                Err(_) => break,
+            }
+        }
+        let addresses = running.into_iter().map(|ip| SocketAddr::new(ip, self.port));
+        Ok(addresses.take(MOST_OF_ONE).collect())
+    }
+}
+
+#[async_trait]
+impl Source for Cloud {
+    fn kind(&self) -> SourceKind {
+        // A notice comes two minutes ahead at best, on Google 30 seconds. The API has its own pace.
+        let pace = Pace { deadline: DEADLINE, ..Pace::of(0, 2_000, 10, 10) };
+        SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
+    }
+
+    async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
+        let (began, settled) = (Instant::now(), *context.enough.borrow());
+        let here = timeout(NEAR, self.provider.own_instance(&api)).await;
+        let here = here.unwrap_or_else(|_| {
+            Err(Failure::new(format!("metadata: no answer within {} s", NEAR.as_secs())))
+        });
+        let (near, silent) = match here {
+            Ok(here) => {
+                self.zone = here.zone.or(self.zone.take());
+                (self.ending.update(here.ending).err(), false)
+            }
+            Err(failure) => (Some(failure), true),
+        };
+        if self.settings.find == Find::Metadata {
+            return match near {
+                Some(failure) if silent => Err(Failure { facts: Some(Box::new(self.facts())), ..failure }),
+                near => {
+                    let note = near.map(|failure| failure.cause);
+                    Ok(Found { facts: self.facts(), note, ..Found::default() })
+                }
+            };
+        }
+        if settled {
+            self.list_state.times = 0;
+        }
+        let mut addresses = None;
+        let sparing = matches!(self.settings.kind, CloudKind::Hetzner | CloudKind::DigitalOcean);
+        let pause = if sparing { SETTLED_SPARING } else { SETTLED_PAUSE };
+        if self.list_state.is_due(began, settled.then_some(pause)) {
+            self.list_state.at = Some(began);
+            self.list_state.times = self.list_state.times.saturating_add(1);
+            self.list_state.left_alone = None;
+            match self.list(&api, began + DEADLINE - RESERVE).await {
+                Ok(found) => {
+                    addresses = Some(found);
+                    self.list_state.failed = None;
+                }
+                // Only the API gets a pause. The metadata service does not, because the next notice may come
+                // within a minute.
+                Err(failure) => {
+                    self.list_state.back_off(&failure);
+                    self.list_state.failed = Some(failure.cause);
+                }
+            }
+        }
+        if let Some(cause) = &self.list_state.failed {
+            return Err(Failure { facts: Some(Box::new(self.facts())), ..Failure::new(cause) });
+        }
+        let notes = [self.list_state.note.clone(), near.map(|failure| failure.cause)];
+        let notes: Vec<String> = notes.into_iter().flatten().collect();
+        let note = (!notes.is_empty()).then(|| notes.join("; "));
+        // Between two lists, the addresses of the last one stay valid, with their age.
+        let part = addresses.is_none();
+        let addresses = addresses.unwrap_or_default();
+        Ok(Found { addresses, facts: self.facts(), note, part, ..Found::default() })
+    }
+}

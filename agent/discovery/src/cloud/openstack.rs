@@ -1,0 +1,145 @@
+//! OpenStack: reads the zone from the metadata service, and lists Nova's servers by their metadata. The list
+//! needs an application credential, which may be restricted to reading servers. Nova's URL comes from
+//! Keystone's catalogue.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::types::{Secret, url_encoded};
+use muster_sys::edge::http::HttpResponse;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{
+    Api, CachedToken, CloudMachine, CloudRequest, Failure, InstanceState, Listing, METADATA, MOST_PAGES,
+    OwnInstance, Provider, accept_json, base, endless, ip, items, read_json, secret_file, text,
+};
+
+/// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused
+/// token is renewed.
+const TOKEN_LIFE: Duration = Duration::from_secs(600);
+
+pub(super) struct OpenStack {
+    settings: CloudSettings,
+    token: CachedToken,
+    nova: String,
+}
+
+impl OpenStack {
+    pub(super) fn new(settings: CloudSettings) -> Self {
+        Self { settings, token: CachedToken::default(), nova: String::new() }
+    }
+
+    async fn token(&mut self, api: &Api) -> Result<Secret, Failure> {
+        if let Some(token) = self.token.good() {
+            return Ok(token);
+        }
+        let secret = secret_file(&self.settings).await?;
+        let id = self.settings.credential.as_deref().unwrap_or_default();
+        let credential = json!({ "id": id, "secret": secret.expose() });
+        let identity = json!({ "methods": ["application_credential"], "application_credential": credential });
+        let body = json!({ "auth": { "identity": identity } });
+        let what = "keystone";
+        let reply = api
+            .ask(&CloudRequest {
+                method: Method::POST,
+                headers: vec![("content-type", "application/json"), ("accept", "application/json")],
+                body: Some(body.to_string().into_bytes()),
+                ..CloudRequest::get(what, format!("{}/auth/tokens", base(&self.settings.endpoint, "")))
+            })
+            .await?;
+        let token = reply.header("x-subject-token").ok_or_else(|| Failure::new("keystone gave no token"))?;
+        let token = Secret::new(token.to_owned());
+        let json = read_json(what, &reply)?;
+        let compute =
+            items(&json, "/token/catalog").find(|service| text(service, "/type") == Some("compute"));
+        let wanted = self.settings.region.as_deref();
+        let public = compute.into_iter().flat_map(|service| items(service, "/endpoints")).find(|endpoint| {
+            text(endpoint, "/interface") == Some("public")
+                && wanted.is_none_or(|region| text(endpoint, "/region") == Some(region))
+        });
+        let url = public.and_then(|endpoint| text(endpoint, "/url"));
+        let url =
+            url.ok_or_else(|| Failure::new("keystone's catalogue has no public compute service here"))?;
+        self.nova = url.trim_end_matches('/').to_owned();
+        Ok(self.token.keep(token, TOKEN_LIFE))
+    }
+
+    async fn get(
+        &mut self,
+        api: &Api,
+        what: &str,
+        url: impl Fn(&str) -> String,
+    ) -> Result<HttpResponse, Failure> {
+        let reply = api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await?;
+        if reply.status != 401 {
+            return Ok(reply);
+        }
+        self.token.forget();
+        api.get_with(("x-auth-token", &self.token(api).await?), what, url(&self.nova)).await
+    }
+}
+
+#[async_trait]
+impl Provider for OpenStack {
+    async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure> {
+        let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
+        let id = text(&json, "/uuid").ok_or_else(|| Failure::new("metadata: no uuid"))?;
+        Ok(format!("openstack:///{id}"))
+    }
+
+    async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {
+        let url = format!("{}/openstack/latest/meta_data.json", base(&self.settings.metadata, METADATA));
+        let json = api.json(&CloudRequest::get("metadata", url)).await?;
+        Ok(OwnInstance::of(text(&json, "/availability_zone").map(str::to_owned)))
+    }
+
+    async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
+        let Find::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
+        let (what, mut listing) = ("servers", Listing::new());
+        let mut marker = String::new();
+        for _ in 0..MOST_PAGES {
+            let url = |nova: &str| format!("{nova}/servers/detail?limit=500{marker}");
+            let json = accept_json(what, self.get(api, what, url).await?)?;
+            for server in items(&json, "/servers") {
+                let held =
+                    server.get("metadata").and_then(|metadata| metadata.get(&key)).and_then(Value::as_str);
+                if held == value.as_deref() {
+                    listing.machines.extend(machine(server));
+                }
+            }
+            // The link has the address that Nova sees. Behind a proxy that is another one.
+            let more = items(&json, "/servers_links").any(|link| text(link, "/rel") == Some("next"));
+            let last = items(&json, "/servers").last().and_then(|server| text(server, "/id"));
+            match last.filter(|_| more) {
+                Some(last) => marker = format!("&marker={}", url_encoded(last)),
+                None => return Ok(listing),
+            }
+        }
+        Err(endless(what))
+    }
+
+    async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
+        let reply = self.get(api, "server", |nova| format!("{nova}/servers/{}", url_encoded(id))).await?;
+        if reply.status == 404 {
+            return read_json("server", &reply).map(|json| json.pointer("/itemNotFound").is_some());
+        }
+        let json = accept_json("server", reply)?;
+        Ok(text(&json, "/server/status") == Some("DELETED"))
+    }
+}
+
+fn machine(server: &Value) -> Option<CloudMachine> {
+    let state = match text(server, "/status")? {
+        "ACTIVE" | "BUILD" | "REBOOT" | "HARD_REBOOT" => InstanceState::Running,
+        "DELETED" => InstanceState::Gone,
+        _ => InstanceState::Other,
+    };
+    let nets = server.get("addresses").and_then(Value::as_object).into_iter().flatten();
+    let addresses = nets.flat_map(|(_, addresses)| addresses.as_array().into_iter().flatten());
+    let fixed = addresses.filter(|address| text(address, "/OS-EXT-IPS:type") != Some("floating"));
+    let ips = fixed.filter_map(|address| ip(address, "/addr")).collect();
+    Some(CloudMachine { id: text(server, "/id")?.to_owned(), ips, state })
+}

@@ -1,0 +1,131 @@
+//! Peers that are known without the network: the seeds of the configuration, and the peers in the ledger.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Context;
+use async_trait::async_trait;
+use muster_core::config::Seed;
+use muster_core::discovery::pace::Pace;
+use tokio::time::Instant;
+
+use super::answer_cache::{self, AnswerCache};
+use super::{Failure, Found, LookupContext, Origin, Source, SourceKind};
+
+/// Longest time for one name.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most addresses from one name.
+const PER_NAME: usize = 64;
+
+/// The seeds: literal addresses, and names, which the system's resolver looks up in parallel.
+pub(super) struct Static {
+    seeds: Vec<Seed>,
+    /// The last answer for each name.
+    kept: AnswerCache,
+}
+
+impl Static {
+    pub(super) fn new(seeds: Vec<Seed>) -> Self {
+        Self { seeds, kept: AnswerCache::default() }
+    }
+}
+
+#[async_trait]
+impl Source for Static {
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "static", origin: Origin::Configured, pace: Pace::of(4_000, 500, 10, 60) }
+    }
+
+    async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
+        let (mut addresses, mut earlier, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut names = tokio::task::JoinSet::new();
+        for seed in &self.seeds {
+            match seed.clone() {
+                Seed::Address(address) => addresses.push(address),
+                Seed::Name(name, port) => drop(names.spawn(async move {
+                    let resolved = resolve(&name, port).await;
+                    (format!("{name}:{port}"), resolved.map_err(|cause| format!("{name}: {cause}")))
+                })),
+            }
+        }
+        while let Some(resolved) = names.join_next().await {
+            match resolved {
+                Ok((name, Ok(found))) => {
+                    self.kept.keep(&name, &found, Instant::now());
+                    addresses.extend(found);
+                }
+                Ok((name, Err(cause))) => match self.kept.last(&name) {
+                    Some((found, since)) => {
+                        earlier.extend(found);
+                        failed.push(answer_cache::note(&cause, since));
+                    }
+                    None => failed.push(cause),
+                },
+                Err(error) => failed.push(error.to_string()),
+            }
+        }
+        failed.sort_unstable();
+        let failed = muster_core::types::brief(&failed.join("; "));
+        if addresses.is_empty() {
+            return Err(Failure::new(failed));
+        }
+        addresses.extend(earlier);
+        Ok(Found { addresses, note: (!failed.is_empty()).then_some(failed), ..Found::default() })
+    }
+}
+
+async fn resolve(name: &str, port: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await;
+    let found = found.with_context(|| format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()))??;
+    Ok(found.take(PER_NAME).collect())
+}
+
+/// Returns the peers in the ledger.
+pub type LedgerSource = dyn Fn() -> Result<Vec<SocketAddr>, Failure> + Send + Sync;
+
+/// The peers in the ledger. With them a cold start works even if every other source fails.
+pub(super) struct LedgerPeers {
+    pub(super) memory: Box<LedgerSource>,
+}
+
+#[async_trait]
+impl Source for LedgerPeers {
+    fn kind(&self) -> SourceKind {
+        SourceKind { name: "remembered", origin: Origin::Remembered, pace: Pace::of(4_000, 1_000, 10, 300) }
+    }
+
+    async fn lookup(&mut self, _context: &LookupContext) -> Result<Found, Failure> {
+        Ok(Found { addresses: (self.memory)()?, ..Found::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::{mpsc, watch};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_seed_that_does_not_resolve_any_more_keeps_the_addresses_it_had() {
+        let context = LookupContext {
+            own: "10.0.0.1:7846".parse().unwrap(),
+            enough: watch::channel(false).1,
+            tell: mpsc::unbounded_channel().0,
+        };
+        let (literal, earlier): (SocketAddr, SocketAddr) =
+            ("10.0.0.2:1".parse().unwrap(), "10.0.0.3:7846".parse().unwrap());
+        // A name that no resolver takes: its label is too long.
+        let name = "a".repeat(64);
+        let mut source = Static::new(vec![Seed::Address(literal), Seed::Name(name.clone(), 7846)]);
+        let found = source.lookup(&context).await.unwrap();
+        assert_eq!(found.addresses, [literal]);
+        assert!(found.note.unwrap().starts_with(&format!("{name}: ")));
+        source.kept.keep(&format!("{name}:7846"), &[earlier], Instant::now());
+        let found = source.lookup(&context).await.unwrap();
+        assert_eq!(found.addresses, [literal, earlier]);
+        assert!(found.note.as_ref().unwrap().ends_with("; its answer of 0 s ago is still used"), "{found:?}");
+        // Old answers alone are not a new answer, so they keep their age.
+        source.seeds.remove(0);
+        assert!(source.lookup(&context).await.is_err());
+    }
+}

@@ -1,0 +1,140 @@
+//! Multicast DNS on the local network: this node announces itself, and listens to others. Names are random
+//! and the payload is encrypted. So without the key, others learn only that some machine runs Muster, not its
+//! group.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context;
+use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo};
+use muster_core::discovery::pace::Pace;
+use muster_core::types::lock;
+use muster_gossip::GossipKeys;
+use muster_gossip::note::{open_note, seal_note};
+use muster_sys::edge::clock;
+
+use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+
+const SERVICE: &str = "_muster._udp.local.";
+/// The property with the encrypted address.
+const PROPERTY: &str = "s";
+/// How long the first lookup waits for answers.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How often the announcements are read while it waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Mdns {
+    pub(super) keys: GossipKeys,
+    pub(super) cluster: String,
+    /// Whether this node announces itself: a command only listens.
+    pub(super) announce: bool,
+    pub(super) running: Option<Running>,
+}
+
+pub(super) struct Running {
+    daemon: ServiceDaemon,
+    own: SocketAddr,
+    peers: Peers,
+}
+
+/// Addresses by the name of their announcement.
+type Peers = Arc<Mutex<BTreeMap<String, SocketAddr>>>;
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // The daemon's thread withdraws the announcement, and ends.
+        let _ = self.daemon.shutdown();
+    }
+}
+
+#[async_trait]
+impl Source for Mdns {
+    fn kind(&self) -> SourceKind {
+        // A lookup only reads the announcements that the thread has received.
+        SourceKind { name: "mdns", origin: Origin::Sealed, pace: Pace::of(4_000, 1_000, 5, 60) }
+    }
+
+    async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        if self.running.as_ref().is_some_and(|running| running.own != context.own) {
+            self.running = None;
+        }
+        let running = match self.running.take() {
+            Some(running) => self.running.insert(running),
+            None => {
+                let begun = self.begin(context.own).map_err(Failure::new)?;
+                let running = self.running.insert(begun);
+                let end = tokio::time::Instant::now() + FIRST_LOOKUP_TIMEOUT;
+                while tokio::time::Instant::now() < end && running.addresses(context.own).is_empty() {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                running
+            }
+        };
+        Ok(Found { addresses: running.addresses(context.own), ..Found::default() })
+    }
+}
+
+impl Running {
+    fn addresses(&self, own: SocketAddr) -> Vec<SocketAddr> {
+        let peers = lock(&self.peers);
+        peers.values().copied().filter(|address| *address != own).collect()
+    }
+}
+
+impl Mdns {
+    fn begin(&self, own: SocketAddr) -> anyhow::Result<Running> {
+        let daemon = ServiceDaemon::new().context("mDNS")?;
+        // Only the interface of this node's address, because bridges of containers are not the group's
+        // network.
+        daemon.disable_interface(IfKind::All).context("mDNS")?;
+        daemon.enable_interface(IfKind::Addr(own.ip())).context("mDNS")?;
+        if self.announce {
+            let name: [u8; 16] = clock::random()?;
+            let nonce = clock::random()?;
+            let sealed =
+                seal_note(&self.keys, &self.cluster, nonce, own).context("the address cannot be sealed")?;
+            let (name, text) = (hex::encode(name), URL_SAFE_NO_PAD.encode(sealed));
+            let host = format!("{name}.local.");
+            let properties = [(PROPERTY, text.as_str())];
+            let info = ServiceInfo::new(SERVICE, &name, &host, own.ip(), own.port(), &properties[..]);
+            let mut info = info.context("mDNS")?;
+            // A name of 128 random bits needs no probing for others of that name.
+            info.set_requires_probe(false);
+            daemon.register(info).context("mDNS")?;
+        }
+        let events = daemon.browse(SERVICE).context("mDNS")?;
+        let peers = Peers::default();
+        let (heard, keys, cluster) = (Arc::clone(&peers), self.keys.clone(), self.cluster.clone());
+        // The thread ends when the daemon ends and closes the channel.
+        std::thread::Builder::new()
+            .name("mdns".to_owned())
+            .spawn(move || {
+                while let Ok(event) = events.recv() {
+                    hear(&mut lock(&heard), event, &keys, &cluster);
+                }
+            })
+            .context("mDNS")?;
+        Ok(Running { daemon, own, peers })
+    }
+}
+
+fn hear(peers: &mut BTreeMap<String, SocketAddr>, event: ServiceEvent, keys: &GossipKeys, cluster: &str) {
+    match event {
+        ServiceEvent::ServiceResolved(service) => {
+            let text = service.get_property_val_str(PROPERTY).unwrap_or_default();
+            let address = URL_SAFE_NO_PAD.decode(text).ok().and_then(|note| open_note(keys, cluster, &note));
+            if let Some(address) = address
+                && (peers.len() < MOST_OF_ONE || peers.contains_key(&service.fullname))
+            {
+                peers.insert(service.fullname.clone(), address);
+            }
+        }
+        ServiceEvent::ServiceRemoved(_, name) => drop(peers.remove(&name)),
+        _ => {}
+    }
+}

@@ -1,0 +1,354 @@
+//! Runs the sources, each in a task of its own, stores the last answer of each, and greets the peers that
+//! they find.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use muster_core::decide::{DiscoverySeen, SourceSeen};
+use muster_core::discovery::pace::{self, PeerCounts};
+use muster_core::gossip::PeerView;
+use muster_core::types::{NodeId, lock};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::merge::{self, SourceAnswer};
+use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source};
+
+/// The most candidates to greet in one round.
+const GREETINGS_PER_ROUND: usize = 64;
+/// How long a lost peer still counts as a member of the group.
+const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
+
+/// The size of a complete group.
+#[derive(Debug, Clone, Copy)]
+pub struct GroupSize {
+    /// Votes that are needed to create a cluster.
+    pub founders: usize,
+    /// Whether the machines that vote are listed. Then the others search for them, and the group may have any
+    /// size.
+    pub listed: bool,
+    /// Wanted servers.
+    pub servers: usize,
+}
+
+pub struct DiscoveryInputs {
+    /// This node's gossip address.
+    pub own: SocketAddr,
+    /// The size of a complete group.
+    pub size: GroupSize,
+    /// The peers that gossip sees.
+    pub view: watch::Receiver<Arc<PeerView>>,
+    /// Greets an address.
+    pub meet: Box<dyn Fn(SocketAddr) + Send + Sync>,
+    pub dice: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Notified after a change that may affect a decision.
+    pub changed: Arc<Notify>,
+}
+
+/// The last answer of one source.
+struct SourceState {
+    name: String,
+    origin: Origin,
+    addresses: Vec<SocketAddr>,
+    facts: Facts,
+    answered: Option<Instant>,
+    error: Option<String>,
+}
+
+type SourceStates = Arc<Mutex<Vec<SourceState>>>;
+
+/// Running discovery. It ends when this is dropped.
+pub struct Discovery {
+    states: SourceStates,
+    own: SocketAddr,
+    _tasks: JoinSet<()>,
+}
+
+impl Discovery {
+    pub fn start(sources: Vec<Box<dyn Source>>, inputs: DiscoveryInputs) -> Self {
+        let state = |source: &dyn Source| SourceState {
+            name: source.kind().name.to_owned(),
+            origin: source.kind().origin,
+            addresses: Vec::new(),
+            facts: Facts::default(),
+            answered: None,
+            error: None,
+        };
+        let states: SourceStates =
+            Arc::new(Mutex::new(sources.iter().map(|source| state(source.as_ref())).collect()));
+        let own = inputs.own;
+        let (settled, enough) = watch::channel(false);
+        let (tell, found_addresses) = mpsc::unbounded_channel();
+        let fresh = Arc::new(Notify::new());
+        let mut tasks = JoinSet::new();
+        for (index, source) in sources.into_iter().enumerate() {
+            let poller = Poller {
+                index,
+                states: Arc::clone(&states),
+                context: LookupContext { own, enough: enough.clone(), tell: tell.clone() },
+                settled: enough.clone(),
+                fresh: Arc::clone(&fresh),
+                dice: Arc::clone(&inputs.dice),
+                changed: Arc::clone(&inputs.changed),
+            };
+            tasks.spawn(poller.poll(source));
+        }
+        let greeter = Greeter {
+            states: Arc::clone(&states),
+            inputs,
+            settled,
+            found_addresses,
+            fresh,
+            greeted: HashMap::new(),
+        };
+        tasks.spawn(greeter.greet());
+        Self { states, own, _tasks: tasks }
+    }
+
+    /// The sources' answers and facts.
+    pub fn seen(&self) -> DiscoverySeen {
+        let states = lock(&self.states);
+        let facts = merge::facts(states.iter().map(|state| &state.facts), self.own.ip());
+        let age = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let sources = states.iter().map(|state| SourceSeen {
+            source: state.name.clone(),
+            found: state.answered.map(|_| state.addresses.len()),
+            age_ms: state.answered.map(age),
+            error: state.error.clone(),
+        });
+        DiscoverySeen {
+            group: Default::default(),
+            zone: facts.zone,
+            group_max: facts.group_max,
+            terminated: facts.terminated,
+            ending: facts.ending,
+            sources: sources.collect(),
+        }
+    }
+
+    /// The other machines that a cloud lists.
+    pub fn list_cloud_addresses(&self) -> Vec<std::net::IpAddr> {
+        let states = lock(&self.states);
+        let listed =
+            states.iter().filter(|state| state.origin == Origin::Cloud).flat_map(|state| &state.addresses);
+
+        listed.map(SocketAddr::ip).filter(|address| *address != self.own.ip()).collect()
+    }
+}
+
+/// Polls one source.
+struct Poller {
+    index: usize,
+    states: SourceStates,
+    context: LookupContext,
+    settled: watch::Receiver<bool>,
+    fresh: Arc<Notify>,
+    dice: Arc<dyn Fn() -> u64 + Send + Sync>,
+    changed: Arc<Notify>,
+}
+
+impl Poller {
+    async fn poll(mut self, mut source: Box<dyn Source>) {
+        let mut times = 0;
+        loop {
+            let answer = ask(source.as_mut(), &self.context).await;
+            let wish = match &answer {
+                Ok(found) => found.good_for,
+                Err(failure) => failure.again,
+            };
+            self.note(answer);
+            let settled = *self.settled.borrow_and_update();
+            let pause = pace::pause(&source.kind().pace, times, settled, wish, (self.dice)());
+            times = if settled { 0 } else { times.saturating_add(1) };
+            let until = Instant::now() + pause;
+            // If peers are lost, the search begins at once, unless the source asked for a pause.
+            let left_alone = Instant::now() + wish.unwrap_or_default();
+            loop {
+                tokio::select! {
+                    () = tokio::time::sleep_until(until) => break,
+                    changed = self.settled.changed(), if settled => {
+                        if changed.is_err() || !*self.settled.borrow_and_update() {
+                            tokio::time::sleep_until(left_alone.min(until)).await;
+                            break;
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn note(&self, answer: Result<Found, Failure>) {
+        let mut states = lock(&self.states);
+        let Some(state) = states.get_mut(self.index) else { return };
+        let before = (state.facts.clone(), state.error.clone());
+        let failed = answer.is_err();
+        match answer {
+            Ok(mut found) => {
+                // An empty part is not a new answer, so the age of the earlier one stays.
+                if !found.part || !found.addresses.is_empty() {
+                    state.answered = Some(Instant::now());
+                }
+                if found.part {
+                    let new = |address: &SocketAddr| !found.addresses.contains(address);
+                    let before: Vec<SocketAddr> = state.addresses.iter().copied().filter(new).collect();
+                    found.addresses.extend(before);
+                }
+                found.addresses.truncate(MOST_OF_ONE);
+                state.addresses = found.addresses;
+                state.facts = found.facts;
+                state.error = found.note;
+            }
+            Err(failure) => {
+                // The earlier answer stays: a failed lookup never means "no peers".
+                if let Some(facts) = failure.facts {
+                    state.facts = *facts;
+                }
+                state.error = Some(failure.cause);
+            }
+        }
+        if before.1 != state.error
+            && let Some(cause) = &state.error
+        {
+            match failed {
+                true => tracing::warn!(source = %state.name, %cause, "a source of peers did not answer"),
+                false => tracing::info!(source = %state.name, note = %cause, "a source of peers answered"),
+            }
+        }
+        let changed = before.0 != state.facts;
+        drop(states);
+        self.fresh.notify_one();
+        if changed {
+            self.changed.notify_one();
+        }
+    }
+}
+
+/// Queries a source once, within its deadline.
+pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
+    let deadline = source.kind().pace.deadline;
+    match tokio::time::timeout(deadline, source.lookup(context)).await {
+        Ok(answer) => answer,
+        Err(_) => Err(Failure::new(format!("no answer within {:.1} s", deadline.as_secs_f64()))),
+    }
+}
+
+struct Greeter {
+    states: SourceStates,
+    inputs: DiscoveryInputs,
+    settled: watch::Sender<bool>,
+    found_addresses: mpsc::UnboundedReceiver<SocketAddr>,
+    fresh: Arc<Notify>,
+    /// How often each candidate was greeted.
+    greeted: HashMap<SocketAddr, u32>,
+}
+
+impl Greeter {
+    async fn greet(mut self) {
+        let mut seen: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        let mut times = 0;
+        let mut next = Instant::now();
+        let mut warned = false;
+        loop {
+            let live = self.count_peers(&mut seen);
+            let settled = !pace::is_seeking(live);
+            self.settled.send_if_modified(|shown| std::mem::replace(shown, settled) != settled);
+            if Instant::now() >= next {
+                self.round(false);
+                next = Instant::now() + if settled { pace::GREETING_SETTLED } else { pace::greeting(times) };
+                times = if live.live == 0 { times.min(2) + 1 } else { times.saturating_add(1) };
+            }
+            if !warned {
+                warned = self.warn_of_a_large_group();
+            }
+            tokio::select! {
+                () = tokio::time::sleep_until(next) => {}
+                () = self.fresh.notified() => self.round(true),
+                Some(address) = self.found_addresses.recv() => {
+                    if merge::is_peer(address, self.inputs.own) && !self.greeted.contains_key(&address) {
+                        self.greeted.insert(address, 1);
+                        (self.inputs.meet)(address);
+                    }
+                }
+                changed = self.inputs.view.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    // Peers were lost: greet again soon.
+                    if settled && pace::is_seeking(self.count_peers(&mut seen)) {
+                        times = 0;
+                        next = Instant::now();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Greets candidates. Those that were greeted least come first. With `only_new`, greets only those that
+    /// were never greeted.
+    fn round(&mut self, only_new: bool) {
+        let states = lock(&self.states);
+        let answers: Vec<SourceAnswer> = states
+            .iter()
+            .map(|state| SourceAnswer {
+                source: &state.name,
+                origin: state.origin,
+                age: state.answered.map(|at| at.elapsed()).unwrap_or_default(),
+                addresses: &state.addresses,
+            })
+            .collect();
+        let candidates = merge::merge(&answers, self.inputs.own);
+        drop(states);
+        self.greeted.retain(|address, _| candidates.iter().any(|candidate| candidate.address == *address));
+        let count = |address: &SocketAddr| self.greeted.get(address).copied().unwrap_or_default();
+        // Live peers gossip already.
+        let live: BTreeSet<SocketAddr> = {
+            let view = self.inputs.view.borrow();
+            view.peers.values().filter(|peer| peer.live).map(|peer| peer.gossip_address).collect()
+        };
+        let candidates = candidates.iter().map(|candidate| candidate.address);
+        let mut due: Vec<SocketAddr> = candidates.filter(|address| !live.contains(address)).collect();
+        if only_new {
+            due.retain(|address| count(address) == 0);
+        }
+        // The sort is stable, so candidates with the same count keep their rank.
+        due.sort_by_key(count);
+        due.truncate(GREETINGS_PER_ROUND);
+        for address in due {
+            *self.greeted.entry(address).or_default() += 1;
+            (self.inputs.meet)(address);
+        }
+    }
+
+    fn count_peers(&mut self, seen: &mut BTreeMap<NodeId, Instant>) -> PeerCounts {
+        let now = Instant::now();
+        let view = self.inputs.view.borrow_and_update();
+        let mut live = 0;
+        for peer in view.peers.values().filter(|peer| peer.live) {
+            live += 1;
+            seen.insert(peer.claim.owner.clone(), now);
+        }
+        drop(view);
+        seen.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
+        let GroupSize { founders, listed, servers } = self.inputs.size;
+        // A single listed founder does not need the others, but they need it.
+        let founders = if listed { founders.max(2) } else { founders };
+        PeerCounts { live, lost: seen.len() - live, founders, servers }
+    }
+
+    fn warn_of_a_large_group(&self) -> bool {
+        let states = lock(&self.states);
+        let most = muster_core::founding::quorum::most_voters(self.inputs.size.founders);
+        let is_large = |max: &u32| !self.inputs.size.listed && *max as usize > most;
+        let large = states.iter().find_map(|state| state.facts.group_max.filter(is_large));
+        if let Some(max) = large {
+            tracing::warn!(max, most, "the group may grow beyond what founders is safe for");
+        }
+        large.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests;

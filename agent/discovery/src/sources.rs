@@ -1,0 +1,66 @@
+//! Builds the sources from the settings.
+
+use muster_core::config::Settings;
+use muster_gossip::{GossipKeys, Prober};
+use muster_sys::edge::clock;
+
+use super::cloud::Cloud;
+use super::fixed::LedgerSource;
+use super::{Source, dns, exec, file, fixed, mdns, sweep};
+
+/// The inputs that sources need in addition to the settings.
+pub struct SourceInputs {
+    /// The default gossip port of peers.
+    pub port: u16,
+    /// The gossip keys, which encrypt the announcement.
+    pub keys: GossipKeys,
+    pub prober: Prober,
+    pub memory: Box<LedgerSource>,
+    /// Whether this node announces itself; a command does not.
+    pub announce: bool,
+}
+
+/// All sources in the settings, and always the seeds and the ledger.
+pub fn sources(settings: &Settings, inputs: SourceInputs) -> Vec<Box<dyn Source>> {
+    let discovery = &settings.discovery;
+    let SourceInputs { port, keys, prober, memory, announce } = inputs;
+    let mut sources: Vec<Box<dyn Source>> = Vec::new();
+    if !settings.seeds.is_empty() {
+        sources.push(Box::new(fixed::Static::new(settings.seeds.clone())));
+    }
+    sources.push(Box::new(fixed::LedgerPeers { memory }));
+    if let Some(settings) = &discovery.dns {
+        sources.push(Box::new(dns::Dns::new(settings.clone(), port)));
+    }
+    if let Some(settings) = &discovery.sweep {
+        let dice = || clock::random().map_or(0x9e37_79b9_7f4a_7c15, u64::from_be_bytes);
+        sources.push(Box::new(sweep::Sweep {
+            settings: settings.clone(),
+            port,
+            prober,
+            routes: Box::new(sweep::KernelRoutes),
+            dice: Box::new(dice),
+            order: None,
+            met: Vec::new(),
+        }));
+    }
+    if discovery.mdns {
+        let cluster = settings.cluster.clone();
+        sources.push(Box::new(mdns::Mdns { keys, cluster, announce, running: None }));
+    }
+    if let Some(settings_of) = &discovery.exec {
+        sources.push(Box::new(exec::Exec {
+            command: settings_of.command.clone(),
+            timeout: settings_of.timeout,
+            cluster: settings.cluster.clone(),
+            port,
+        }));
+    }
+    if let Some(path) = &discovery.file {
+        sources.push(Box::new(file::File { path: path.clone(), port }));
+    }
+    for cloud in Cloud::all(settings, port) {
+        sources.push(Box::new(cloud));
+    }
+    sources
+}

@@ -1,0 +1,238 @@
+//! The sweep sends an encrypted probe to every address of the local network, or of configured networks, at a
+//! limited rate. Only machines with the key answer. With IPv6, one probe to a link-local multicast group
+//! reaches them all.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use muster_core::config::discovery::{Cidr, SweepNetwork, SweepSettings};
+use muster_core::discovery::pace::Pace;
+use muster_gossip::Prober;
+use muster_sys::edge::net::netif;
+use tokio::time::Instant;
+
+use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
+
+/// The multicast group of probes: link-local, of no registered meaning (RFC 4291 2.7: the transient flag).
+pub const GROUP: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x6d75, 0x7374);
+/// Probes in one burst. The pauses are between bursts.
+const BURST_SIZE: u32 = 16;
+/// How long to wait for answers after the last probe.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
+/// The longest delay that a sweep makes up for.
+const CATCH_UP: Duration = Duration::from_millis(250);
+/// Multicast probes of one sweep.
+const MULTICAST_PROBES: u32 = 3;
+
+/// Facts about the machine.
+pub trait Routes: Send + Sync {
+    /// The network of this node's address, and the index of its interface.
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
+    /// The source address of a datagram to this address.
+    fn source(&self, to: SocketAddr) -> Option<IpAddr>;
+}
+
+pub struct KernelRoutes;
+
+impl Routes for KernelRoutes {
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
+        let (prefix, index) = netif::network_of(own).map_err(Failure::new)?;
+        Ok((Cidr::around(own, prefix), index))
+    }
+
+    fn source(&self, to: SocketAddr) -> Option<IpAddr> {
+        netif::source_toward(to)
+    }
+}
+
+pub(super) struct Sweep {
+    pub(super) settings: SweepSettings,
+    pub(super) port: u16,
+    pub(super) prober: Prober,
+    pub(super) routes: Box<dyn Routes>,
+    /// Random numbers for the order of the addresses.
+    pub(super) dice: Box<dyn FnMut() -> u64 + Send>,
+    /// The unfinished pass, if there is one.
+    pub(super) order: Option<SweepOrder>,
+    /// The machines that have answered in this pass.
+    pub(super) met: Vec<SocketAddr>,
+}
+
+/// One pass over all addresses, in an order that differs from machine to machine and from pass to pass: `n ->
+/// start + n * step` modulo the number of addresses, with a step that is coprime to it, visits each once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SweepOrder {
+    networks: Vec<Cidr>,
+    total: u64,
+    step: u64,
+    start: u64,
+    next: u64,
+}
+
+impl SweepOrder {
+    /// A pass over these networks.
+    pub fn over(networks: Vec<Cidr>, dice: u64) -> Self {
+        let total: u64 = networks.iter().map(|network| network.hosts()).sum();
+        let mut step = ((dice >> 32) % total.max(1)) | 1;
+        while gcd(step, total.max(1)) != 1 {
+            step += 1;
+        }
+        Self { start: dice % total.max(1), networks, total, step, next: 0 }
+    }
+
+    /// How many addresses were tried so far, and how many there are.
+    pub fn progress(&self) -> (u64, u64) {
+        (self.next, self.total)
+    }
+}
+
+impl Iterator for SweepOrder {
+    type Item = Ipv4Addr;
+
+    fn next(&mut self) -> Option<Ipv4Addr> {
+        if self.next >= self.total {
+            return None;
+        }
+        let mut place = (self.start + self.next * self.step) % self.total;
+        self.next += 1;
+        for network in &self.networks {
+            if place < network.hosts() {
+                return network.host(place);
+            }
+            place -= network.hosts();
+        }
+        None
+    }
+}
+
+fn gcd(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { gcd(b, a % b) }
+}
+
+#[async_trait]
+impl Source for Sweep {
+    fn kind(&self) -> SourceKind {
+        // The largest network that is not refused, at this pace, and the wait for its last answers.
+        let longest =
+            (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
+        let pace = Pace { deadline: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
+        SourceKind { name: "sweep", origin: Origin::Sealed, pace }
+    }
+
+    async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        if context.own.is_ipv6() { self.call(context).await } else { self.walk(context).await }
+    }
+}
+
+impl Sweep {
+    /// IPv6: sends multicast probes on the link.
+    async fn call(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        let (_, interface) = self.routes.local(context.own.ip())?;
+        let group = SocketAddr::V6(SocketAddrV6::new(GROUP, self.port, 0, interface));
+        let source = self.routes.source(group).ok_or_else(|| {
+            Failure::new(format!("no link-local address on interface {interface} to send from"))
+        })?;
+        let mut answers = self.prober.answers();
+        let mut found = Found::default();
+        for _ in 0..MULTICAST_PROBES {
+            let sent = self.prober.probe(source, group).await;
+            sent.map_err(|error| Failure::new(format!("multicast to {GROUP}: {error}")))?;
+            let end = Instant::now() + ANSWER_TIMEOUT;
+            while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
+                record(answer, &mut found.addresses, context);
+            }
+        }
+        Ok(found)
+    }
+
+    /// IPv4: probes every address.
+    async fn walk(&mut self, context: &LookupContext) -> Result<Found, Failure> {
+        if self.order.is_none() {
+            self.order = Some(SweepOrder::over(self.networks(context.own.ip())?, (self.dice)()));
+            self.met.clear();
+        }
+        // If enough machines are known at the start, this is the slow check, which searches for another half
+        // of the group. It must not end early, or it would never find that half.
+        let check = *context.enough.borrow();
+        let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
+        let mut answers = self.prober.answers();
+        let every = Duration::from_secs(1) * BURST_SIZE / self.settings.rate.max(BURST_SIZE);
+        let mut beat = Instant::now();
+        let (mut failed, mut sent, mut ended) = (None, 0_u64, false);
+        while !ended && (check || !*context.enough.borrow()) {
+            tokio::time::sleep_until(beat).await;
+            // Short delays are made up for, because otherwise a /20 would take too long on a busy machine. A
+            // long pause is not, because a flood of probes would follow.
+            beat = (beat + every).max(Instant::now().checked_sub(CATCH_UP).unwrap_or(beat));
+            for _ in 0..BURST_SIZE {
+                let Some(ip) = order.next() else {
+                    ended = true;
+                    break;
+                };
+                let to = SocketAddr::from((ip, self.port));
+                if to.ip() == context.own.ip() {
+                    continue;
+                }
+                let Some(source) = self.routes.source(to) else {
+                    failed = Some(format!("no way to {ip}"));
+                    continue;
+                };
+                match self.prober.probe(source, to).await {
+                    Ok(()) => sent += 1,
+                    Err(error) => failed = Some(format!("{ip}: {error}")),
+                }
+            }
+            while let Ok(answer) = answers.try_recv() {
+                record(Ok(answer), &mut self.met, context);
+            }
+        }
+        let end = Instant::now() + ANSWER_TIMEOUT;
+        while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
+            record(answer, &mut self.met, context);
+        }
+        let (gone, total) = order.progress();
+        if !ended {
+            let note = Some(format!("stopped after {gone} of {total} addresses: enough peers are known"));
+            return Ok(Found { addresses: self.met.clone(), note, part: true, ..Found::default() });
+        }
+        self.order = None;
+        match failed {
+            Some(cause) if sent == 0 => Err(Failure::new(cause)),
+            _ => Ok(Found { addresses: std::mem::take(&mut self.met), ..Found::default() }),
+        }
+    }
+
+    fn networks(&self, own: IpAddr) -> Result<Vec<Cidr>, Failure> {
+        let mut networks: Vec<Cidr> = Vec::new();
+        for wanted in &self.settings.networks {
+            let network = match wanted {
+                SweepNetwork::Local => self.routes.local(own)?.0,
+                SweepNetwork::Of(network) => *network,
+            };
+            if let Some(reason) = network.unfit_for_sweep() {
+                return Err(Failure::new(format!("{network}: {reason}")));
+            }
+            if !networks.iter().any(|known| known.overlaps(network)) {
+                networks.push(network);
+            }
+        }
+        Ok(networks)
+    }
+}
+
+fn record(
+    answer: Result<SocketAddr, tokio::sync::broadcast::error::RecvError>,
+    met: &mut Vec<SocketAddr>,
+    context: &LookupContext,
+) {
+    let Ok(address) = answer else { return };
+    if address != context.own && !met.contains(&address) && met.len() < MOST_OF_ONE {
+        met.push(address);
+        // If the receiver is gone, the search is about to be dropped.
+        let _ = context.tell.send(address);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! Queries every source once, for `muster discover`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+
+use muster_sys::edge::task::spawn;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::merge::{self, Candidate, SourceAnswer};
+use super::{Facts, LookupContext, Origin, Source, run};
+
+/// The answer of one source.
+#[derive(Debug, Clone, Serialize)]
+pub struct SourceReport {
+    pub source: String,
+    /// None means no answer, not "no peers".
+    pub addresses: Option<Vec<SocketAddr>>,
+    /// The age of the answer, in milliseconds.
+    pub age_ms: Option<u64>,
+    /// How long it took, in milliseconds.
+    pub took_ms: u64,
+    /// Milliseconds until the first address, for sources that report addresses as they find them.
+    pub first_ms: Option<u64>,
+    /// Why the answer is missing or incomplete.
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct DiscoveryReport {
+    /// Every source, in the order of the configuration.
+    pub sources: Vec<SourceReport>,
+    /// The addresses that would be greeted, the best first.
+    pub candidates: Vec<Candidate>,
+    /// The zone of this machine.
+    pub zone: Option<String>,
+    /// The most machines that its group may have.
+    pub group_max: Option<u32>,
+    /// Addresses of machines that no longer exist, and the source that reported it.
+    pub terminated: BTreeMap<IpAddr, String>,
+    /// The notice that this machine will be taken away.
+    pub ending: Option<String>,
+}
+
+/// Queries all sources once, in parallel.
+pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
+    // Nothing stops a search here.
+    let (_keep, enough) = watch::channel(false);
+    let tasks: Vec<_> =
+        sources.into_iter().map(|source| spawn(lookup(source, own, enough.clone()))).collect();
+    let mut lookups = Vec::new();
+    for task in tasks {
+        // A source that panics is a bug. The answers of the others are still useful.
+        let Ok(mut lookup) = task.await else { continue };
+        lookup.report.age_ms = lookup.report.addresses.as_ref().map(|_| millis(lookup.ended.elapsed()));
+        lookups.push(lookup);
+    }
+    let answers = lookups.iter().map(|lookup| SourceAnswer {
+        source: &lookup.report.source,
+        origin: lookup.origin,
+        age: lookup.ended.elapsed(),
+        addresses: lookup.report.addresses.as_deref().unwrap_or_default(),
+    });
+    let candidates = merge::merge(&answers.collect::<Vec<_>>(), own);
+    let Facts { zone, group_max, terminated, ending, .. } =
+        merge::facts(lookups.iter().map(|lookup| &lookup.facts), own.ip());
+    let sources = lookups.into_iter().map(|lookup| lookup.report).collect();
+    DiscoveryReport { sources, candidates, zone, group_max, terminated, ending }
+}
+
+struct Lookup {
+    report: SourceReport,
+    origin: Origin,
+    ended: Instant,
+    facts: Facts,
+}
+
+async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
+    let (tell, mut received) = mpsc::unbounded_channel();
+    let (kind, began) = (source.kind(), Instant::now());
+    // Addresses found before a deadline count.
+    let early = spawn(async move {
+        let (mut early, mut first_ms) = (Vec::new(), None);
+        while let Some(address) = received.recv().await {
+            first_ms.get_or_insert_with(|| millis(began.elapsed()));
+            early.push(address);
+        }
+        (early, first_ms)
+    });
+    let answer = run::ask(source.as_mut(), &LookupContext { own, enough, tell }).await;
+    let ended = Instant::now();
+    let (early, first_ms) = early.await.unwrap_or_default();
+    let (addresses, error, facts) = match answer {
+        Ok(found) => (Some(found.addresses), found.note, found.facts),
+        Err(failure) => {
+            ((!early.is_empty()).then_some(early), Some(failure.cause), *failure.facts.unwrap_or_default())
+        }
+    };
+    let (source, took_ms) = (kind.name.to_owned(), millis(ended.duration_since(began)));
+    let report = SourceReport { source, addresses, age_ms: None, took_ms, first_ms, error };
+    Lookup { report, origin: kind.origin, ended, facts }
+}
+
+fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Addresses of one source that a table shows.
+const MAX_SHOWN_ADDRESSES: usize = 8;
+
+pub fn report_table(report: &DiscoveryReport) -> String {
+    let mut rows = vec![["SOURCE", "ANSWER", "AGE", "ERROR"].map(str::to_owned)];
+    for lookup in &report.sources {
+        let answer = match &lookup.addresses {
+            None => "unknown".to_owned(),
+            Some(addresses) if addresses.is_empty() => "no addresses".to_owned(),
+            Some(addresses) => {
+                let shown: Vec<String> =
+                    addresses.iter().take(MAX_SHOWN_ADDRESSES).map(ToString::to_string).collect();
+                let more = addresses.len().saturating_sub(MAX_SHOWN_ADDRESSES);
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                format!("{}{more}", shown.join(" "))
+            }
+        };
+        #[expect(clippy::cast_precision_loss, reason = "seconds for people")]
+        let age = lookup.age_ms.map_or("-".to_owned(), |age| format!("{:.1} s", age as f64 / 1_000.0));
+        rows.push([lookup.source.clone(), answer, age, lookup.error.clone().unwrap_or_default()]);
+    }
+    let mut text = muster_core::types::columns(&rows);
+    if let Some(zone) = &report.zone {
+        let _ = writeln!(text, "zone: {zone}");
+    }
+    if let Some(max) = report.group_max {
+        let _ = writeln!(text, "largest size of the group: {max}");
+    }
+    for (ip, words) in &report.terminated {
+        let _ = writeln!(text, "no longer exists: {ip} ({words})");
+    }
+    if let Some(ending) = &report.ending {
+        let _ = writeln!(text, "this machine is about to end: {ending}");
+    }
+    let shown: Vec<String> = report
+        .candidates
+        .iter()
+        .map(|candidate| format!("{} ({})", candidate.address, candidate.sources.join(", ")))
+        .collect();
+    let _ = match shown.is_empty() {
+        true => writeln!(text, "candidates: none"),
+        false => writeln!(text, "candidates: {}", shown.join("; ")),
+    };
+    text
+}

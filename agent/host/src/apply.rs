@@ -1,0 +1,364 @@
+//! Carries out a plan: checks again, writes the intent, makes the change, writes the end. After an
+//! interruption the next run continues.
+
+use std::time::Duration;
+
+use muster_core::profile::{Level, ROWS, RowKind, row};
+use muster_core::types::{Known, chain};
+use muster_sys::edge::clock;
+use serde::Serialize;
+
+use crate::change_state::{ChangeState, change_state};
+use crate::facts::kernel;
+use crate::journal_file::JournalFile;
+use crate::probe::{effect_seen, probe_again, probe_with, read_data_dir};
+use crate::{
+    Change, HostAct, HostError, HostPlan, HostStep, HostWanted, JournalRecord, Machine, Reload, Tree, plan,
+};
+
+/// The outcome of one step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case", tag = "outcome", content = "cause")]
+pub enum StepOutcome {
+    Done,
+    AlreadySo,
+    /// Somebody else changed it since the check, so it was not touched.
+    ChangedByOthers(String),
+    /// It failed, and the old state remains.
+    Failed(String),
+}
+
+/// The report of one step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct StepReport {
+    pub row: String,
+    /// Needed or wished. A wished step that fails stops nothing.
+    pub level: Level,
+    pub what: String,
+    #[serde(flatten)]
+    pub outcome: StepOutcome,
+}
+
+impl StepReport {
+    /// Whether the step was done, or was not necessary.
+    pub fn succeeded(&self) -> bool {
+        matches!(self.outcome, StepOutcome::Done | StepOutcome::AlreadySo)
+    }
+}
+
+/// The host after [`prepare`]: the last plan, whose steps are those that failed, and everything that was
+/// tried.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Prepared {
+    /// The plan after the last change.
+    pub plan: HostPlan,
+    /// Every step of every round.
+    pub reports: Vec<StepReport>,
+}
+
+/// The most rounds of checks and changes. A module adds its sysctls, and a reload adds generated units. If
+/// more rounds are needed, something else changes the host back.
+const ROUND_LIMIT: usize = 4;
+
+/// How long a list of the ports in use stays valid.
+const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
+
+/// Checks, plans and applies until nothing is left to do, or nothing more succeeds.
+pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
+    let mut reports = Vec::new();
+    let data_dir = wanted.data_dir.as_deref();
+    let (mut looked, mut facts) =
+        (clock::since_boot(), probe_with(machine.tree(), machine.scope(), data_dir));
+    for _ in 0..ROUND_LIMIT {
+        let judged = plan(&facts, wanted);
+        let round = apply(machine, &judged).await?;
+        let changed = round.iter().any(|report| report.outcome == StepOutcome::Done);
+        reports.extend(round);
+        if !changed {
+            return Ok(Prepared { plan: judged, reports });
+        }
+        // Most changes take milliseconds; turning swap off may take minutes.
+        let now = clock::since_boot();
+        facts = if now.saturating_sub(looked) < LISTENERS_MAX_AGE {
+            probe_again(machine.tree(), machine.scope(), &facts)
+        } else {
+            looked = now;
+            probe_with(machine.tree(), machine.scope(), data_dir)
+        };
+        read_data_dir(machine.tree(), &mut facts, data_dir);
+    }
+    Ok(Prepared { plan: plan(&facts, wanted), reports })
+}
+
+/// Does the steps of a plan in order. First finishes the incomplete changes of an earlier run. Without steps
+/// it reads the journal and writes nothing.
+///
+/// # Errors
+/// When the journal cannot be read, trusted or written: then no further change is made. A step that fails is
+/// no error.
+pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
+    let journal = JournalFile::load(machine)?;
+    if plan.steps.is_empty() && !journal.journal.is_unsettled() {
+        return Ok(Vec::new());
+    }
+    machine.lock()?;
+    let reports = locked(machine, plan).await;
+    machine.unlock();
+    reports
+}
+
+async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
+    // Read again, because another process may have changed it before this one had the lock.
+    let mut journal = JournalFile::load(machine)?;
+    journal.finish_open(machine)?;
+    let mut reports = Vec::new();
+    let mut steps = plan.steps.as_slice();
+    while let Some(step) = steps.first() {
+        // Sysctls take microseconds each, and a sync takes milliseconds: they share one.
+        let together = steps.iter().take_while(|step| matches!(step.act, HostAct::SetSysctl { .. })).count();
+        if together > 1 {
+            let (now, later) = steps.split_at(together);
+            reports.extend(perform_group(machine, &mut journal, now).await?);
+            steps = later;
+            continue;
+        }
+        let outcome = match &step.act {
+            HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
+            act => perform(machine, &mut journal, step.row, act).await?,
+        };
+        reports.push(report(step, outcome));
+        steps = &steps[1..];
+    }
+    reports.extend(reload_owed(machine, &mut journal).await?);
+    Ok(reports)
+}
+
+fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {
+    StepReport { row: step.row.into(), level: step.level, what: step.act.to_string(), outcome }
+}
+
+/// Runs the pending reloads, and reports those that fail.
+pub(super) async fn reload_owed<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+) -> Result<Vec<StepReport>, HostError> {
+    let mut reports = Vec::new();
+    for what in journal.journal.owed().clone() {
+        let outcome = reload(machine, journal, what).await?;
+        let name = match what {
+            Reload::Units => "swap",
+            Reload::NetworkManager => "network-manager",
+            Reload::Firewalld => "firewall",
+            Reload::Logind => "shutdown",
+        };
+        let level = row(name).map_or(Level::Wished, |row| row.level);
+        reports.push(StepReport {
+            row: name.into(),
+            level,
+            what: format!("let {what} read its files again"),
+            outcome,
+        });
+    }
+    Ok(reports)
+}
+
+async fn reload<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+    what: Reload,
+) -> Result<StepOutcome, HostError> {
+    if !journal.journal.owed().contains(&what) {
+        return Ok(StepOutcome::AlreadySo);
+    }
+    match machine.reload(what).await {
+        Ok(()) => {
+            journal.write(machine, JournalRecord::Reloaded { what })?;
+            Ok(StepOutcome::Done)
+        }
+        Err(error) => Ok(StepOutcome::Failed(chain(&error))),
+    }
+}
+
+async fn perform<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+    row: &str,
+    act: &HostAct,
+) -> Result<StepOutcome, HostError> {
+    let change = match new_change(machine, journal, act).await {
+        Ok(change) => change,
+        Err(outcome) => return Ok(outcome),
+    };
+    if let Change::File { path, after: Some(_), .. } = &change {
+        for directory in missing_parents(machine.tree(), path) {
+            let made = perform_one(machine, journal, row, Change::Directory { path: directory }).await?;
+            if let StepOutcome::Failed(_) = made {
+                return Ok(made);
+            }
+        }
+    }
+    perform_one(machine, journal, row, change).await
+}
+
+/// The change of an act that needs a new entry in the journal. Any other act ends here, with its outcome.
+async fn new_change<M: Machine>(
+    machine: &mut M,
+    journal: &JournalFile,
+    act: &HostAct,
+) -> Result<Change, StepOutcome> {
+    let change = Change::of(act).ok_or(StepOutcome::AlreadySo)?;
+    Err(match change_state(machine.tree(), &change) {
+        ChangeState::Before if is_ours(journal, &change) => put_back(machine, &change).await,
+        ChangeState::Before => return Ok(change),
+        ChangeState::After => StepOutcome::AlreadySo,
+        ChangeState::Foreign => {
+            StepOutcome::ChangedByOthers(format!("{change} changed since it was looked at"))
+        }
+        ChangeState::Unknown(cause) => StepOutcome::Failed(cause),
+    })
+}
+
+/// Whether the journal has this change already, and somebody else undid it. Its first entry has the state
+/// before Muster, so repeated changes do not make the journal grow.
+fn is_ours(journal: &JournalFile, change: &Change) -> bool {
+    journal.journal.entries().filter(|entry| entry.done).any(|entry| match (&entry.change, change) {
+        (Change::Sysctl { key, after, .. }, Change::Sysctl { key: now, after: wanted, .. }) => {
+            key == now && after == wanted
+        }
+        (Change::Swap { path, .. }, Change::Swap { path: now, .. }) => path == now,
+        _ => false,
+    })
+}
+
+/// Repeats a change that the journal already has.
+async fn put_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
+    let result = make(machine, change).await;
+    match (change_state(machine.tree(), change), result) {
+        (ChangeState::After, _) => StepOutcome::Done,
+        (_, Err(error)) => StepOutcome::Failed(chain(&error)),
+        (_, Ok(())) => StepOutcome::Failed(format!("{change}: the change was accepted and had no effect")),
+    }
+}
+
+/// Makes several changes. All intents are written before the first change. After a crash, the next run checks
+/// on the host which changes were made.
+async fn perform_group<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+    steps: &[HostStep],
+) -> Result<Vec<StepReport>, HostError> {
+    let mut judged = Vec::new();
+    let mut intents = Vec::new();
+    for step in steps {
+        let n = journal.journal.next() + intents.len() as u64;
+        let change = new_change(machine, journal, &step.act).await;
+        if let Ok(change) = &change {
+            intents.push(JournalRecord::Intent { n, row: step.row.to_owned(), change: change.clone() });
+        }
+        judged.push((step, n, change));
+    }
+    if !intents.is_empty() {
+        journal.write_all(machine, intents, true)?;
+    }
+    let mut reports = Vec::new();
+    for (step, n, change) in judged {
+        let outcome = match change {
+            Ok(change) => make_and_check(machine, journal, n, change).await?,
+            Err(outcome) => outcome,
+        };
+        reports.push(report(step, outcome));
+    }
+    Ok(reports)
+}
+
+/// Makes one change between its two journal records.
+async fn perform_one<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+    row: &str,
+    change: Change,
+) -> Result<StepOutcome, HostError> {
+    let n = journal.journal.next();
+    journal.write(machine, JournalRecord::Intent { n, row: row.to_owned(), change: change.clone() })?;
+    make_and_check(machine, journal, n, change).await
+}
+
+/// Makes a change whose intent is already written.
+async fn make_and_check<M: Machine>(
+    machine: &mut M,
+    journal: &mut JournalFile,
+    n: u64,
+    change: Change,
+) -> Result<StepOutcome, HostError> {
+    let result = make(machine, &change).await;
+    // The effect counts, not the exit code: modprobe fails if a feature is built in, and a rename may have
+    // worked although its directory could not be synced.
+    match (change_state(machine.tree(), &change), result) {
+        (ChangeState::After, _) => {
+            journal.write(machine, JournalRecord::Done { n })?;
+            Ok(StepOutcome::Done)
+        }
+        (ChangeState::Before, _) if effect_of(machine.tree(), &change) => {
+            // The module is built in, so there is nothing to unload later.
+            journal.write(machine, JournalRecord::Undone { n })?;
+            Ok(StepOutcome::Done)
+        }
+        (ChangeState::Before, Err(error)) => {
+            journal.write(machine, JournalRecord::Undone { n })?;
+            let cause = chain(&error);
+            Ok(StepOutcome::Failed(match (&change, kernel::refusal(&cause)) {
+                (Change::Module { .. }, Some(meaning)) => format!("{cause}; {meaning}"),
+                _ => cause,
+            }))
+        }
+        (ChangeState::Before, Ok(())) => {
+            journal.write(machine, JournalRecord::Undone { n })?;
+            Ok(StepOutcome::Failed(format!("{change}: the change was accepted and had no effect")))
+        }
+        (ChangeState::Foreign, result) => {
+            // In any case the old state is in the journal.
+            journal.write(machine, JournalRecord::Done { n })?;
+            let cause =
+                result.err().map_or_else(|| "it came out different".to_owned(), |error| chain(&error));
+            Ok(StepOutcome::ChangedByOthers(format!("{change}: {cause}")))
+        }
+        (ChangeState::Unknown(cause), result) => {
+            Ok(StepOutcome::Failed(result.err().map_or(cause, |error| chain(&error))))
+        }
+    }
+}
+
+/// Whether a module's effect is there although no module of that name is.
+fn effect_of(tree: &Tree, change: &Change) -> bool {
+    let Change::Module { name } = change else { return false };
+    let effect = ROWS.iter().find_map(|row| match row.kind {
+        RowKind::Module(module, effect) if module == name => Some(effect),
+        _ => None,
+    });
+    let file_systems = tree.text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
+    effect.is_some_and(|effect| effect_seen(tree, effect, &file_systems) == Known::Yes(()))
+}
+
+async fn make<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostError> {
+    match change {
+        Change::File { path, after, .. } => machine.put(path, after.as_ref()),
+        Change::Directory { path } => machine.make_directory(path),
+        Change::Swap { path, .. } => machine.swap_off(path).await,
+        Change::Module { name } => machine.load_module(name).await,
+        Change::Package { package, manager } => machine.install(*manager, package.name(*manager)).await,
+        Change::Ufw { rule } => machine.ufw(true, rule).await,
+        Change::Sysctl { key, after, .. } => machine.set_sysctl(key, after),
+    }
+}
+
+/// Directories on the way to a path that are not there, outermost first.
+fn missing_parents(tree: &Tree, path: &str) -> Vec<String> {
+    let mut missing: Vec<String> = std::path::Path::new(path)
+        .ancestors()
+        .skip(1)
+        .map(|parent| parent.to_string_lossy().into_owned())
+        .take_while(|parent| tree.there(parent).is_absent())
+        .collect();
+    missing.reverse();
+    missing
+}

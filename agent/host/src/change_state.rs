@@ -1,0 +1,64 @@
+//! Reads from the host how far a change got, so that Muster can continue after a crash.
+
+use muster_core::types::{Known, chain};
+
+use crate::facts::firewall::parse_ufw;
+use crate::facts::sysctl::plain;
+use crate::facts::{kernel, swap};
+use crate::probe::{package_there, sysctl_value};
+use crate::{Change, Tree};
+
+/// How far a change got.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ChangeState {
+    Before,
+    After,
+    Foreign,
+    Unknown(String),
+}
+
+pub(super) fn change_state(tree: &Tree, change: &Change) -> ChangeState {
+    use ChangeState::{After, Before, Foreign, Unknown};
+    let state = match change {
+        Change::File { path, before, after } => Known::Yes(match tree.read(path) {
+            Ok(now) if now == *after => After,
+            Ok(now) if now == *before => Before,
+            Ok(_) => Foreign,
+            Err(error) => Unknown(chain(&error)),
+        }),
+        Change::Directory { path } => tree.there(path).map(|()| After),
+        Change::Swap { path, .. } => match tree.text("/proc/swaps") {
+            Known::Absent => Known::Yes(After),
+            text => text.map(|text| match swap::parse_swaps(&text) {
+                Ok(swaps) if swaps.iter().any(|swap| swap.path == *path) => Before,
+                Ok(_) => After,
+                Err(error) => Unknown(error.to_string()),
+            }),
+        },
+        Change::Module { name } => {
+            let loaded = tree.text("/proc/modules").map(|text| kernel::parse_modules(&text));
+            loaded.map(|loaded| if loaded.contains(name) { After } else { Before })
+        }
+        Change::Package { package, .. } => package_there(tree, *package).map(|()| After),
+        Change::Ufw { rule } => {
+            // Each rule is in the file of its address family, or in both.
+            let has_rule = |path| tree.text(path).map(|text| parse_ufw(&text).contains(rule));
+            match (has_rule("/etc/ufw/user.rules"), has_rule("/etc/ufw/user6.rules")) {
+                (Known::Yes(true), _) | (_, Known::Yes(true)) => Known::Yes(After),
+                (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+                _ => Known::Absent,
+            }
+        }
+        // If the key disappeared with its module, the change is gone, too.
+        Change::Sysctl { key, before, after } => sysctl_value(tree, key).map(|value| match plain(&value) {
+            value if value == plain(after) => After,
+            value if value == plain(before) => Before,
+            _ => Foreign,
+        }),
+    };
+    match state {
+        Known::Yes(state) => state,
+        Known::Absent => Before,
+        Known::Unknown(unread) => Unknown(unread.to_string()),
+    }
+}

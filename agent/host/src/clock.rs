@@ -1,0 +1,79 @@
+//! Reads how well the wall clock is synchronised: in this process, or outside the agent's sandbox, which
+//! forbids it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use muster_core::types::Known;
+use muster_sys::edge::clock::{Discipline, discipline};
+use muster_sys::edge::{exec, fs};
+
+/// Starting one small process through systemd takes a tenth of a second, but a machine that boots may be
+/// slow.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Queries the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
+/// transient unit of this program makes it, without any capability.
+pub async fn clock() -> Known<Discipline> {
+    let refused = match discipline() {
+        Ok(discipline) => return Known::Yes(discipline),
+        Err(error) => error.to_string(),
+    };
+    let unknown = |cause: String| Known::unknown("the discipline of the clock", cause);
+    if fs::known_there(Path::new("/run/systemd/system")) != Known::Yes(()) {
+        return unknown(refused);
+    }
+    let program = match std::env::current_exe() {
+        Ok(program) => program.display().to_string(),
+        Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
+    };
+    match exec::run("systemd-run", &outside(&program), QUERY_TIMEOUT).await {
+        Ok(output) => parse(&output.stdout).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
+        Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
+    }
+}
+
+/// The command line of the transient unit, which logs nothing and can do nothing else.
+fn outside(program: &str) -> Vec<&str> {
+    vec![
+        "--quiet",
+        "--collect",
+        "--wait",
+        "--pipe",
+        "--property=LogLevelMax=notice",
+        "--property=CapabilityBoundingSet=",
+        "--property=NoNewPrivileges=yes",
+        "--property=ProtectSystem=strict",
+        "--",
+        program,
+        "clock",
+    ]
+}
+
+/// Parses the output of `muster clock`.
+fn parse(text: &str) -> anyhow::Result<Discipline> {
+    serde_json::from_str(text).context("an answer that is none")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_other_process_prints_is_what_was_asked() {
+        let seen = Discipline { synchronised: true, offset_micros: 1_234 };
+        let printed = serde_json::to_string(&seen).unwrap();
+        assert_eq!(parse(&(printed + "\n")).unwrap(), seen);
+        for bad in ["", "{}", "muster: what?", "{\"synchronised\":true,\"offset_micros\":-1}"] {
+            assert!(parse(bad).unwrap_err().to_string().starts_with("an answer that is none"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_unit_outside_holds_no_capability_and_says_nothing() {
+        let line = outside("/usr/local/bin/muster").join(" ");
+        assert!(line.contains("CapabilityBoundingSet= ") && line.contains("LogLevelMax=notice"), "{line}");
+        assert!(line.ends_with(" -- /usr/local/bin/muster clock"), "{line}");
+    }
+}

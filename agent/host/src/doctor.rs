@@ -1,0 +1,458 @@
+//! The diagnosis: the roles that this machine can take, with the worst finding first. Pure.
+
+use std::fmt::Write;
+
+use muster_core::gossip::WantedRole;
+use muster_core::profile::{Blocks, Level, RowKind, row};
+use muster_core::types::{Why, columns};
+use muster_sys::wrap::wrap;
+use serde::Serialize;
+
+use crate::table::finding_line;
+use crate::{Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted, RowState, fitness, plan};
+
+/// The roles that a machine can take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Fit {
+    /// A server, and so an agent, too.
+    Server,
+    Agent,
+    Neither,
+}
+
+/// Facts that must differ between machines, for a person who compares two diagnoses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Identity {
+    pub host_name: Option<String>,
+    /// First half of SHA-256 over the machine-id, in hexadecimal: systemd asks programs not to publish the id
+    /// itself.
+    pub machine_id_hash: Option<String>,
+    /// The maker's uuid.
+    pub product_uuid: Option<String>,
+    /// Hardware addresses by interface, those of containers and loopbacks left out.
+    pub macs: std::collections::BTreeMap<String, String>,
+}
+
+impl Identity {
+    /// The identifiers among the facts.
+    pub fn of(facts: &HostFacts) -> Self {
+        let live = facts.live.as_ref();
+        let digest = |id: &String| {
+            let digest = ring::digest::digest(&ring::digest::SHA256, format!("muster {id}").as_bytes());
+            hex::encode(&digest.as_ref()[..16])
+        };
+        let links = live.and_then(|live| live.links.yes()).into_iter().flatten();
+        Self {
+            host_name: live.and_then(|live| live.host_name.yes().cloned()),
+            machine_id_hash: facts.files.machine_id.yes().filter(|id| !id.is_empty()).map(digest),
+            product_uuid: live.and_then(|live| live.product_uuid.yes().cloned()),
+            macs: links
+                .filter(|(_, link)| link.mac.bytes().any(|byte| !matches!(byte, b'0' | b':')))
+                .map(|(name, link)| (name.clone(), link.mac.clone()))
+                .collect(),
+        }
+    }
+}
+
+/// The result of `muster doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Diagnosis {
+    /// The roles that this machine can take.
+    pub fit: Fit,
+    /// The role in its configuration.
+    pub asked: WantedRole,
+    /// Whether it is configured as a balancer, which runs no k3s.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub balances: bool,
+    /// Whether the user is not root, so that some facts are unknown.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unprivileged: bool,
+    pub worst: Option<HostFinding>,
+    /// All findings, the worst first.
+    pub findings: Vec<HostFinding>,
+    /// Steps that `muster apply` would take.
+    pub steps: usize,
+    /// The class in its claim, 0 to 3; none while it could not be measured.
+    pub class: Option<u8>,
+    /// The node's address, and how it was chosen.
+    pub address: String,
+    /// The results of the slower checks.
+    pub examined: Option<Examined>,
+    /// Identifiers that must differ between machines.
+    pub identity: Identity,
+    pub rows: Vec<RowState>,
+}
+
+impl Diagnosis {
+    /// Whether the machine can have its configured role: server, unless it is configured as an agent.
+    pub fn suffices(&self) -> bool {
+        match self.fit {
+            Fit::Server => true,
+            Fit::Agent => self.asked == WantedRole::Agent,
+            Fit::Neither => false,
+        }
+    }
+
+    /// Whether the verdict depends only on facts that need root.
+    pub fn is_open(&self) -> bool {
+        let most = self.findings.iter().map(|finding| finding.blocks).max();
+        let known =
+            |finding: &HostFinding| Some(finding.blocks) == most && finding.verdict == HostVerdict::Missing;
+        self.unprivileged && !self.suffices() && !self.findings.iter().any(known)
+    }
+}
+
+/// Judges a machine for both roles, whatever its configuration asks for.
+pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diagnosis {
+    let both = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
+    let mut judged: HostPlan = plan(facts, &both);
+    if wanted.k3s_runs {
+        judged.findings.extend(undone(&judged));
+    }
+    let new = |why: &&Why| judged.findings.iter().all(|finding| finding.why.rule != why.rule);
+    judged.findings.extend(wanted.shared.iter().filter(new).filter_map(agents_finding).collect::<Vec<_>>());
+    let fit = match judged.blocks() {
+        Blocks::Nothing => Fit::Server,
+        Blocks::Server => Fit::Agent,
+        Blocks::Everything => Fit::Neither,
+    };
+    Diagnosis {
+        fit,
+        asked: wanted.role,
+        balances: wanted.balances,
+        unprivileged: wanted.unprivileged,
+        worst: judged.worst().cloned(),
+        findings: judged.ranked().into_iter().cloned().collect(),
+        steps: judged.steps.len(),
+        class: facts.examined.as_ref().and_then(|examined| fitness(examined, &wanted.limits)),
+        address,
+        examined: facts.examined.clone(),
+        identity: Identity::of(facts),
+        rows: judged.rows,
+    }
+}
+
+/// Settings that k3s needs and that something has switched off. While k3s runs, these are findings, not
+/// planned steps.
+#[expect(clippy::disallowed_methods, reason = "only muster doctor prints it")]
+fn undone(judged: &HostPlan) -> Vec<HostFinding> {
+    let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
+    let lacks = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);
+    let finding = |row: &RowState| HostFinding {
+        row: row.row.clone(),
+        level: row.level,
+        verdict: row.verdict,
+        blocks: Blocks::Nothing,
+        why: Why::named(
+            format!("host.{}", row.row),
+            format!("{}, and k3s runs here", row.detail),
+            "muster apply sets it at once, Muster's service within a minute",
+        ),
+    };
+    judged.rows.iter().filter(lacks).map(finding).collect()
+}
+
+/// The running agent's finding about a row that is met again.
+fn agents_finding(why: &Why) -> Option<HostFinding> {
+    let row = row(why.rule.strip_prefix("host.")?)?;
+    Some(HostFinding {
+        row: row.name.into(),
+        level: row.level,
+        verdict: HostVerdict::Missing,
+        blocks: Blocks::Nothing,
+        why: why.clone(),
+    })
+}
+
+/// The width to which the doctor's text is wrapped.
+const LINE_WIDTH: usize = 80;
+/// The indentation of a finding's text, after its number.
+const FINDING_INDENT: &str = "     ";
+/// The markers that begin a list of commands or of file lines in advice. The items are separated by `; `.
+const LIST_STARTS: [&str; 3] = [": -A ", ": ip link ", ": blacklist {"];
+
+/// Appends a paragraph that begins with `first`. Its other lines begin with `indent`.
+fn push_wrapped(text: &mut String, first: &str, indent: &str, paragraph: &str) {
+    text.push_str(&wrap(paragraph.trim(), first, indent, LINE_WIDTH));
+}
+
+/// Appends advice. Commands and lines for a file are never wrapped, so that they can be pasted.
+fn push_advice(text: &mut String, advice: &str) {
+    let first = format!("{FINDING_INDENT}Fix: ");
+    if advice.contains(" && ") {
+        let _ = writeln!(text, "{first}{advice}");
+        return;
+    }
+    let list_at =
+        LIST_STARTS.iter().find_map(|start| advice.find(start)).map_or(advice.len(), |colon| colon + 1);
+    let (prose, list) = advice.split_at(list_at);
+    push_wrapped(text, &first, FINDING_INDENT, prose);
+    for line in list.trim().split_terminator("; ") {
+        let _ = writeln!(text, "{FINDING_INDENT}  {line}");
+    }
+}
+
+/// The diagnosis for people: the verdict, then the findings with the worst first. `verbose` adds the rows
+/// that are met.
+pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
+    let mut text = String::new();
+    let verdict = match diagnosis.fit {
+        _ if diagnosis.is_open() => {
+            "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor"
+        }
+        Fit::Neither if diagnosis.balances => "This machine cannot be a balancer yet, for the reasons below.",
+        _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.",
+        Fit::Server => "This machine can run k3s as a server or as an agent.",
+        Fit::Agent => "This machine can run k3s as an agent, but not as a server.",
+        Fit::Neither
+            if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
+        {
+            "Muster cannot tell whether this machine can run k3s, for the reasons below."
+        }
+        Fit::Neither => "This machine cannot run k3s yet, for the reasons below.",
+    };
+    push_wrapped(&mut text, "", "", verdict);
+    push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
+    if let Some(class) = diagnosis.class.filter(|_| verbose && !diagnosis.balances) {
+        let _ =
+            writeln!(text, "Fitness as a server: {class} (3 is best). Fitter machines become servers first.");
+    }
+    for (index, finding) in diagnosis.findings.iter().enumerate() {
+        text.push('\n');
+        push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &finding_line(finding));
+        push_advice(&mut text, &finding.why.next);
+    }
+    // The results for peers are shown in any case, because `--peer` asks for them.
+    let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
+    let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
+    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
+        passed.partition(|row| verbose || has_peers && row.row.starts_with("peer."));
+    if !shown.is_empty() {
+        let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
+        let _ = write!(text, "\nPassed:\n{}", columns(&rows));
+    }
+    if !hidden.is_empty() {
+        let other = if diagnosis.findings.is_empty() && shown.is_empty() { "" } else { " other" };
+        let checks = if hidden.len() == 1 { "check" } else { "checks" };
+        let _ =
+            writeln!(text, "\n{}{other} {checks} passed. For details: muster doctor --verbose", hidden.len());
+    }
+    let skipped: Vec<&str> = diagnosis
+        .rows
+        .iter()
+        .filter(|row| row.verdict == HostVerdict::Skipped)
+        .map(|row| row.row.as_str())
+        .collect();
+    if !skipped.is_empty() {
+        push_wrapped(&mut text, "Skipped by host.skip: ", "  ", &skipped.join(", "));
+    }
+    let _ = match diagnosis.steps {
+        0 => Ok(()),
+        1 => writeln!(text, "muster apply would change 1 thing. To see it: muster plan"),
+        steps => writeln!(text, "muster apply would change {steps} things. To see them: muster plan"),
+    };
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::types::{Known, Rule, Why};
+    use muster_sys::edge::clock::Discipline;
+
+    use super::*;
+    use crate::testing::{copy_of, put};
+    use crate::{Measured, PeerAnswer, PortAnswer, Scope, Tree, probe_as};
+
+    fn seen(root: &std::path::Path) -> HostFacts {
+        let mut facts = probe_as(&Tree::new(root), Scope::Live);
+        let measured = Measured::GOOD;
+        facts.examined = Some(Examined {
+            measured: Known::Yes(measured),
+            disk_free_mib: Known::Yes(20_000),
+            largest: vec![],
+            clock: Known::Yes(Discipline { synchronised: true, offset_micros: 12 }),
+            peers: vec![],
+            paths: vec![],
+            certificates: Known::Absent,
+        });
+        facts
+    }
+
+    fn with(facts: &HostFacts, edit: impl FnOnce(&mut Examined)) -> HostFacts {
+        let mut facts = facts.clone();
+        edit(facts.examined.as_mut().unwrap());
+        facts
+    }
+
+    fn summary_of(facts: &HostFacts, wanted: &HostWanted) -> (Fit, bool, Option<String>) {
+        let diagnosis = diagnose(facts, wanted, "10.0.0.5 on eth0".into());
+        (diagnosis.fit, diagnosis.suffices(), diagnosis.worst.map(|finding| finding.row))
+    }
+
+    #[test]
+    fn the_verdict_follows_the_worst_finding_and_the_role_that_was_asked_for() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        let facts = seen(tree.path());
+        let auto = HostWanted::default();
+        let agent = HostWanted { role: WantedRole::Agent, ..HostWanted::default() };
+        let copied = HostWanted {
+            shared: vec![Why::new(Rule::MachineIdShared, "node2 has the machine-id of this machine", "")],
+            ..HostWanted::default()
+        };
+        let broken = |token_only| HostWanted {
+            misconfigured: Some(("servers = 4: valid values are odd numbers".into(), token_only)),
+            ..HostWanted::default()
+        };
+        let answer = |port| PeerAnswer { peer: "10.0.0.6".into(), port, answer: PortAnswer::Silent };
+        let silent = |port| with(&facts, |seen| seen.peers = vec![answer(port)]);
+        let slow = with(&facts, |seen| {
+            if let Known::Yes(measured) = &mut seen.measured {
+                measured.fdatasync_p99_micros = 40_000;
+            }
+        });
+        let small = copy_of("debian-12.cloud-vm.by-hand");
+        put(small.path(), "/proc/meminfo", "MemTotal: 600000 kB\n");
+        let small = seen(small.path());
+        let cardless = HostWanted {
+            node_address_given: true,
+            no_address: Some(("there is no interface eth9".into(), "set interface")),
+            ..HostWanted::default()
+        };
+        for (name, facts, wanted, fit, suffices, worst) in [
+            (
+                "the configured interface is missing",
+                &facts,
+                &cardless,
+                Fit::Neither,
+                false,
+                Some("node-address"),
+            ),
+            ("well", &facts, &auto, Fit::Server, true, None),
+            ("a slow disk yields and is no bar", &slow, &auto, Fit::Server, true, Some("disk.latency")),
+            ("little memory", &small, &auto, Fit::Agent, false, Some("memory.server")),
+            ("little memory, told to be an agent", &small, &agent, Fit::Agent, true, Some("memory.server")),
+            ("no API", &silent(6443), &auto, Fit::Neither, false, Some("peer.6443")),
+            ("no etcd", &silent(2380), &auto, Fit::Agent, false, Some("peer.2380")),
+            ("no kubelet", &silent(10250), &auto, Fit::Server, true, Some("peer.10250")),
+            ("a copied machine", &facts, &copied, Fit::Server, true, Some("machine-id")),
+            ("configuration", &facts, &broken(false), Fit::Neither, false, Some("configuration")),
+            ("no token yet", &facts, &broken(true), Fit::Server, true, Some("configuration")),
+        ] {
+            assert_eq!(summary_of(facts, wanted), (fit, suffices, worst.map(ToOwned::to_owned)), "{name}");
+        }
+        assert_eq!(diagnose(&slow, &auto, String::new()).class, Some(0));
+        assert_eq!(diagnose(&facts, &auto, String::new()).class, Some(3));
+    }
+
+    #[test]
+    fn what_k3s_needs_and_lacks_is_a_finding_while_it_runs_and_a_step_before() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
+        let facts = seen(tree.path());
+        let rows = |wanted: &HostWanted| -> Vec<String> {
+            let found = diagnose(&facts, wanted, String::new()).findings;
+            found
+                .into_iter()
+                .filter(|finding| finding.row.contains("ip_forward"))
+                .map(|f| f.why.detail.into_owned())
+                .collect()
+        };
+        assert!(rows(&HostWanted::default()).is_empty());
+        let serving = HostWanted { k3s_runs: true, ..HostWanted::default() };
+        assert_eq!(rows(&serving), ["net.ipv4.ip_forward is 0, wanted 1, and k3s runs here"]);
+        // The sysctl was set again in the meantime, and the agent's finding is still shown.
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
+        let facts = seen(tree.path());
+        let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
+        let with_shared = HostWanted { shared: vec![why], ..serving };
+        let diagnosis = diagnose(&facts, &with_shared, String::new());
+        assert_eq!((diagnosis.fit, diagnosis.findings.len()), (Fit::Server, 1), "{:?}", diagnosis.findings);
+    }
+
+    #[test]
+    fn an_ordinary_user_gets_no_verdict_that_hangs_on_what_he_cannot_see() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        let listens = "sl\n 0: 00000000:192B 00000000:0000 0A 0:0 0:0 0 0 0 77 1\n";
+        put(tree.path(), "/proc/net/tcp", listens);
+        let facts = seen(tree.path());
+        let wanted = HostWanted { unprivileged: true, ..HostWanted::default() };
+        let diagnosis = diagnose(&facts, &wanted, String::new());
+        let text = render_diagnosis(&diagnosis, false);
+        assert!(text.starts_with("An ordinary user cannot see"), "{text}");
+        assert!(text.contains("port.6443") && !text.contains("stop it"), "{text}");
+        let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
+        assert!(!root.contains("ordinary user"), "{root}");
+        // A fact that needs no root gives a verdict.
+        put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
+        let diagnosis = diagnose(&seen(tree.path()), &wanted, String::new());
+        assert!(!diagnosis.is_open() && diagnosis.fit == Fit::Neither);
+    }
+
+    #[test]
+    fn the_text_names_verdict_and_worst_finding_first_and_no_machine_id() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/proc/meminfo", "MemTotal: 600000 kB\n");
+        put(tree.path(), "/sys/class/net/eth0/mtu", "1200\n");
+        put(tree.path(), "/sys/class/net/eth0/address", "52:54:00:12:34:56\n");
+        put(tree.path(), "/sys/class/dmi/id/product_uuid", "03000200-0400-0500-0006-000700080009\n");
+        put(tree.path(), "/sys/module/apparmor/parameters/enabled", "Y\n");
+        put(tree.path(), "/proc/1/limits", "Max open files  1024  20000  files\n");
+        put(tree.path(), "/proc/1/status", "CapEff:\t000001fffeffffff\n");
+        let facts = seen(tree.path());
+        let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
+        let text = render_diagnosis(&diagnosis, false);
+        assert!(text.starts_with("This machine can run k3s as an agent, but not as a server.\n"), "{text}");
+        let text = text.replace("\n     ", " ");
+        let at = |what: &str| text.find(what).unwrap_or_else(|| panic!("{what} is missing: {text}"));
+        assert!(
+            at("1. memory.server: 585 MiB of memory, wanted 900 [stops this host from being a server]")
+                < at("mtu:")
+        );
+        for row in [
+            "mtu: packets on eth0",
+            "product-uuid: the maker's uuid",
+            "apparmor: AppArmor is on",
+            "limit.open-files: services here",
+        ] {
+            at(row);
+        }
+        let json = serde_json::to_string(&diagnosis).unwrap();
+        assert!(
+            !json.contains("5d8f0c2e4b7a4c1f9e3d6a1b2c3d4e5f") && json.contains("52:54:00:12:34:56"),
+            "{json}"
+        );
+        assert!(
+            json.starts_with(r#"{"fit":"agent","asked":"auto","worst":{"row":"memory.server""#),
+            "{json}"
+        );
+    }
+
+    #[test]
+    fn rows_that_pass_are_counted_and_listed_only_on_request() {
+        let facts = seen(copy_of("debian-12.cloud-vm.by-hand").path());
+        let diagnosis = diagnose(&facts, &HostWanted::default(), "10.0.0.5 on eth0".into());
+        let (short, verbose) = (render_diagnosis(&diagnosis, false), render_diagnosis(&diagnosis, true));
+        assert!(short.lines().count() <= 5 && short.contains("checks passed"), "{short}");
+        assert!(verbose.contains("port.6443") && !verbose.contains("--verbose"), "{verbose}");
+    }
+
+    #[test]
+    fn the_ports_of_a_peer_are_shown_although_they_pass() {
+        let answer = PeerAnswer { peer: "10.0.0.6".into(), port: 6443, answer: PortAnswer::Open };
+        let facts =
+            with(&seen(copy_of("debian-12.cloud-vm.by-hand").path()), |seen| seen.peers = vec![answer]);
+        let text = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
+        assert!(text.contains("10.0.0.6 TCP 6443: open"), "{text}");
+    }
+
+    #[test]
+    fn findings_fit_80_columns_and_commands_keep_a_line_each() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/proc/net/route", "Iface\n");
+        let text =
+            render_diagnosis(&diagnose(&seen(tree.path()), &HostWanted::default(), String::new()), false);
+        assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
+        assert!(text.lines().any(|line| line.trim() == "ip link set dummy0 up"), "{text}");
+    }
+}

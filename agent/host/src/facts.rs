@@ -1,0 +1,208 @@
+//! Facts about the host: types, and parsers of text. Nothing here reads a file.
+
+pub mod examined;
+pub mod firewall;
+pub mod iptables;
+pub mod kernel;
+pub mod links;
+pub mod multipath;
+pub mod network;
+pub mod swap;
+pub mod sysctl;
+pub mod template;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_core::profile::{Manager, Package};
+use muster_core::types::Known;
+use muster_sys::edge::fs::mounts::Mount;
+use muster_sys::edge::net::netif::Address;
+use muster_sys::edge::net::netif::routes::Route;
+
+pub use self::examined::{CertificateSeen, Examined, PathSeen, PeerAnswer, PortAnswer};
+pub use self::kernel::{Cgroups, OsRelease};
+pub use self::links::{InitLimits, Link};
+pub use self::network::Listener;
+pub use self::swap::{ActiveSwap, ZramConfig};
+pub use self::sysctl::SysctlFile;
+use crate::FileState;
+
+/// The kind of tree that is probed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// A running machine: files and kernel.
+    Live,
+    /// A mounted image: files only.
+    Image,
+}
+
+/// All facts by which rows are judged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostFacts {
+    /// Owner and group of the files that this process makes.
+    pub owner: (u32, u32),
+    /// Facts from files.
+    pub files: FileFacts,
+    /// Facts of the running kernel; none for an image.
+    pub live: Option<LiveFacts>,
+    /// Results of the slower checks; none if they were not made.
+    pub examined: Option<Examined>,
+}
+
+impl HostFacts {
+    pub fn scope(&self) -> Scope {
+        if self.live.is_some() { Scope::Live } else { Scope::Image }
+    }
+}
+
+/// A systemd unit, and the file with its name in `/etc/systemd/system`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostUnit {
+    /// The state of `/etc/systemd/system/<name>`.
+    pub in_etc: Known<FileState>,
+    /// Whether anything would start it: swap units always (they are pulled in by generators and devices),
+    /// services when a link in a `.wants` or `.requires` directory names them.
+    pub wanted: bool,
+}
+
+/// A file of saved iptables rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedRules {
+    pub path: &'static str,
+    pub ipv6: bool,
+    pub closed: Vec<iptables::ClosedChain>,
+}
+
+/// The files of the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileFacts {
+    pub os: Known<OsRelease>,
+    /// The current `/etc/fstab`.
+    pub fstab: Known<FileState>,
+    /// systemd's unit directories, when this is a systemd host.
+    pub systemd: Known<()>,
+    /// Swap units and services that turn swap on, by name.
+    pub units: Known<BTreeMap<String, HostUnit>>,
+    /// Services and targets that a link in `/etc/systemd/system/*.wants` starts, or in a runlevel of OpenRC,
+    /// by unit names.
+    pub enabled: Known<BTreeSet<String>>,
+    /// Effective configuration files of the zram generator, and the state of their override paths in `/etc`.
+    pub zram: Known<Vec<ZramConfig>>,
+    /// Modules built into every installed kernel (the running one, on a live host).
+    pub builtin: Known<BTreeSet<String>>,
+    /// Modules that an installed kernel (the running one, on a live host) can load.
+    pub loadable: Known<BTreeSet<String>>,
+    /// Our list of modules.
+    pub modules_file: Known<FileState>,
+    /// Our sysctl file.
+    pub sysctl_file: Known<FileState>,
+    /// Every other sysctl file, in the order in which they are read at boot.
+    pub sysctl_others: Known<Vec<SysctlFile>>,
+    /// NetworkManager's configuration directory, when it is installed.
+    pub network_manager: Known<()>,
+    /// Our NetworkManager file.
+    pub network_manager_file: Known<FileState>,
+    /// Whether logind is installed.
+    pub logind: Known<()>,
+    /// Our logind file.
+    pub logind_file: Known<FileState>,
+    /// The file with a person's own limit for logind's delay of a shutdown.
+    pub logind_own: Known<String>,
+    /// Whether ufw is switched on in its configuration.
+    pub ufw: Known<()>,
+    /// The rules that ufw has, as `ufw allow` takes them.
+    pub ufw_rules: Known<BTreeSet<String>>,
+    /// Our two firewalld policies.
+    pub firewalld_policies: [Known<FileState>; 2],
+    /// The rule files of nftables with a chain that drops packets by default.
+    pub nftables_drops: Known<BTreeSet<String>>,
+    /// The files of iptables rules that are loaded at boot.
+    pub iptables: Known<Vec<SavedRules>>,
+    /// The program that the host's `iptables` links to, such as `xtables-nft-multi`.
+    pub iptables_program: Known<String>,
+    /// Whether multipathd's configuration excludes some disks; absent if it has none.
+    pub multipath_spares_disks: Known<bool>,
+    pub manager: Known<Manager>,
+    /// Packages of the table that are there, by their effect.
+    pub packages: BTreeMap<Package, Known<()>>,
+    /// Whether k3s's SELinux policy is installed.
+    pub selinux_policy: Known<()>,
+    /// Whether AppArmor's parser is installed.
+    pub apparmor_parser: Known<()>,
+    /// `/etc/machine-id`, trimmed.
+    pub machine_id: Known<String>,
+}
+
+impl FileFacts {
+    /// Where units are masked.
+    pub const UNITS: &'static str = "/etc/systemd/system";
+}
+
+impl LiveFacts {
+    /// The reverse path filter that holds for every interface together with its own.
+    pub const RP_FILTER: &'static str = "net.ipv4.conf.all.rp_filter";
+}
+
+/// The running kernel and this boot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LiveFacts {
+    /// The container manager, when this is a container: its kernel belongs to the machine outside.
+    pub container: Known<String>,
+    pub swaps: Known<Vec<ActiveSwap>>,
+    /// Loaded modules; absent on a kernel without loadable modules.
+    pub loaded: Known<BTreeSet<String>>,
+    /// Whether the effect of each module of the table is there.
+    pub effects: BTreeMap<&'static str, Known<()>>,
+    /// Values of the sysctls of the table.
+    pub sysctls: BTreeMap<&'static str, Known<String>>,
+    /// The mounts at or below `/proc`.
+    pub proc_mounts: Known<Vec<Mount>>,
+    /// Interfaces that learned a default route by router advertisement, with their `accept_ra`.
+    pub advertised: Known<Vec<(String, String)>>,
+    pub host_name: Known<String>,
+    /// A process of k3s that runs on this machine.
+    pub k3s: Known<String>,
+    /// The switches of forwarding of single interfaces, and of those that are made later (`default`): keys
+    /// with slashes, and values.
+    pub forwarding: Known<BTreeMap<String, String>>,
+    /// The mount that forbids running programs in k3s's data directory.
+    pub noexec: Known<String>,
+    /// The mount that holds containerd's images.
+    pub images_mount: Known<Mount>,
+    /// The operator's template for containerd's configuration.
+    pub containerd_template: Known<template::ContainerdTemplate>,
+    /// The directory that replaces a read-only one for programs, and whether it is writable.
+    pub programs: Known<(String, bool)>,
+    /// The device of the kernel's messages.
+    pub kmsg: Known<()>,
+    pub memory_kib: Known<u64>,
+    pub cpus: Known<u32>,
+    /// Wall clock, seconds since 1970.
+    pub clock: Known<i64>,
+    pub cgroups: Known<Cgroups>,
+    /// The file with the kernel's command line on a Raspberry Pi. Only advice uses it.
+    pub command_line_file: Option<&'static str>,
+    /// The addresses of all interfaces; absent for a captured machine.
+    pub addresses: Known<Vec<Address>>,
+    /// The routes of both families.
+    pub routes: Known<Vec<Route>>,
+    /// Interface of an IPv4 default route.
+    pub route4: Known<String>,
+    /// Interface of an IPv6 default route.
+    pub route6: Known<String>,
+    /// Listening sockets.
+    pub listeners: Known<Vec<Listener>>,
+    /// Name servers of the resolver files that k3s reads, file by file.
+    pub name_servers: Known<Vec<(String, Vec<String>)>>,
+    /// Whether SELinux enforces; absent when the kernel has no SELinux.
+    pub selinux: Known<bool>,
+    /// Whether AppArmor is on; absent when the kernel has none.
+    pub apparmor: Known<bool>,
+    /// The limit of open files that the first process can give to services.
+    pub init_limits: Known<InitLimits>,
+    /// The machine's own interfaces by name; those of containers are left out.
+    pub links: Known<BTreeMap<String, Link>>,
+    /// The maker's uuid of this machine; absent where there is none.
+    pub product_uuid: Known<String>,
+}

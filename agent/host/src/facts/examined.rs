@@ -1,0 +1,177 @@
+//! Facts that take longer than reading files: measurements, peers, certificates.
+
+use anyhow::Context;
+use muster_core::config::Limits;
+use muster_core::decide::shortcoming::{free_space, latency, offset};
+use muster_core::k3s::authority;
+use muster_core::types::{Known, Why};
+use muster_sys::edge::clock::Discipline;
+use muster_sys::edge::net::path::PathMtu;
+use serde::Serialize;
+use x509_parser::pem::Pem;
+
+use super::super::Measured;
+
+/// The results of these checks. Only checks that were made are judged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Examined {
+    /// Disk latency, memory, processors.
+    pub measured: Known<Measured>,
+    /// Free space in k3s's data directory, in MiB.
+    pub disk_free_mib: Known<u64>,
+    /// The largest directories there with their sizes, while space is short.
+    pub largest: Vec<String>,
+    /// The wall clock's discipline.
+    pub clock: Known<Discipline>,
+    /// Ports of the peers that were given.
+    pub peers: Vec<PeerAnswer>,
+    /// The largest packets that get to peers, given or remembered.
+    pub paths: Vec<PathSeen>,
+    /// Certificates of k3s; absent before it has any.
+    pub certificates: Known<Vec<CertificateSeen>>,
+}
+
+/// The path to one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PathSeen {
+    /// The peer as it was given.
+    pub peer: String,
+    /// The largest packet that reaches the peer.
+    #[serde(flatten)]
+    pub mtu: PathMtu,
+}
+
+/// How a TCP port of a peer answered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase", tag = "answer", content = "cause")]
+pub enum PortAnswer {
+    Open,
+    /// The connection was refused, so the machine is reachable.
+    Refused,
+    /// No answer in time: the machine is off, or a firewall drops packets.
+    Silent,
+    /// No route, or no such name.
+    Unreachable(String),
+}
+
+/// One port of one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PeerAnswer {
+    /// The peer as it was given.
+    pub peer: String,
+    pub port: u16,
+    #[serde(flatten)]
+    pub answer: PortAnswer,
+}
+
+impl PeerAnswer {
+    /// Whether packets reach the machine and return.
+    pub fn is_reached(&self) -> bool {
+        matches!(self.answer, PortAnswer::Open | PortAnswer::Refused)
+    }
+}
+
+/// The validity of a certificate of k3s.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CertificateSeen {
+    pub path: String,
+    /// The start of the validity, in seconds since 1970.
+    pub begins: i64,
+    /// The end of the validity, in seconds since 1970.
+    pub ends: i64,
+}
+
+impl CertificateSeen {
+    pub fn is_ca(&self) -> bool {
+        authority::is_ca(&self.path)
+    }
+
+    pub fn is_ca_ending(&self, now_unix: i64) -> bool {
+        self.is_ca() && self.ends - now_unix < authority::CA_WARNING_SECONDS
+    }
+}
+
+/// The validity of the first certificate of a PEM file, in seconds since 1970.
+pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
+    let block = Pem::iter_from_buffer(pem).next().context("it holds no certificate")??;
+    let certificate = block.parse_x509()?;
+    let validity = certificate.validity();
+    Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
+}
+
+/// The limits that a machine misses: row, measured value, and what to do. An unknown value misses no limit.
+pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
+    let judged = [
+        examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
+        examined.disk_free_mib.yes().map(|free| free_space(*free, &examined.largest, limits)),
+        examined.clock.yes().map(|clock| offset(clock.synchronised, clock.offset_micros, limits)),
+    ];
+    judged.into_iter().flatten().filter_map(Result::err).collect()
+}
+
+/// The class in the claim. It comes from the measurements. A machine that misses a limit has the lowest one,
+/// so that all others come before it. None before the first measurement.
+pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
+    let class = super::super::class(examined.measured.yes()?);
+    Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: Measured = Measured::GOOD;
+
+    fn examined() -> Examined {
+        Examined {
+            measured: Known::Yes(GOOD),
+            disk_free_mib: Known::Yes(20_000),
+            largest: vec![],
+            clock: Known::Yes(Discipline { synchronised: true, offset_micros: 300 }),
+            peers: vec![],
+            paths: vec![],
+            certificates: Known::Absent,
+        }
+    }
+
+    #[test]
+    fn a_limit_that_is_crossed_makes_the_lowest_class_and_says_so() {
+        let limits = Limits::default();
+        assert_eq!((fitness(&examined(), &limits), shortcomings(&examined(), &limits)), (Some(3), vec![]));
+        let slow = Measured { fdatasync_p99_micros: 40_000, ..GOOD };
+        let unsynchronised = Discipline { synchronised: false, offset_micros: 9_000_000 };
+        let off = Discipline { synchronised: true, offset_micros: 9_000_000 };
+        for (seen, rule) in [
+            (Examined { measured: Known::Yes(slow), ..examined() }, Some("host.disk.latency")),
+            (Examined { disk_free_mib: Known::Yes(100), ..examined() }, Some("host.disk.free")),
+            (Examined { clock: Known::Yes(off), ..examined() }, Some("host.time.offset")),
+            (Examined { clock: Known::Yes(unsynchronised), ..examined() }, None),
+            (Examined { disk_free_mib: Known::unknown("it", "blinded"), ..examined() }, None),
+        ] {
+            let messages = shortcomings(&seen, &limits);
+            assert_eq!(messages.first().map(|why| &*why.rule), rule);
+            assert_eq!(fitness(&seen, &limits), Some(if rule.is_some() { 0 } else { 3 }), "{seen:?}");
+        }
+        // The operator sets the limit. With another limit, the same disk has a middle class.
+        let slow = Examined { measured: Known::Yes(slow), ..examined() };
+        assert_eq!(fitness(&slow, &Limits { max_fsync_ms: 50, ..limits }), Some(1));
+        let text = &shortcomings(&slow, &limits)[0].detail;
+        assert_eq!(text, "P99 of fdatasync 40.0 ms over 30 writes, limit 30 ms");
+        assert_eq!(
+            fitness(&Examined { measured: Known::unknown("it", "blinded"), ..examined() }, &limits),
+            None
+        );
+    }
+
+    #[test]
+    fn the_validity_of_a_certificate_is_read() {
+        let mut made = rcgen::CertificateParams::new(vec!["node1".to_owned()]).unwrap();
+        made.not_before = rcgen::date_time_ymd(2024, 1, 2);
+        made.not_after = rcgen::date_time_ymd(2025, 1, 2);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let pem = made.self_signed(&key).unwrap().pem();
+        assert_eq!(parse_validity(pem.as_bytes()).unwrap(), (1_704_153_600, 1_735_776_000));
+        assert!(parse_validity(b"nonsense").is_err());
+        assert!(parse_validity(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").is_err());
+    }
+}

@@ -1,0 +1,221 @@
+//! Reads the filter table of saved iptables rules, as `iptables-save` writes them.
+
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use muster_core::profile::Protocol;
+
+/// The most rules that are read for one chain, so that chains which jump in a circle end.
+const RULE_LIMIT: usize = 10_000;
+/// The deepest nesting of chains that is followed.
+const JUMP_LIMIT: usize = 8;
+
+/// A built-in chain that refuses whatever it has not accepted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClosedChain {
+    /// `INPUT` or `FORWARD`.
+    pub name: &'static str,
+    /// The chain's final verdict: `REJECT`, `DROP` or `policy DROP`.
+    pub end: String,
+    /// The rules that accept new connections before that end.
+    accepts: Vec<Match>,
+}
+
+impl ClosedChain {
+    /// Whether a rule accepts this port from some machine. Rules for `cluster` networks alone do not count.
+    pub fn accepts_port(&self, protocol: Protocol, port: u16, cluster: &[IpNet]) -> bool {
+        self.accepts.iter().any(|rule| {
+            rule.protocol.as_deref().is_none_or(|name| name == protocol.word())
+                && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(&port)))
+                && rule.source.is_none_or(|source| !cluster.iter().any(|network| network.contains(&source)))
+                && !rule.is_for_pods()
+        })
+    }
+
+    /// Whether a rule accepts everything from a network.
+    pub fn accepts_network(&self, network: &IpNet) -> bool {
+        let covers = |rule: &Match| match rule.source {
+            Some(source) => source.contains(network),
+            None => rule.interface.is_none() || rule.is_for_pods(),
+        };
+        self.accepts.iter().any(|rule| rule.protocol.is_none() && covers(rule))
+    }
+}
+
+/// The conditions of one rule.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Match {
+    protocol: Option<String>,
+    ports: Vec<RangeInclusive<u16>>,
+    source: Option<IpNet>,
+    interface: Option<String>,
+    /// Whether it matches only the loopback interface, or only connections that already exist.
+    never_new: bool,
+    /// Whether it has a condition that is not read here.
+    has_other: bool,
+}
+
+impl Match {
+    fn is_for_pods(&self) -> bool {
+        self.interface.as_ref().is_some_and(|name| name.starts_with("cni") || name.starts_with("flannel"))
+    }
+}
+
+/// The chains among `INPUT` and `FORWARD` that end in a refusal.
+pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
+    let table = text.lines().map(str::trim).skip_while(|line| *line != "*filter");
+    let lines: Vec<Vec<&str>> = table.take_while(|line| *line != "COMMIT").map(words).collect();
+    let closed = |name: &'static str| {
+        let mut walk = Walk { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
+        let header = format!(":{name}");
+        // Flannel appends its own rules to FORWARD. They come before a policy, but after a final rule.
+        let drops = name == "INPUT" && lines.iter().any(|line| line.starts_with(&[header.as_str(), "DROP"]));
+        let end = match walk.follow(name, &Match::default(), 0) {
+            Some("ACCEPT") => return None,
+            Some(target) => target.to_owned(),
+            None => drops.then(|| "policy DROP".to_owned())?,
+        };
+        Some(ClosedChain { name, end, accepts: walk.accepts })
+    };
+    ["INPUT", "FORWARD"].into_iter().filter_map(closed).collect()
+}
+
+/// The words of a line, without quoted text and the counters of `iptables-save -c`.
+fn words(line: &str) -> Vec<&str> {
+    let unquoted = line.split('"').step_by(2).flat_map(str::split_whitespace);
+    unquoted.skip_while(|word| word.starts_with('[')).collect()
+}
+
+struct Walk<'a> {
+    lines: &'a [Vec<&'a str>],
+    accepts: Vec<Match>,
+    rules_left: usize,
+}
+
+impl<'a> Walk<'a> {
+    /// Collects the accepting rules of a chain. Returns the target that takes all remaining packets, if one
+    /// does.
+    fn follow(&mut self, chain: &str, outer: &Match, depth: usize) -> Option<&'a str> {
+        let lines = self.lines;
+        for line in lines {
+            let ["-A" | "-I", name, rule @ ..] = line.as_slice() else { continue };
+            if *name != chain {
+                continue;
+            }
+            self.rules_left = self.rules_left.checked_sub(1)?;
+            let Some(jump) = rule.iter().position(|word| matches!(*word, "-j" | "-g")) else { continue };
+            let conditions = parse_match(&rule[..jump], outer);
+            let always = conditions == Match::default();
+            match *rule.get(jump + 1)? {
+                target @ ("ACCEPT" | "REJECT" | "DROP") if always => return Some(target),
+                "RETURN" if conditions == *outer => return None,
+                "ACCEPT" if !conditions.never_new => self.accepts.push(conditions),
+                target if depth < JUMP_LIMIT => {
+                    if let Some(end) = self.follow(target, &conditions, depth + 1) {
+                        return Some(end);
+                    }
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+/// The conditions of a rule, added to those of the jump that leads to its chain.
+fn parse_match(words: &[&str], outer: &Match) -> Match {
+    let mut found = outer.clone();
+    let mut words = words.iter().copied().peekable();
+    while let Some(option) = words.next() {
+        let value = words.next_if(|word| !word.starts_with('-') && *word != "!").unwrap_or_default();
+        match option {
+            "-m" | "--comment" => {}
+            "-p" => found.protocol = Some(value.to_lowercase()).filter(|name| name != "all"),
+            "--dport" | "--dports" => found.ports = value.split(',').map(port_range).collect(),
+            "-s" => {
+                found.source =
+                    value.parse().ok().or_else(|| value.parse::<std::net::IpAddr>().ok().map(IpNet::from));
+                found.has_other |= found.source.is_none();
+            }
+            "-i" if value == "lo" => found.never_new = true,
+            "-i" => found.interface = Some(value.to_owned()),
+            "--state" | "--ctstate" => found.never_new |= !value.contains("NEW"),
+            // A negated condition matches nearly everything, so it is skipped.
+            "!" => {
+                words.nth(1);
+                found.has_other = true;
+            }
+            _ => found.has_other = true,
+        }
+    }
+    found
+}
+
+/// `6443` or `2379:2380`. A service name such as `ssh` becomes port 0, which nothing asks for.
+fn port_range(text: &str) -> RangeInclusive<u16> {
+    let (first, last) = text.split_once(':').unwrap_or((text, text));
+    first.parse().unwrap_or(0)..=last.parse().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chains(rules: &str) -> Vec<ClosedChain> {
+        closed_chains(&format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}\nCOMMIT\n"))
+    }
+
+    fn ends(rules: &str) -> Vec<String> {
+        chains(rules).iter().map(|chain| format!("{} {}", chain.name, chain.end)).collect()
+    }
+
+    #[test]
+    fn a_rule_without_conditions_closes_a_chain() {
+        let rules = "[3:180] -A INPUT -m comment --comment \"all -p else\" -j REJECT --reject-with tcp-reset\n\
+                     -A FORWARD -j DROP";
+        assert_eq!(ends(rules), ["INPUT REJECT", "FORWARD DROP"]);
+    }
+
+    #[test]
+    fn a_conditional_or_commented_refusal_closes_nothing() {
+        let rules = "-A INPUT -s 192.0.2.7/32 -j DROP\n-A INPUT -m state --state INVALID -j DROP\n\
+                     -A INPUT ! -i lo -d 127.0.0.0/8 -j REJECT\n# -A INPUT -j REJECT";
+        assert!(ends(rules).is_empty());
+    }
+
+    #[test]
+    fn a_policy_closes_input_but_not_forward() {
+        assert_eq!(ends(":INPUT DROP [0:0]\n:FORWARD DROP [0:0]"), ["INPUT policy DROP"]);
+    }
+
+    #[test]
+    fn a_chain_that_accepts_everything_first_is_open() {
+        assert!(ends(":INPUT DROP [0:0]\n-A INPUT -j ACCEPT\n-A INPUT -j REJECT").is_empty());
+    }
+
+    #[test]
+    fn jumps_are_followed_and_a_circle_ends() {
+        assert_eq!(ends("-A INPUT -j OWN\n-A OWN -j REJECT"), ["INPUT REJECT"]);
+        assert!(ends("-A INPUT -p tcp -j OWN\n-A OWN -j REJECT").is_empty());
+        assert!(ends("-A INPUT -j OWN\n-A OWN -j OWN\n-A OWN -j OWN").is_empty());
+    }
+
+    #[test]
+    fn only_rules_for_new_connections_before_the_end_open_a_port() {
+        let pods = ["10.42.0.0/16".parse().unwrap()];
+        for (rule, opens) in [
+            ("-p tcp -m state --state NEW -m tcp --dport 6443", true),
+            ("-p tcp -m multiport --dports 22,6000:7000", true),
+            ("-s 10.0.0.0/24", true),
+            ("-i eth1", true),
+            ("-p udp --dport 6443", false),
+            ("-p tcp --dport ssh", false),
+            ("-i lo", false),
+            ("-m conntrack --ctstate ESTABLISHED,RELATED", false),
+            ("-s 10.42.0.0/16", false),
+        ] {
+            let rules = format!("-A INPUT {rule} -j ACCEPT\n-A INPUT -j DROP\n-A INPUT -p tcp -j ACCEPT");
+            assert_eq!(chains(&rules)[0].accepts_port(Protocol::Tcp, 6443, &pods), opens, "{rule}");
+        }
+    }
+}

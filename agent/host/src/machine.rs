@@ -1,0 +1,298 @@
+//! Every change of the host goes through this trait.
+//!
+//! Reads go through the [`Tree`], also for `/proc`. Only changes use the trait, so that a test can stop after
+//! any of them.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::future::Future;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_core::profile::Manager;
+use muster_core::types::Known;
+use muster_sys::edge::{exec, fs};
+
+use crate::facts::sysctl::key_path;
+use crate::{FileState, HostError, JOURNAL_NAME, Reload, Scope, Tree};
+
+/// A host that can be changed. The same tests run on a real one (an image) and on one with scripted faults.
+pub trait Machine: Send {
+    /// The host's files, including `/proc` on a running host.
+    fn tree(&self) -> &Tree;
+    fn scope(&self) -> Scope;
+    /// The journal's text; absent when there is none.
+    fn journal(&self) -> Known<String>;
+    /// Adds lines to the journal, synced or not.
+    ///
+    /// # Errors
+    /// When they are not written, or, if `synced`, possibly not on the disk.
+    fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError>;
+    /// Replaces the journal, or removes it.
+    fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError>;
+    /// Keeps other processes from changing the host until [`Machine::unlock`]. Fails if one holds the lock.
+    fn lock(&mut self) -> Result<(), HostError>;
+    fn unlock(&mut self);
+    /// Writes or removes a file or link.
+    fn put(&mut self, path: &str, state: Option<&FileState>) -> Result<(), HostError>;
+    /// Removes the temporary file that an interrupted [`Machine::put`] to this path left behind.
+    fn sweep(&mut self, path: &str) -> Result<(), HostError>;
+    /// Makes one directory, mode 0755.
+    fn make_directory(&mut self, path: &str) -> Result<(), HostError>;
+    /// Removes an empty directory.
+    fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
+    /// Sets a sysctl of the running kernel.
+    fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
+    /// Turns swap off. This takes as long as moving its pages back to memory.
+    fn swap_off(&mut self, path: &str) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Turns swap on; a negative priority leaves it to the kernel.
+    fn swap_on(&mut self, path: &str, priority: i32) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Loads a module with its dependencies. Check the effect: an error does not prove a failure.
+    fn load_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Unloads an unused module.
+    fn unload_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
+    fn install(&mut self, manager: Manager, name: &str)
+    -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Removes a package, but not its dependencies.
+    fn uninstall(
+        &mut self,
+        manager: Manager,
+        name: &str,
+    ) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Adds a rule to ufw, or removes it.
+    fn ufw(&mut self, allow: bool, rule: &str) -> impl Future<Output = Result<(), HostError>> + Send;
+    /// Makes a program reload its files, if it runs.
+    fn reload(&mut self, what: Reload) -> impl Future<Output = Result<(), HostError>> + Send;
+}
+
+/// This machine, or an image mounted on it.
+#[derive(Debug)]
+pub struct LocalMachine {
+    tree: Tree,
+    scope: Scope,
+    state_dir: PathBuf,
+    lock: Option<fs::FileLock>,
+}
+
+impl LocalMachine {
+    /// The running machine, with its state directory.
+    pub fn live(state_dir: &Path) -> Self {
+        Self {
+            tree: Tree::new(Path::new("/")),
+            scope: Scope::Live,
+            state_dir: state_dir.to_owned(),
+            lock: None,
+        }
+    }
+
+    /// An image mounted at `root`; the journal goes into the image, below the same state directory.
+    pub fn image(root: &Path, state_dir: &Path) -> Self {
+        let state_dir = root.join(state_dir.strip_prefix("/").unwrap_or(state_dir));
+        Self { tree: Tree::new(root), scope: Scope::Image, state_dir, lock: None }
+    }
+
+    /// The running machine for `/`, an image for any other root.
+    pub fn at(root: &Path, state_dir: &Path) -> Self {
+        if root == Path::new("/") { Self::live(state_dir) } else { Self::image(root, state_dir) }
+    }
+
+    /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
+    /// write to `/usr`.
+    async fn outside(&self, line: &[String], deadline: Duration) -> Result<(), exec::ExecError> {
+        let mut words: Vec<&str> = line.iter().map(String::as_str).collect();
+        if self.tree.there("/run/systemd/system").yes().is_some() {
+            let service = ["systemd-run", "--quiet", "--collect", "--wait", "--pipe", "--"];
+            words.splice(0..0, service);
+        }
+        let (program, arguments) = words.split_first().unwrap_or((&"true", &[]));
+        exec::run(program, arguments, deadline).await.map(drop)
+    }
+
+    fn journal_path(&self) -> PathBuf {
+        self.state_dir.join(JOURNAL_NAME)
+    }
+
+    fn write_failed(&self, error: fs::FsError) -> HostError {
+        let source = std::io::Error::new(error.io().kind(), error.io().to_string());
+        HostError::JournalWrite { path: self.journal_path(), source }
+    }
+}
+
+/// From `linux/swap.h`; the libc crate has only the calls.
+const SWAP_FLAG_PREFER: i32 = 0x8000;
+const SWAP_FLAG_PRIO_MASK: i32 = 0x7fff;
+
+/// Loading a module reads a few files; minutes mean that something hangs.
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Covers downloads and the scripts of packages. If it takes longer, something is prompting or hangs.
+const PACKAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Generators run in this time.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(90);
+
+impl Machine for LocalMachine {
+    fn tree(&self) -> &Tree {
+        &self.tree
+    }
+
+    fn scope(&self) -> Scope {
+        self.scope
+    }
+
+    fn journal(&self) -> Known<String> {
+        fs::known_text(&self.journal_path())
+    }
+
+    fn journal_append(&mut self, lines: &str, synced: bool) -> Result<(), HostError> {
+        let append = if synced { fs::append_synced } else { fs::append_volatile };
+        append(&self.journal_path(), lines.as_bytes(), 0o600).map_err(|error| self.write_failed(error))
+    }
+
+    fn journal_replace(&mut self, text: Option<&str>) -> Result<(), HostError> {
+        match text {
+            Some(text) => fs::write_atomic(&self.journal_path(), text.as_bytes(), 0o600),
+            None => fs::remove_synced(&self.journal_path()),
+        }
+        .map_err(|error| self.write_failed(error))
+    }
+
+    fn lock(&mut self) -> Result<(), HostError> {
+        fs::create_directory(&self.state_dir, 0o700).map_err(|error| self.write_failed(error))?;
+        let path = self.state_dir.join("host.lock");
+        let lock = fs::try_lock_file(&path).map_err(|error| self.write_failed(error))?;
+        self.lock = Some(lock.ok_or(HostError::Busy { path })?);
+        Ok(())
+    }
+
+    fn unlock(&mut self) {
+        self.lock = None;
+    }
+
+    fn put(&mut self, path: &str, state: Option<&FileState>) -> Result<(), HostError> {
+        self.tree.put(path, state)
+    }
+
+    fn sweep(&mut self, path: &str) -> Result<(), HostError> {
+        self.tree.sweep(path)
+    }
+
+    fn make_directory(&mut self, path: &str) -> Result<(), HostError> {
+        Ok(fs::create_directory(&self.tree.at(path)?, 0o755)?)
+    }
+
+    fn remove_directory(&mut self, path: &str) -> Result<(), HostError> {
+        Ok(fs::remove_directory(&self.tree.at(path)?)?)
+    }
+
+    fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError> {
+        let fail = |source| HostError::Sysctl { key: key.to_owned(), value: value.to_owned(), source };
+        let path = self.tree.at(&format!("/proc/sys/{}", key_path(key)))?;
+        let mut file = File::options().write(true).open(path).map_err(fail)?;
+        file.write_all(value.as_bytes()).map_err(fail)
+    }
+
+    async fn swap_off(&mut self, path: &str) -> Result<(), HostError> {
+        swap_call("off", path.to_owned(), |area| {
+            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only
+            // reads it.
+            #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
+            unsafe {
+                libc::swapoff(area.as_ptr())
+            }
+        })
+        .await
+    }
+
+    async fn swap_on(&mut self, path: &str, priority: i32) -> Result<(), HostError> {
+        let flags = match priority {
+            0.. => SWAP_FLAG_PREFER | (priority & SWAP_FLAG_PRIO_MASK),
+            _ => 0,
+        };
+        swap_call("on", path.to_owned(), move |area| {
+            // SAFETY: the pointer is to a string that ends in NUL and outlives the call; the kernel only
+            // reads it.
+            #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
+            unsafe {
+                libc::swapon(area.as_ptr(), flags)
+            }
+        })
+        .await
+    }
+
+    async fn load_module(&mut self, name: &str) -> Result<(), HostError> {
+        let done = exec::run("modprobe", &["--", name], MODPROBE_TIMEOUT).await;
+        done.map(drop).map_err(|source| HostError::Module { action: "load", name: name.to_owned(), source })
+    }
+
+    async fn unload_module(&mut self, name: &str) -> Result<(), HostError> {
+        let done = exec::run("modprobe", &["-r", "--", name], MODPROBE_TIMEOUT).await;
+        done.map(drop).map_err(|source| HostError::Module {
+            action: "take out",
+            name: name.to_owned(),
+            source,
+        })
+    }
+
+    async fn install(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
+        let mut lines = manager.install(name);
+        let Some(last) = lines.pop() else { return Ok(()) };
+        for line in lines {
+            // A failed update of the package lists matters only if the package is not in the old ones.
+            let _ = self.outside(&line, PACKAGE_TIMEOUT).await;
+        }
+        let done = self.outside(&last, PACKAGE_TIMEOUT).await;
+        done.map_err(|source| HostError::Tool { what: format!("install {name}"), source })
+    }
+
+    async fn uninstall(&mut self, manager: Manager, name: &str) -> Result<(), HostError> {
+        let done = self.outside(&manager.remove(name), PACKAGE_TIMEOUT).await;
+        done.map_err(|source| HostError::Tool { what: format!("remove {name}"), source })
+    }
+
+    async fn ufw(&mut self, allow: bool, rule: &str) -> Result<(), HostError> {
+        let line = if allow {
+            format!("ufw allow {rule} comment muster")
+        } else {
+            format!("ufw delete allow {rule}")
+        };
+        let line: Vec<String> = line.split(' ').map(ToOwned::to_owned).collect();
+        let done = self.outside(&line, SYSTEMCTL_TIMEOUT).await;
+        done.map_err(|source| HostError::Tool { what: format!("let ufw take the rule {rule}"), source })
+    }
+
+    async fn reload(&mut self, what: Reload) -> Result<(), HostError> {
+        // systemd's own sd_booted(3) checks for this directory. Nothing runs in an image.
+        if self.scope == Scope::Image || self.tree.there("/run/systemd/system").is_absent() {
+            return Ok(());
+        }
+        let arguments: &[&str] = match what {
+            Reload::Units => &["daemon-reload"],
+            Reload::NetworkManager => &["try-reload-or-restart", "NetworkManager.service"],
+            Reload::Firewalld => &["try-reload-or-restart", "firewalld.service"],
+            // Its unit has no reload, and a restart may end sessions.
+            Reload::Logind => &["kill", "--signal=HUP", "systemd-logind.service"],
+        };
+        match exec::run("systemctl", arguments, SYSTEMCTL_TIMEOUT).await {
+            Ok(_) => Ok(()),
+            // If logind does not run, it reads its files when it starts.
+            Err(_) if what == Reload::Logind => Ok(()),
+            Err(source) => Err(HostError::Reload { what, source }),
+        }
+    }
+}
+
+/// A blocking swap call on a thread of its own: turning swap off moves every page of it back to memory.
+async fn swap_call(
+    action: &'static str,
+    path: String,
+    call: impl FnOnce(&CString) -> i32 + Send + 'static,
+) -> Result<(), HostError> {
+    let area = path.clone();
+    let called = tokio::task::spawn_blocking(move || {
+        let area = CString::new(area).map_err(|_| std::io::ErrorKind::InvalidInput)?;
+        if call(&area) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    })
+    .await
+    .unwrap_or_else(|error| Err(std::io::Error::other(error)));
+    called.map_err(|source| HostError::Swap { action, path, source })
+}

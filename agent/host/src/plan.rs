@@ -1,0 +1,431 @@
+//! The difference between the host and the table, as steps with reasons. Pure: the same facts give the same
+//! plan.
+//!
+//! Steps depend only on known facts: if a fact becomes unknown, no step is added. A row that cannot be judged
+//! is reported as unknown, and blocks the same as a missing one.
+
+/// Like `?`, for a row: borrows a fact as an `Option`, or returns an unknown row if it could not be read.
+macro_rules! try_fact {
+    ($fact:expr) => {
+        match &$fact {
+            Known::Yes(value) => Some(value),
+            Known::Absent => None,
+            Known::Unknown(unread) => return RowResult::unknown(unread).into(),
+        }
+    };
+}
+
+mod checks;
+mod firewall;
+mod forwarding;
+mod kernel;
+mod machine;
+mod managed_file;
+mod measured;
+mod modules;
+mod networks;
+mod runtime;
+mod step;
+mod swap;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+pub(in crate::host) use forwarding::closed_among;
+use muster_config::nearest_row;
+use muster_core::config::{Engine, Limits, Settings};
+use muster_core::gossip::WantedRole;
+use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, row};
+use muster_core::types::{Rule, Why};
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::is_false;
+use muster_k3s::config::own::{users_config, with_users_keys};
+use muster_sys::ledger;
+use serde::Serialize;
+
+pub use self::measured::narrow;
+use self::networks::ClusterNetworks;
+pub use self::step::{HostAct, HostStep};
+use crate::facts::Scope;
+use crate::{HostFacts, K3sOptions, OpenPorts};
+
+/// The wanted state of the host, and facts that the caller knows.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct HostWanted {
+    /// Rows switched off by name.
+    pub skip: BTreeSet<String>,
+    /// The configured role: rows of servers do not apply to `agent`.
+    pub role: WantedRole,
+    /// Whether the machine is configured as a balancer. Rows of k3s do not apply then.
+    pub balances: bool,
+    /// Whether Muster's k3s runs, so that its ports are in use.
+    pub k3s_runs: bool,
+    /// Whether the ledger records a cluster, whose networks can no longer change.
+    pub knows_cluster: bool,
+    pub networks: ClusterNetworks,
+    /// The gossip port that must be free. `None` when the agent holds it, or no agent is meant to run.
+    pub gossip_port: Option<u16>,
+    /// Whether the node address is configured, so that no default route is needed to choose one.
+    pub node_address_given: bool,
+    /// Why no address could be chosen, with advice; for the doctor.
+    pub no_address: Option<(String, &'static str)>,
+    /// The machine that wrongly has the floating address; for the doctor.
+    pub foreign: Option<(String, &'static str)>,
+    /// Whether this member of an older cluster reserves no memory; for the doctor.
+    pub lacks_memory_reserve: bool,
+    /// Data that was moved aside, if it is large; for the doctor.
+    pub aside: Option<String>,
+    /// Where k3s keeps its data; none for the usual place.
+    pub data_dir: Option<PathBuf>,
+    /// Whether the user is not root, and so cannot read everything.
+    pub unprivileged: bool,
+    /// Whether the node name is configured, so that the host name does not matter.
+    pub node_name_given: bool,
+    /// The k3s version that runs or will run, such as `v1.33.1+k3s1`; empty if unknown.
+    pub k3s_version: String,
+    /// Flannel's backend; empty means k3s's default, vxlan.
+    pub flannel_backend: String,
+    pub options: K3sOptions,
+    /// The files that a server would read, and that this machine lacks.
+    pub lacking_files: Vec<String>,
+    pub limits: Limits,
+    pub interface: Option<String>,
+    /// The wanted numbers of servers and founders, for the doctor.
+    pub counts: Option<(usize, usize)>,
+    /// The voters of etcd as a running agent reports them, for the doctor; none if unknown.
+    pub voters: Option<usize>,
+    /// The optional modules that were requested.
+    pub modules: BTreeSet<String>,
+    /// Whether pods or nodes have addresses of IPv6.
+    pub ipv6: bool,
+    /// The optional packages that were requested.
+    pub packages: BTreeSet<String>,
+    /// The ports to open; none while the configuration is unknown.
+    pub opening: Option<OpenPorts>,
+    /// Whether a firewall is opened, or only reported.
+    pub open_firewall: bool,
+    /// Identifiers that this machine shares with others, as a running agent reports them; for the doctor.
+    pub shared: Vec<Why>,
+    /// The error in the configuration, and whether only a token is missing; for the doctor.
+    pub misconfigured: Option<(String, bool)>,
+}
+
+/// Modules that are loaded only on request.
+const ON_REQUEST: [&str; 2] = ["wireguard", "ip_vs"];
+
+impl HostWanted {
+    /// Whether a row applies: all do, except modules, packages and the sysctl that are only on request.
+    pub fn asks(&self, row: &Row) -> bool {
+        match row.kind {
+            RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
+            RowKind::Package(package) => self.packages.contains(package.word()),
+            RowKind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
+            _ => true,
+        }
+    }
+
+    /// The wanted state by the settings. The caller knows `k3s_runs` and `agent_runs`.
+    pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
+        // As k3s gets it, with the keys in the user's own file.
+        let paths = Paths::of(settings);
+        let k3s = with_users_keys(&settings.k3s, &paths).0;
+        let mut skip = settings.host.skip.clone();
+        let options = K3sOptions::read(settings, &k3s, &paths);
+        // If the operator set the kubelet's flag for every role, the row is met.
+        for (row, argument) in
+            [("cgroup.version", "fail-cgroupv1=false"), ("kmsg", "KubeletInUserNamespace=true")]
+        {
+            if options.has_argument("kubelet-arg", argument).all(|set| set) {
+                skip.insert(row.to_owned());
+            }
+        }
+        // The servers' flag switches it on for workers, too.
+        let has_registry = options.is_set("embedded-registry")
+            || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
+        // The mode needs its module.
+        let mut modules = settings.host.modules.clone();
+        if settings.k3s.flannel_backend == "wireguard-native" {
+            modules.insert("wireguard".to_owned());
+        }
+        if options.has_argument("kube-proxy-arg", "proxy-mode=ipvs").any(|set| set) {
+            modules.insert("ip_vs".to_owned());
+        }
+        let mut packages = settings.host.packages.clone();
+        // A balancer that still runs k3s has k3s's requirements.
+        let balances = settings.balances && !k3s_runs;
+        if balances {
+            let wants = [
+                (Package::Haproxy, settings.engine != Engine::Muster),
+                (Package::Keepalived, settings.engine == Engine::HaproxyKeepalived),
+            ];
+            packages.extend(wants.into_iter().filter(|(_, is)| *is).map(|(one, _)| one.word().to_owned()));
+        }
+        Self {
+            skip,
+            role: settings.role,
+            balances,
+            k3s_runs,
+            knows_cluster: ledger::peek(&settings.state_dir)
+                .is_ok_and(|record| record.is_some_and(|record| !record.is_new())),
+            networks: ClusterNetworks::of(settings),
+            gossip_port: (!agent_runs).then_some(settings.gossip_port),
+            node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),
+            data_dir: Some(settings.k3s.data_dir.clone()),
+            node_name_given: settings.node_name.is_some()
+                || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
+            k3s_version: settings.k3s.version.clone(),
+            flannel_backend: settings.k3s.flannel_backend.clone(),
+            lacking_files: options.lacking_files(&paths),
+            options,
+            limits: settings.host.limits,
+            interface: settings.interface.clone(),
+            modules,
+            ipv6: settings.k3s.cluster_cidr.contains(':') || settings.node_ips.iter().any(IpAddr::is_ipv6),
+            packages,
+            opening: Some(OpenPorts::of(settings, balances).with_registry(has_registry && !balances)),
+            open_firewall: settings.host.open_firewall,
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HostVerdict {
+    Ok,
+    Missing,
+    Unknown,
+    /// Switched off by `host.skip`.
+    Skipped,
+}
+
+/// The verdict for one row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RowState {
+    pub row: String,
+    pub level: Level,
+    pub need: Need,
+    pub verdict: HostVerdict,
+    /// Whether steps of this plan work on it.
+    pub planned: bool,
+    pub detail: String,
+}
+
+/// Something that the plan cannot fix, or that a person should know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HostFinding {
+    /// Name of the row it belongs to; `host.skip` for an unknown name in that setting.
+    pub row: String,
+    pub level: Level,
+    pub verdict: HostVerdict,
+    /// The roles that this finding rules out.
+    pub blocks: Blocks,
+    /// The reason: rule `host.<row>`, the observation and the advice.
+    pub why: Why,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HostPlan {
+    pub scope: Scope,
+    pub rows: Vec<RowState>,
+    /// The changes to make, in order.
+    pub steps: Vec<HostStep>,
+    /// The faults that no step fixes.
+    pub findings: Vec<HostFinding>,
+    /// Whether it is for a balancer.
+    #[serde(skip)]
+    pub balances: bool,
+}
+
+impl HostPlan {
+    /// The roles that the worst finding rules out.
+    pub fn blocks(&self) -> Blocks {
+        self.findings.iter().map(|finding| finding.blocks).max().unwrap_or(Blocks::Nothing)
+    }
+
+    /// Whether the node may run k3s at all.
+    pub fn may_run(&self) -> bool {
+        self.blocks() < Blocks::Everything
+    }
+
+    /// The findings, the worst first: by how much they block, then needed before wished, then in the order of
+    /// the table.
+    pub fn ranked(&self) -> Vec<&HostFinding> {
+        let mut all: Vec<&HostFinding> = self.findings.iter().collect();
+        all.sort_by_key(|finding| std::cmp::Reverse((finding.blocks, finding.level)));
+        all
+    }
+
+    /// The finding to show first, in the order of `ranked`.
+    pub fn worst(&self) -> Option<&HostFinding> {
+        self.ranked().into_iter().next()
+    }
+}
+
+/// The minor and patch numbers of a version such as `v1.33.1+k3s1`.
+fn minor_and_patch(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.strip_prefix('v').unwrap_or(version).strip_prefix("1.")?.split(['.', '+', '-']);
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+fn minor(version: &str) -> Option<u32> {
+    Some(minor_and_patch(version)?.0)
+}
+
+/// A list in a sentence: four names, and how many more there are.
+fn few<T: AsRef<str>>(names: &[T]) -> String {
+    const NAME_LIMIT: usize = 4;
+    let named = names.iter().take(NAME_LIMIT).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAME_LIMIT) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+/// The advice for a fact that cannot be read.
+const FIX_OR_SKIP: &str = "fix the cause, or leave the row out: host.skip in /etc/muster/muster.toml";
+
+/// The result of judging a row.
+struct RowResult {
+    verdict: HostVerdict,
+    detail: String,
+    steps: Vec<HostAct>,
+    findings: Vec<(HostVerdict, String, String)>,
+    blocks: bool,
+}
+
+impl RowResult {
+    fn ok(detail: impl Into<String>) -> Self {
+        Self {
+            verdict: HostVerdict::Ok,
+            detail: detail.into(),
+            steps: Vec::new(),
+            findings: Vec::new(),
+            blocks: true,
+        }
+    }
+
+    /// Not as wanted; these steps fix it.
+    fn with_steps(detail: impl Into<String>, steps: Vec<HostAct>) -> Self {
+        Self { verdict: HostVerdict::Missing, steps, ..Self::ok(detail) }
+    }
+
+    /// Not as wanted; Muster cannot fix it.
+    fn missing(detail: impl Into<String>, next: impl Into<String>) -> Self {
+        Self::with_finding(HostVerdict::Missing, detail.into(), next)
+    }
+
+    fn unknown(unread: &muster_core::types::Unread) -> Self {
+        Self::with_finding(HostVerdict::Unknown, unread.to_string(), FIX_OR_SKIP)
+    }
+
+    fn with_finding(verdict: HostVerdict, detail: String, next: impl Into<String>) -> Self {
+        Self { verdict, ..Self::ok(&detail) }.also(verdict, detail, next)
+    }
+
+    /// Adds a finding to the verdict.
+    fn also(mut self, verdict: HostVerdict, detail: impl Into<String>, next: impl Into<String>) -> Self {
+        self.findings.push((verdict, detail.into(), next.into()));
+        self
+    }
+
+    /// Removes the effect on the node's role.
+    fn harmless(mut self) -> Self {
+        self.blocks = false;
+        self
+    }
+}
+
+/// The advice for a user who cannot read something.
+const AS_ROOT: &str = "run this as root, with sudo for one";
+
+/// Judges every row that applies and is not switched off. A machine with a k3s that Muster did not install is
+/// not changed.
+pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
+    let mut plan = HostPlan {
+        scope: facts.scope(),
+        rows: Vec::new(),
+        steps: Vec::new(),
+        findings: Vec::new(),
+        balances: wanted.balances,
+    };
+    #[expect(clippy::disallowed_methods, reason = "it is a line of the plan, and no warning of the service")]
+    for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
+        plan.findings.push(HostFinding {
+            row: "host.skip".into(),
+            level: Level::Wished,
+            verdict: HostVerdict::Unknown,
+            blocks: Blocks::Nothing,
+            why: Why::new(
+                Rule::HostSkip,
+                format!("host.skip names no row: {name:?}"),
+                format!("the nearest row is {:?}", nearest_row(name)),
+            ),
+        });
+    }
+    let asked = |row: &&Row| {
+        let balances =
+            row.need == Need::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
+        row.applies.to(wanted.role) && wanted.asks(row) && (balances || !wanted.balances)
+    };
+    for row in ROWS.iter().filter(asked) {
+        if wanted.skip.contains(row.name) {
+            plan.rows.push(state(row, HostVerdict::Skipped, false, "switched off by host.skip".into()));
+        } else if let Some(judged) = judge(row, facts, wanted) {
+            add_row(&mut plan, row, judged, wanted);
+        }
+    }
+    if plan.rows.iter().any(|row| row.row == OTHER_K3S && row.verdict != HostVerdict::Skipped) {
+        plan.steps.clear();
+        plan.rows.iter_mut().for_each(|row| row.planned = false);
+    }
+    plan
+}
+
+/// The row of a k3s that Muster did not install; it is judged only where there may be one.
+const OTHER_K3S: &str = "other-k3s";
+
+fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+    match row.kind {
+        RowKind::Swap => Some(swap::judge(facts)),
+        RowKind::Module(name, _) => kernel::module(name, &facts.files, facts.live.as_ref()?),
+        RowKind::KeepModules => Some(kernel::keep_modules(facts, wanted)),
+        RowKind::Sysctl(key, wish) => kernel::sysctl(key, wish, facts, wanted),
+        RowKind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
+        RowKind::NetworkManager => kernel::network_manager(facts),
+        RowKind::Logind => machine::logind(facts),
+        RowKind::Package(package) => Some(machine::package(package, facts)),
+        RowKind::Firewall => firewall::judge(facts, wanted),
+        RowKind::Check(check) => checks::judge(check, facts, wanted),
+    }
+}
+
+fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowState {
+    RowState { row: row.name.into(), level: row.level, need: row.need, verdict, planned, detail }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the service passes these rows to the core as obstacles")]
+fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &HostWanted) {
+    let rule = format!("host.{}", row.name);
+    let planned = !judged.steps.is_empty();
+    // On a member this finding stops nothing, because without its agent nobody would heal the cluster.
+    let stops =
+        |blocks| if wanted.k3s_runs && blocks == Blocks::Everything { Blocks::Nothing } else { blocks };
+    for (verdict, detail, next) in judged.findings {
+        let next =
+            if wanted.unprivileged && verdict == HostVerdict::Unknown { AS_ROOT.to_owned() } else { next };
+        plan.findings.push(HostFinding {
+            row: row.name.into(),
+            level: row.level,
+            verdict,
+            blocks: if judged.blocks { stops(row.blocks) } else { Blocks::Nothing },
+            why: Why::named(rule.clone(), detail, next),
+        });
+    }
+    for act in judged.steps {
+        let why = Why::named(rule.clone(), judged.detail.clone(), row.reason);
+        plan.steps.push(HostStep { row: row.name, level: row.level, act, why });
+    }
+    plan.rows.push(state(row, judged.verdict, planned, judged.detail));
+}

@@ -1,0 +1,493 @@
+//! Rows that are checked and never changed.
+
+use std::path::Path;
+
+use muster_core::decide::standstill::{ADD_A_ROUTE, NAME_THE_NODE, unfit_name};
+use muster_core::profile::{Check, Protocol};
+use muster_core::types::{Known, Rule};
+
+use super::{
+    AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
+    networks, runtime,
+};
+use crate::facts::network::reaches_pods;
+use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
+
+/// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
+const EARLIEST_CLOCK: i64 = 315_532_800;
+
+/// The controllers without which k3s or the kubelet exits.
+const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
+
+pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+    // An image has no live facts, and so none of the rows that need them.
+    let (files, live) = (&facts.files, facts.live.as_ref());
+    let reported = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
+    let memory = |live: &LiveFacts, least| {
+        number(&live.memory_kib.as_ref().map(|kib| kib / 1024), least, "MiB of memory")
+    };
+    match check {
+        Check::NmCloudSetup => nm_cloud_setup(files),
+        Check::Multipath => runtime::multipath(files, wanted),
+        Check::MachineId => unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
+        Check::Configuration => measured::configuration(wanted),
+        Check::OddServers => measured::odd_servers(wanted),
+        Check::OtherK3s => other_k3s(live?, wanted),
+        Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(reported),
+        Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(reported),
+        Check::MemoryReserve => live.filter(|_| wanted.lacks_memory_reserve).map(|_| {
+            RowResult::missing(
+                "the kubelet keeps no memory for k3s, so a pod that leaks memory can stop it",
+                "this gives pods less memory, and restarts k3s on one machine at a time: muster config set \
+                 host.memory-reserve on",
+            )
+        }),
+        Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
+            RowResult::missing(
+                format!("data that was moved aside takes {aside}"),
+                "muster discarded lists it; muster discarded --remove --yes removes all but the newest",
+            )
+        }),
+        Check::Executable => Some(executable(live?, wanted)),
+        Check::Snapshotter => runtime::snapshotter(live?, wanted),
+        Check::ContainerdTemplate => runtime::containerd_template(live?, wanted),
+        Check::Programs => programs(live?, wanted),
+        Check::KernelMessages => kernel_messages(live?, wanted),
+        Check::DefaultRoute => Some(default_route(live?, wanted)),
+        Check::NetworkOverlap => networks::overlap(live?, wanted),
+        Check::NetworkRoutes => networks::routes(live?, wanted),
+        Check::HostName => Some(host_name(live?, wanted)),
+        Check::Memory(least) => Some(memory(live?, least)),
+        Check::ServerMemory => Some(memory(live?, wanted.limits.min_memory_mib)),
+        Check::Processors(least) => {
+            Some(number(&live?.cpus.clone().map(u64::from), u64::from(least), "processors online"))
+        }
+        Check::Clock => Some(clock(live?)),
+        Check::CgroupControllers => Some(controllers(live?)),
+        Check::CgroupVersion => Some(cgroup_version(live?, wanted)),
+        Check::Vxlan => modules::vxlan(files, live?, wanted),
+        Check::FlannelInterface => networks::flannel_interface(live?, wanted),
+        Check::ServerFiles => live.filter(|_| !wanted.lacking_files.is_empty()).map(|_| {
+            RowResult::missing(
+                format!("this machine cannot be a server without {}", wanted.lacking_files.join(", ")),
+                "copy that from a server, or set role = \"agent\"",
+            )
+        }),
+        Check::Iptables => Some(modules::iptables(files, live?, wanted)),
+        // If another k3s holds several ports, that is reported once.
+        Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
+        Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
+        Check::GossipPort => Some(free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
+        Check::RouterAdvertisements => advertisements(live?),
+        Check::ReversePath => reverse_path(live?, wanted),
+        Check::NameServers => name_servers(live?, wanted),
+        Check::Selinux => selinux(files, live?),
+        Check::AppArmor => apparmor(files, live?),
+        Check::OpenFiles => machine::open_files(live?),
+        Check::Mtu => machine::mtu(live?, wanted),
+        Check::ProductUuid => unique(machine::product_uuid(live?), Rule::ProductUuidShared, wanted),
+        Check::HardwareAddress => {
+            unique(machine::hardware_address(live?, wanted), Rule::HardwareAddressShared, wanted)
+        }
+        Check::DiskLatency
+        | Check::DiskFree
+        | Check::TimeSync
+        | Check::TimeOffset
+        | Check::Certificates
+        | Check::PathMtu
+        | Check::Peers(_) => measured::judge(check, facts.examined.as_ref()?, live?, wanted),
+    }
+}
+
+/// A row about an identifier that must be unique. The agent sees the other machines, so its result counts.
+fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
+    match wanted.shared.iter().find(|why| why.rule == rule) {
+        Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
+        None => judged,
+    }
+}
+
+/// Reports a k3s that runs here while the ledger records no k3s data.
+fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if wanted.k3s_runs {
+        return None;
+    }
+    let process = try_fact!(live.k3s)?;
+    Some(RowResult::missing(
+        format!(
+            "k3s already runs here ({process}), and Muster has no record of it. Do not stop it: a cluster may depend on it. Muster \
+                 changes nothing on this machine"
+        ),
+        "leave this machine to its cluster, and switch Muster off here: systemctl disable --now muster. To adopt that cluster: \
+         muster adopt. If Muster installed this k3s and lost its state directory, put that back as it was last: k3s's unit asks \
+             Muster before each start",
+    ))
+}
+
+fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    let place = wanted.data_dir.as_deref().unwrap_or(Path::new("/var/lib/rancher/k3s")).display();
+    let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its programs") };
+    let remount = format!("mount {mount} without noexec (/etc/fstab)");
+    // A member's data stays where it is.
+    let next = match wanted.k3s_runs {
+        true => remount,
+        false => {
+            format!("{remount}, give {place} a file system of its own, or set k3s.data-dir to another place")
+        }
+    };
+    RowResult::missing(
+        format!("{mount} is mounted with noexec, and k3s runs its programs from {place}"),
+        next,
+    )
+}
+
+/// A member's program stays where it is.
+fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let (directory, writable) = live.programs.yes().filter(|_| !wanted.k3s_runs)?;
+    Some(if *writable {
+        RowResult::ok(format!("/usr/local/bin is read-only: k3s is put into {directory}"))
+    } else {
+        let detail = format!("k3s's program has no place: /usr/local/bin and {directory} are read-only");
+        RowResult::missing(detail, format!("mount a writable directory at {directory}"))
+    })
+}
+
+/// A machine has kernel messages. A container has them only if its host provides them.
+fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if live.container.is_absent() || wanted.k3s_runs {
+        return None;
+    }
+    Some(match &live.kmsg {
+        Known::Yes(()) => RowResult::ok("/dev/kmsg is there"),
+        Known::Absent => RowResult::missing(
+            "this container has no /dev/kmsg, and the kubelet exits without it",
+            "give it to the container, and start the container again. For LXC, as in Proxmox, in the \
+             container's configuration on its host: lxc.mount.entry: /dev/kmsg dev/kmsg none \
+             bind,create=file",
+        ),
+        Known::Unknown(unread) => RowResult::unknown(unread),
+    })
+}
+
+fn default_route(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    let judged = match (&live.route4, &live.route6) {
+        (Known::Yes(interface), _) | (_, Known::Yes(interface)) => {
+            return RowResult::ok(format!("by {interface}"));
+        }
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
+        (Known::Absent, Known::Absent) => RowResult::missing(
+            "this machine has no default route: without one it reaches no service address, such as 10.43.0.1",
+            ADD_A_ROUTE,
+        ),
+    };
+    // k3s runs without a default route if its address is configured.
+    if wanted.node_address_given { judged.harmless() } else { judged }
+}
+
+fn host_name(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    if wanted.node_name_given {
+        return RowResult::ok("the node name is configured");
+    }
+    match &live.host_name {
+        Known::Yes(name) if !matches!(name.as_str(), "" | "(none)") => {
+            match muster_config::node_name_of_host(name) {
+                Ok(_) => RowResult::ok(name.clone()),
+                Err(reason) => RowResult::missing(unfit_name(name, &reason.to_string()), NAME_THE_NODE),
+            }
+        }
+        Known::Yes(_) | Known::Absent => RowResult::missing("the host has no name", NAME_THE_NODE),
+        Known::Unknown(unread) => RowResult::unknown(unread),
+    }
+}
+
+fn number(seen: &Known<u64>, least: u64, of: &str) -> RowResult {
+    match seen {
+        Known::Yes(seen) if *seen >= least => RowResult::ok(format!("{seen} {of}")),
+        Known::Yes(seen) => RowResult::missing(
+            format!("{seen} {of}, wanted {least}"),
+            "use a larger machine, or set role = \"agent\"",
+        ),
+        Known::Absent => {
+            RowResult::missing(format!("no {of} are told by this kernel"), "use a larger machine")
+        }
+        Known::Unknown(unread) => RowResult::unknown(unread),
+    }
+}
+
+fn clock(live: &LiveFacts) -> RowResult {
+    match &live.clock {
+        Known::Yes(now) if *now >= EARLIEST_CLOCK => RowResult::ok("after 1980"),
+        Known::Yes(now) => RowResult::missing(
+            format!("the clock says {now} s after 1970, before 1980"),
+            "set the clock, or wait for time synchronisation; Muster looks again by itself",
+        ),
+        Known::Absent => RowResult::missing("there is no wall clock", "set the clock"),
+        Known::Unknown(unread) => RowResult::unknown(unread),
+    }
+}
+
+fn controllers(live: &LiveFacts) -> RowResult {
+    let (version, seen) = match try_fact!(live.cgroups) {
+        Some(Cgroups::V2(seen)) => (2, seen),
+        Some(Cgroups::V1(seen)) => (1, seen),
+        Some(Cgroups::Unmounted) => {
+            return RowResult::missing(
+                "no control groups are mounted at /sys/fs/cgroup",
+                "with OpenRC, run: rc-update add cgroups && rc-service cgroups start. Otherwise: mount -t cgroup2 none /sys/fs/cgroup",
+            );
+        }
+        None => {
+            return RowResult::missing(
+                "this kernel has no control groups",
+                "boot a kernel with control groups",
+            );
+        }
+    };
+    let lacking: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !seen.contains(*name)).collect();
+    if lacking.is_empty() {
+        return RowResult::ok(format!("version {version}"));
+    }
+    let next = if lacking.contains(&"memory") {
+        let place = match live.command_line_file {
+            Some(file) => format!("the end of the one line in {file},"),
+            None => "the kernel command line".to_owned(),
+        };
+        format!("add cgroup_memory=1 cgroup_enable=memory to {place} and reboot")
+    } else {
+        "switch them on in the kernel, or delegate them to this container".to_owned()
+    };
+    RowResult::missing(format!("version {version} without {}", lacking.join(", ")), next)
+}
+
+fn cgroup_version(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    match (&live.cgroups, minor(&wanted.k3s_version)) {
+        (Known::Yes(Cgroups::V2(_)), _) => RowResult::ok("version 2"),
+        (Known::Yes(Cgroups::V1(_)), Some(minor)) if minor < 35 => {
+            RowResult::ok("version 1, which this k3s still takes")
+        }
+        (Known::Yes(Cgroups::V1(_)), Some(minor)) => RowResult::missing(
+            format!("version 1, which the kubelet of 1.{minor} refuses"),
+            "boot with version 2, or write kubelet-arg = [\"fail-cgroupv1=false\"] under [k3s.server-config] and [k3s.agent-config] in muster.toml. Or \
+             set k3s.version to a release before v1.35, if the cluster is new or its servers run that release",
+        ),
+        (Known::Yes(Cgroups::V1(_)), None) => RowResult::ok("version 1; the version of k3s is not known"),
+        (Known::Absent | Known::Yes(Cgroups::Unmounted), _) => {
+            RowResult::ok("no control groups: see cgroup.controllers")
+        }
+        (Known::Unknown(unread), _) => RowResult::unknown(unread),
+    }
+}
+
+fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    let mut listeners = try_fact!(live.listeners).into_iter().flatten();
+    let holds = |listener: &&Listener| listener.protocol == protocol && listener.port == port;
+    let Some(listener) = listeners.find(holds) else { return RowResult::ok("free") };
+    let taken = format!("{} port {port} is in use on {}", protocol.word().to_uppercase(), listener.address);
+    match &listener.owner {
+        Some(owner) => RowResult::missing(
+            format!("{taken} by `{owner}`"),
+            "move that program to another port, or stop it if nothing depends on it; Muster looks again by itself",
+        ),
+        // An ordinary user cannot see which process it is. It may be k3s itself.
+        None if wanted.unprivileged => {
+            let detail = format!("{taken}, and an ordinary user cannot see by which program");
+            RowResult::with_finding(HostVerdict::Unknown, detail, AS_ROOT)
+        }
+        None => RowResult::missing(
+            format!("{taken} by another program"),
+            "muster doctor names the program. Move it to another port, or stop it if nothing depends on it; Muster looks again by itself",
+        ),
+    }
+}
+
+fn advertisements(live: &LiveFacts) -> Option<RowResult> {
+    let learned = try_fact!(live.advertised).filter(|learned| !learned.is_empty())?;
+    Some(match learned.iter().find(|(_, accept)| accept.trim() != "2") {
+        None => RowResult::ok("accept_ra is 2"),
+        Some((interface, accept)) => RowResult::missing(
+            format!(
+                "{interface} learns its default route by advertisement and has accept_ra {}",
+                accept.trim()
+            ),
+            format!("set net.ipv6.conf.{interface}.accept_ra = 2, or a static route"),
+        ),
+    })
+}
+
+/// The kernel takes the larger of two numbers: that of all interfaces, and the interface's own. 1 is strict,
+/// 2 is loose.
+fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
+    let named = machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
+    let own = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
+    // Loose is the highest value.
+    if [all, &own].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
+        return Some(RowResult::ok("loose"));
+    }
+    let strict = |value: &Known<String>| value.yes().is_some_and(|value| value == "1");
+    let key = match (strict(all), strict(&own), named) {
+        (true, _, _) => LiveFacts::RP_FILTER.to_owned(),
+        (false, true, Some(key)) => key,
+        _ => {
+            return Some(match (all, &own) {
+                (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
+                _ => RowResult::ok("not strict"),
+            });
+        }
+    };
+    Some(RowResult::missing(
+        format!("{key} is 1 (strict)"),
+        "set it to 2 (loose) where the host has several interfaces",
+    ))
+}
+
+fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let takes_clouds = minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
+    let Some(files) = try_fact!(live.name_servers).filter(|files| !files.is_empty()) else {
+        let next = "add /etc/resolv.conf, or set resolv-conf for k3s";
+        return Some(RowResult::missing("there is no resolver file", next));
+    };
+    // k3s takes the first file in which every server can be reached from a pod.
+    let good = |servers: &Vec<String>| {
+        !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, takes_clouds))
+    };
+    Some(match files.iter().find(|(_, servers)| good(servers)) {
+        Some((path, _)) => RowResult::ok(path.clone()),
+        None => {
+            let servers: Vec<&str> =
+                files.iter().flat_map(|(_, servers)| servers).map(String::as_str).collect();
+            RowResult::missing(
+                format!(
+                    "no resolver file has only servers that pods can reach (seen: {})",
+                    servers.join(", ")
+                ),
+                "set resolv-conf for k3s to a file with servers of the network",
+            )
+        }
+    })
+}
+
+fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
+    let enabled = files.enabled.yes()?;
+    let unit = ["nm-cloud-setup.service", "nm-cloud-setup.timer"]
+        .into_iter()
+        .find(|unit| enabled.contains(*unit))?;
+    Some(RowResult::missing(
+        format!("{unit} is enabled"),
+        "systemctl disable nm-cloud-setup.service nm-cloud-setup.timer, then reboot",
+    ))
+}
+
+fn selinux(files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
+    if !*try_fact!(live.selinux)? {
+        return Some(RowResult::ok("permissive"));
+    }
+    if try_fact!(files.selinux_policy).is_some() {
+        return Some(RowResult::ok("enforcing, with the policy"));
+    }
+    let next = format!(
+        "run: {}. Then write selinux = true under [k3s.server-config] and [k3s.agent-config] in muster.toml",
+        install_policy(files)
+    );
+    Some(RowResult::missing("SELinux enforces and the k3s-selinux policy is not installed", next))
+}
+
+/// The command that installs k3s's policy on this system. On an image-based system it takes effect at the
+/// next boot.
+fn install_policy(files: &FileFacts) -> String {
+    let os = files.os.yes();
+    let (id, version, pretty) =
+        os.map_or(("", "", ""), |os| (os.id.as_str(), os.version.as_str(), os.pretty.as_str()));
+    if id.contains("micro") {
+        return "transactional-update pkg install k3s-selinux && reboot".to_owned();
+    }
+    if id.contains("suse") || id.starts_with("sle") {
+        return "zypper install k3s-selinux".to_owned();
+    }
+    let image = ["CoreOS", "IoT", "Atomic", "Silverblue"].iter().any(|word| pretty.contains(word));
+    let (place, install) = match (image, id) {
+        (true, _) => ("coreos", "rpm-ostree install k3s-selinux && reboot"),
+        (false, "fedora") => ("centos/8", "dnf install k3s-selinux"),
+        (false, _) if version.starts_with('8') => ("centos/8", "dnf install k3s-selinux"),
+        (false, _) => ("centos/9", "dnf install k3s-selinux"),
+    };
+    format!(
+        "printf '[k3s]\\nname=k3s\\nbaseurl=https://rpm.rancher.io/k3s/stable/common/{place}/noarch\\ngpgcheck=1\\n\
+         gpgkey=https://rpm.rancher.io/public.key\\n' > /etc/yum.repos.d/k3s.repo && {install}"
+    )
+}
+
+fn apparmor(files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
+    match (&live.apparmor, &files.apparmor_parser) {
+        (Known::Absent, _) => None,
+        (Known::Yes(false), _) => Some(RowResult::ok("off")),
+        (Known::Yes(true), Known::Yes(())) => Some(RowResult::ok("on, with its parser")),
+        (Known::Yes(true), Known::Absent) => Some(RowResult::missing(
+            "AppArmor is on and there is no apparmor_parser",
+            "install the package apparmor (Debian, Ubuntu, Alpine) or apparmor-parser (SUSE)",
+        )),
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Some(RowResult::unknown(unread)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::profile::Blocks;
+
+    use super::*;
+    use crate::testing::{copy_of, put};
+    use crate::{Scope, Tree, plan, probe_as};
+
+    #[test]
+    fn a_container_without_the_kernels_messages_cannot_run_the_kubelet() {
+        let tree = copy_of("debian-12.nspawn.by-hand");
+        let judged = |k3s_runs| {
+            let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
+            let judged = plan(&probe_as(&Tree::new(tree.path()), Scope::Live), &wanted);
+            judged.findings.into_iter().find(|finding| finding.row == "kmsg").map(|finding| finding.blocks)
+        };
+        assert_eq!(judged(false), None);
+        muster_sys::edge::fs::remove(&tree.path().join("dev/kmsg")).unwrap();
+        assert_eq!(judged(false), Some(Blocks::Everything));
+        assert_eq!(judged(true), None, "a member's k3s says itself how it is");
+    }
+
+    /// The rows about cgroups that keep k3s 1.36 from running, each with its observation and its advice.
+    fn list_blockers(root: &Path) -> Vec<String> {
+        let wanted = HostWanted { k3s_version: "v1.36.3+k3s1".into(), ..HostWanted::default() };
+        let findings = plan(&probe_as(&Tree::new(root), Scope::Live), &wanted).findings;
+        let blocking =
+            findings.iter().filter(|one| one.row.starts_with("cgroup.") && one.blocks == Blocks::Everything);
+        blocking.map(|one| format!("{}: {}; {}", one.row, one.why.detail, one.why.next)).collect()
+    }
+
+    #[test]
+    fn unmounted_cgroups_are_not_taken_for_version_1() {
+        let tree = copy_of("alpine-3.20.by-hand");
+        put(tree.path(), "/proc/cgroups", include_str!("../../../testdata/host/proc-cgroups.debian-12.txt"));
+        assert_eq!(list_blockers(tree.path()), Vec::<String>::new());
+
+        muster_sys::edge::fs::remove(&tree.path().join("sys/fs/cgroup/cgroup.controllers")).unwrap();
+        let blockers = list_blockers(tree.path());
+        assert_eq!(blockers.len(), 1, "{blockers:?}");
+        assert!(blockers[0].starts_with("cgroup.controllers: no control groups are mounted"), "{blockers:?}");
+    }
+
+    #[test]
+    fn a_raspberry_pi_is_told_which_file_its_firmware_reads() {
+        let tree = copy_of("raspbian-12.dphys.by-hand");
+
+        for file in ["/boot/cmdline.txt", "/boot/firmware/cmdline.txt"] {
+            put(tree.path(), file, "console=tty1 rootwait\n");
+            let blockers = list_blockers(tree.path()).concat();
+            assert!(blockers.contains(&format!("the one line in {file}, and reboot")), "{blockers}");
+        }
+    }
+
+    #[test]
+    fn the_minor_number_of_a_version_is_found() {
+        assert_eq!(minor("v1.33.1+k3s1"), Some(33));
+        assert_eq!(minor("1.35.0+k3s1"), Some(35));
+        assert_eq!(minor("latest"), None);
+    }
+}

@@ -1,0 +1,137 @@
+//! The machine's identifiers, its interface, and the limits of its first process.
+
+use muster_core::identity::hashes::tells_nothing;
+use muster_core::profile::{LOGIND_FILE, Package};
+use muster_core::types::{Known, try_yes};
+
+use super::managed_file::managed_file;
+use super::{HostWanted, RowResult};
+use crate::{HostAct, HostFacts, Link, LiveFacts, render};
+
+/// The limit of open files in k3s's unit.
+const OPEN_FILES: u64 = 1_048_576;
+/// The smallest MTU that IPv6 allows.
+const MIN_MTU: u32 = 1_280;
+
+pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
+    let id = try_fact!(facts.files.machine_id).map_or("", String::as_str);
+    let empty = matches!(id, "" | "uninitialized");
+    Some(match (&facts.live, empty) {
+        (None, true) => RowResult::ok("none in this image: each machine made from it gets its own"),
+        (None, false) => RowResult::missing(
+            "this image carries a machine-id, which every machine made from it would share",
+            "empty it at the end of the build: : >/etc/machine-id",
+        ),
+        // OpenRC has none and needs none.
+        (Some(_), true) if facts.files.systemd.is_absent() => return None,
+        (Some(_), true) => {
+            RowResult::missing("/etc/machine-id is missing or empty", "make one: systemd-machine-id-setup")
+        }
+        (Some(_), false) if id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+            RowResult::ok("this machine has one")
+        }
+        (Some(_), false) => RowResult::missing(
+            "/etc/machine-id is not 32 hexadecimal digits",
+            "remove the file and make a new one: systemd-machine-id-setup",
+        ),
+    })
+}
+
+/// logind delays a shutdown until the pods have ended. No row without logind. A limit that a person set
+/// counts.
+pub(super) fn logind(facts: &HostFacts) -> Option<RowResult> {
+    let files = &facts.files;
+    try_fact!(files.logind)?;
+    let own = try_fact!(files.logind_own);
+    if let Some(path) = own.filter(|_| files.logind_file.is_absent()) {
+        return Some(RowResult::ok(format!("{path} says how long a shutdown may wait")));
+    }
+    Some(managed_file(
+        LOGIND_FILE,
+        &files.logind_file,
+        own.is_none().then(render::logind_file),
+        facts.owner,
+        None,
+    ))
+}
+
+pub(super) fn product_uuid(live: &LiveFacts) -> Option<RowResult> {
+    // Many small boards and containers have no firmware tables.
+    let uuid = try_fact!(live.product_uuid)?.to_ascii_lowercase();
+    Some(if tells_nothing(&uuid) {
+        RowResult::missing(
+            format!("the maker's uuid {uuid} is a filler that other machines have too"),
+            "nothing to do while the machine-ids differ; else set it with the maker's tool",
+        )
+    } else {
+        RowResult::ok("this machine has one")
+    })
+}
+
+/// The interface of the node's address: the configured one, or that of the default route.
+pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Option<&'a str> {
+    let routes = [&live.route4, &live.route6];
+    wanted.interface.as_ref().or_else(|| routes.into_iter().find_map(Known::yes)).map(String::as_str)
+}
+
+/// That interface, with its properties.
+pub(super) fn interface<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Known<(&'a str, &'a Link)> {
+    let Some(name) = interface_name(live, wanted) else { return Known::Absent };
+    try_yes!(live.links.as_ref()).get(name).map_or(Known::Absent, |link| Known::Yes((name, link)))
+}
+
+pub(super) fn mtu(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let (name, link) = *try_fact!(interface(live, wanted))?;
+    if link.mtu >= MIN_MTU {
+        return Some(RowResult::ok(format!("{} on {name}", link.mtu)));
+    }
+    Some(RowResult::missing(
+        format!("packets on {name} have at most {} bytes", link.mtu),
+        format!("raise the mtu of {name} to {MIN_MTU} or more on every machine of the network"),
+    ))
+}
+
+pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let (name, link) = *try_fact!(interface(live, wanted))?;
+    let first = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok());
+    let zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
+    Some(match first {
+        // A tunnel has no address of that kind.
+        None => return None,
+        Some(first) if zero || first & 1 == 1 => RowResult::missing(
+            format!("{name} has the hardware address {}, which no card may have", link.mac),
+            "give it one of its own",
+        ),
+        Some(_) => RowResult::ok(format!("{} on {name}", link.mac)),
+    })
+}
+
+pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
+    let limits = try_fact!(live.init_limits)?;
+    Some(match limits.open_files {
+        _ if limits.may_raise => RowResult::ok("services get what they ask for"),
+        None => RowResult::ok("unlimited"),
+        Some(hard) if hard >= OPEN_FILES => RowResult::ok(format!("{hard}")),
+        Some(hard) => RowResult::missing(
+            format!("services here get at most {hard} open files, and k3s asks for {OPEN_FILES}"),
+            "start this container with CAP_SYS_RESOURCE, or with a larger limit",
+        ),
+    })
+}
+
+/// A package on request. Its effect counts.
+pub(super) fn package(package: Package, facts: &HostFacts) -> RowResult {
+    if try_fact!(*facts.files.packages.get(&package).unwrap_or(&Known::Absent)).is_some() {
+        return RowResult::ok("installed");
+    }
+    if facts.live.is_none() {
+        let next = "install it where the image is built: its package manager may not run here";
+        return RowResult::missing(format!("{} is not in this image", package.word()), next);
+    }
+    let Some(&manager) = try_fact!(facts.files.manager) else {
+        let detail = format!("{} is not installed, and no package manager is known here", package.word());
+        return RowResult::missing(detail, "install it by hand; apt-get, dnf, zypper and apk are known");
+    };
+    let detail = format!("{} is not installed", package.name(manager));
+    RowResult::with_steps(detail, vec![HostAct::Install { package, manager }])
+}

@@ -1,0 +1,72 @@
+//! Small files that belong to Muster.
+
+use muster_core::types::{Known, Unread};
+
+use super::{HostAct, HostVerdict, RowResult};
+use crate::{Content, FileState};
+
+/// A file of Muster: it must have this text, or not exist.
+pub(super) fn managed_file(
+    path: &str,
+    before: &Known<FileState>,
+    text: Option<String>,
+    owner: (u32, u32),
+    unread: Option<&Unread>,
+) -> RowResult {
+    let judged = match (try_fact!(*before), &text) {
+        (None, None) => RowResult::ok("nothing to keep"),
+        (Some(FileState::File { content, .. }), Some(text)) if content.text() == Some(text.as_str()) => {
+            RowResult::ok(format!("{path} is as wanted"))
+        }
+        (Some(FileState::Link { target }), _) => RowResult::missing(
+            format!("{path} is a symbolic link to {target}"),
+            "remove the link, or leave the row out: host.skip in /etc/muster/muster.toml",
+        ),
+        (old, new) => {
+            let does = match (old, new) {
+                (None, _) => format!("write {path}"),
+                (Some(_), Some(_)) => format!("write {path} again"),
+                (Some(_), None) => format!("remove {path}"),
+            };
+            let mode = match old {
+                Some(FileState::File { mode, .. }) => *mode,
+                _ => 0o644,
+            };
+            let after = new.as_ref().map(|text| FileState::File {
+                content: Content::new(text.as_bytes()),
+                mode,
+                uid: owner.0,
+                gid: owner.1,
+            });
+            let lines = difference(
+                old.and_then(FileState::text).unwrap_or_default(),
+                new.as_deref().unwrap_or_default(),
+            );
+            let act = HostAct::PutFile {
+                path: path.into(),
+                before: old.cloned(),
+                after,
+                does: does.clone(),
+                lines,
+            };
+            RowResult::with_steps(does, vec![act])
+        }
+    };
+    match unread {
+        Some(unread) => judged.also(
+            HostVerdict::Unknown,
+            unread.to_string(),
+            "fix the cause; until then the line stays as it is",
+        ),
+        None => judged,
+    }
+}
+
+/// The removed and added lines of a small file.
+fn difference(old: &str, new: &str) -> Vec<String> {
+    let gone =
+        old.lines().filter(|line| !new.lines().any(|other| other == *line)).map(|line| format!("-{line}"));
+    let come =
+        new.lines().filter(|line| !old.lines().any(|other| other == *line)).map(|line| format!("+{line}"));
+    gone.chain(come).collect()
+}

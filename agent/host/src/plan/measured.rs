@@ -1,0 +1,303 @@
+//! Judges the host's measurements, its paths to peers, k3s's certificates and the configuration.
+
+use muster_core::decide::shortcoming::{WithinLimit, free_space, latency, offset, path_mtu, synchronisation};
+use muster_core::profile::Check;
+use muster_core::types::{Known, Why};
+
+use super::{HostVerdict, HostWanted, RowResult};
+use crate::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
+
+/// At its start k3s renews certificates that expire within 120 days (90 in older releases). So less than this
+/// remains only if k3s has not restarted for most of a year.
+const RENEW_DAYS: i64 = 30;
+const SECONDS_PER_DAY: i64 = 86_400;
+
+pub(super) fn configuration(wanted: &HostWanted) -> Option<RowResult> {
+    let (problem, token_only) = wanted.misconfigured.as_ref()?;
+    let judged = RowResult::missing(
+        problem.clone(),
+        "correct what is named; muster config show prints every value and where it is set",
+    );
+    // The doctor may run before the machine has its token.
+    Some(if *token_only { judged.harmless() } else { judged })
+}
+
+pub(super) fn odd_servers(wanted: &HostWanted) -> Option<RowResult> {
+    // The configuration refuses an even number. A cluster may still have one, between two changes or because
+    // of a person.
+    if let Some(voters) = wanted.voters.filter(|voters| *voters > 0) {
+        return Some(if voters % 2 == 1 {
+            RowResult::ok(format!("{voters} voters, of which {} may fail", (voters - 1) / 2))
+        } else {
+            RowResult::missing(
+                format!(
+                    "etcd has {voters} voters: {} may fail, no more than with {}, and every write needs one more answer",
+                    (voters - 1) / 2,
+                    voters - 1
+                ),
+                "Muster corrects this when a machine is free: start one. Remove none by hand",
+            )
+        });
+    }
+    let (servers, founders) = wanted.counts?;
+    Some(RowResult::ok(format!(
+        "{servers} wanted, of which {} may fail; {founders} {} to create the cluster",
+        servers.saturating_sub(1) / 2,
+        if founders == 1 { "vote is needed" } else { "votes are needed" }
+    )))
+}
+
+pub(super) fn judge(
+    check: Check,
+    seen: &Examined,
+    live: &LiveFacts,
+    wanted: &HostWanted,
+) -> Option<RowResult> {
+    let limits = &wanted.limits;
+    Some(match check {
+        Check::DiskLatency => {
+            check_limit(&seen.measured, |disk| latency(disk.fdatasync_p99_micros, disk.writes, limits))
+        }
+        Check::DiskFree => check_limit(&seen.disk_free_mib, |free| free_space(*free, &seen.largest, limits)),
+        Check::TimeOffset => {
+            check_limit(&seen.clock, |clock| offset(clock.synchronised, clock.offset_micros, limits))
+        }
+        Check::TimeSync => check_limit(&seen.clock, |clock| synchronisation(clock.synchronised)),
+        Check::Certificates => return certificates(&seen.certificates, &live.clock),
+        Check::PathMtu => return paths(&seen.paths),
+        Check::Peers(port) => return peers(port, &seen.peers),
+        _ => return None,
+    })
+}
+
+fn check_limit<T>(seen: &Known<T>, judge: impl FnOnce(&T) -> WithinLimit) -> RowResult {
+    match seen {
+        Known::Yes(value) => match judge(value) {
+            Ok(detail) => RowResult::ok(detail),
+            Err(why) => RowResult::missing(why.detail, why.next),
+        },
+        Known::Absent => RowResult::ok("there is none"),
+        Known::Unknown(unread) => RowResult::unknown(unread),
+    }
+}
+
+fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Option<RowResult> {
+    let (seen, now) = (try_fact!(*seen)?, *try_fact!(*clock)?);
+    let is_ending =
+        |one: &CertificateSeen| one.is_ca_ending(now) || one.ends - now < RENEW_DAYS * SECONDS_PER_DAY;
+    let first = seen.iter().min_by_key(|certificate| (!is_ending(certificate), certificate.ends))?;
+    let days = (first.ends - now).div_euclid(SECONDS_PER_DAY);
+    let restart = "restart k3s: it renews its certificates when it starts (k3s certificate check tells more)";
+    let next = if first.is_ca() { muster_core::k3s::authority::CA_ADVICE } else { restart };
+    if first.ends <= now {
+        return Some(RowResult::missing(format!("{} expired {} days ago", first.path, -days - 1), next));
+    }
+    if let Some(later) = seen.iter().find(|certificate| certificate.begins > now) {
+        return Some(RowResult::missing(
+            format!("{} is not valid yet: the clock is behind the one it was made under", later.path),
+            "set the clock",
+        ));
+    }
+    if is_ending(first) {
+        return Some(RowResult::missing(format!("{} expires in {days} days", first.path), next));
+    }
+    Some(RowResult::ok(format!("{} of them; the first expires in {days} days", seen.len())))
+}
+
+/// The result for one port. A single silent peer may be switched off. If none answers, this machine or the
+/// network is the cause.
+fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
+    let asked: Vec<&PeerAnswer> = answers
+        .iter()
+        .filter(|answer| port.map_or(!PEER_PORTS.contains(&answer.port), |port| answer.port == port))
+        .collect();
+    if asked.is_empty() {
+        return None;
+    }
+    let words = |answer: &&PeerAnswer| {
+        let what = match &answer.answer {
+            PortAnswer::Open => "open".to_owned(),
+            PortAnswer::Refused => "reached, nothing listens".to_owned(),
+            PortAnswer::Silent => "silent".to_owned(),
+            PortAnswer::Unreachable(cause) => cause.clone(),
+        };
+        format!("{} TCP {}: {what}", answer.peer, answer.port)
+    };
+    let lost: Vec<&PeerAnswer> = asked.iter().copied().filter(|answer| !answer.is_reached()).collect();
+    let Some(first) = lost.first() else {
+        return Some(RowResult::ok(asked.iter().map(words).collect::<Vec<_>>().join("; ")));
+    };
+    let next = format!(
+        "open TCP {} in the firewalls between the nodes, or check that the machine is on",
+        first.port
+    );
+    let detail = lost.iter().map(words).collect::<Vec<_>>().join("; ");
+    Some(if lost.len() == asked.len() {
+        RowResult::missing(detail, next)
+    } else {
+        let reached: Vec<_> = asked.iter().filter(|answer| answer.is_reached()).map(words).collect();
+        RowResult::ok(reached.join("; ")).also(HostVerdict::Missing, detail, next).harmless()
+    })
+}
+
+/// The largest packets that get to the peers. Flannel derives the packet size of pods from the interface, not
+/// from the path.
+fn paths(seen: &[PathSeen]) -> Option<RowResult> {
+    let mut well = Vec::new();
+    let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
+    for one in seen {
+        match check_path_mtu(one) {
+            Known::Absent => {}
+            Known::Yes(Ok(description)) => well.push(description),
+            Known::Yes(Err(why)) => judged.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
+            Known::Unknown(unread) => {
+                let next = "let it answer on a closed UDP port (ICMP port unreachable), or compare the \
+                            networks by hand";
+                judged.push((HostVerdict::Unknown, format!("{}: {unread}", one.peer), next.to_owned()));
+            }
+        }
+    }
+    let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == HostVerdict::Missing);
+    let detail = match judged.first() {
+        None if well.is_empty() => return None,
+        None => well.join("; "),
+        Some((_, detail, _)) => detail.clone(),
+    };
+    let verdict = worst.or_else(|| judged.first().map(|(verdict, ..)| *verdict)).unwrap_or(HostVerdict::Ok);
+    Some(RowResult { verdict, findings: judged, ..RowResult::ok(detail) })
+}
+
+fn check_path_mtu(PathSeen { peer, mtu }: &PathSeen) -> Known<WithinLimit> {
+    mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, mtu.own.unwrap_or(bytes), mtu.silent))
+}
+
+/// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
+pub fn narrow(seen: &PathSeen) -> Option<Why> {
+    check_path_mtu(seen).assume_absent("an unknown measurement misses no limit")?.err()
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_sys::edge::net::path::PathMtu;
+
+    use super::*;
+
+    fn answer(peer: &str, port: u16, answer: PortAnswer) -> PeerAnswer {
+        PeerAnswer { peer: peer.into(), port, answer }
+    }
+
+    fn verdict(judged: Option<RowResult>) -> (HostVerdict, bool, usize) {
+        judged.map(|judged| (judged.verdict, judged.blocks, judged.findings.len())).unwrap()
+    }
+
+    #[test]
+    fn peers_block_only_when_none_answers() {
+        let all = [
+            answer("a", 6443, PortAnswer::Open),
+            answer("b", 6443, PortAnswer::Silent),
+            answer("a", 2380, PortAnswer::Silent),
+            answer("b", 2380, PortAnswer::Unreachable("no route".into())),
+            answer("a", 10250, PortAnswer::Refused),
+            answer("a", 7000, PortAnswer::Open),
+        ];
+        assert_eq!(verdict(peers(Some(6443), &all)), (HostVerdict::Ok, false, 1));
+        assert_eq!(verdict(peers(Some(2380), &all)), (HostVerdict::Missing, true, 1));
+        assert_eq!(verdict(peers(Some(10250), &all)), (HostVerdict::Ok, true, 0));
+        assert_eq!(verdict(peers(None, &all)), (HostVerdict::Ok, true, 0));
+        assert!(peers(Some(2379), &all).is_none());
+    }
+
+    #[test]
+    fn a_way_that_is_narrower_than_the_interface_is_named_and_a_silent_one_says_what_is_lost() {
+        let seen = |peer: &str, bytes: Option<u32>, own, silent| PathSeen {
+            peer: peer.into(),
+            mtu: PathMtu {
+                bytes: bytes
+                    .map_or_else(|| Known::unknown("the packets that get there", "silence"), Known::Yes),
+                own: Some(own),
+                silent,
+            },
+        };
+        let good = seen("a", Some(1_500), 1_500, false);
+        for (name, all, verdict, findings, words) in [
+            ("well", vec![good.clone()], HostVerdict::Ok, 0, "1500 bytes to a"),
+            (
+                "told",
+                vec![good.clone(), seen("b", Some(1_420), 1_500, false)],
+                HostVerdict::Missing,
+                1,
+                "the way to b carries packets of 1420 bytes, and the interface sends 1500",
+            ),
+            (
+                "lost",
+                vec![seen("b", Some(1_400), 1_500, true)],
+                HostVerdict::Missing,
+                1,
+                "of packets to b, those of 1400 bytes arrive and those of 1500 are silently dropped",
+            ),
+            (
+                "small",
+                vec![seen("b", Some(1_300), 1_300, false)],
+                HostVerdict::Missing,
+                1,
+                "the way to b carries 1300 bytes, which leaves pods less",
+            ),
+            ("unknown", vec![good, seen("b", None, 1_500, false)], HostVerdict::Unknown, 1, "b: "),
+        ] {
+            let judged = paths(&all).unwrap();
+            assert_eq!((judged.verdict, judged.findings.len()), (verdict, findings), "{name}");
+            assert!(judged.detail.starts_with(words), "{name}: {}", judged.detail);
+        }
+        assert!(paths(&[]).is_none());
+    }
+
+    #[test]
+    fn certificates_are_judged_by_the_first_that_ends() {
+        let now = 1_800_000_000;
+        let seen = |path: &str, begins: i64, ends: i64| CertificateSeen {
+            path: path.into(),
+            begins: now + begins * SECONDS_PER_DAY,
+            ends: now + ends * SECONDS_PER_DAY,
+        };
+        let judged = |all: &[CertificateSeen]| {
+            let judged = certificates(&Known::Yes(all.to_vec()), &Known::Yes(now)).unwrap();
+            (judged.verdict, judged.detail)
+        };
+        let ca = seen("/ca.crt", -100, 3_550);
+        for (leaf, verdict, words) in [
+            (seen("/a.crt", -100, 265), HostVerdict::Ok, "2 of them; the first expires in 265 days"),
+            (seen("/a.crt", -340, 25), HostVerdict::Missing, "/a.crt expires in 25 days"),
+            (seen("/a.crt", -400, -35), HostVerdict::Missing, "/a.crt expired 34 days ago"),
+            (seen("/a.crt", 1, 300), HostVerdict::Missing, "/a.crt is not valid yet"),
+        ] {
+            let message = judged(&[ca.clone(), leaf]);
+            assert!(message.0 == verdict && message.1.starts_with(words), "{message:?}");
+        }
+        assert!(certificates(&Known::Absent, &Known::Yes(now)).is_none());
+        let unread = certificates(&Known::unknown("a.crt", "nonsense"), &Known::Yes(now)).unwrap();
+        assert_eq!(unread.verdict, HostVerdict::Unknown);
+    }
+
+    #[test]
+    fn an_even_number_of_voters_is_told_whatever_was_configured() {
+        let judged = |counts, voters| {
+            odd_servers(&HostWanted { counts, voters, ..HostWanted::default() })
+                .map(|judged| (judged.verdict, judged.detail))
+        };
+        let counts = Some((3, 3));
+        let message = "3 wanted, of which 1 may fail; 3 votes are needed to create the cluster".to_owned();
+        assert_eq!(judged(counts, None), Some((HostVerdict::Ok, message.clone())));
+        assert_eq!(judged(counts, Some(0)), Some((HostVerdict::Ok, message)), "an agent knows of none");
+        assert_eq!(
+            judged(counts, Some(5)),
+            Some((HostVerdict::Ok, "5 voters, of which 2 may fail".to_owned()))
+        );
+        for (voters, words) in [
+            (2, "etcd has 2 voters: 0 may fail, no more than with 1, and every write needs one more answer"),
+            (4, "etcd has 4 voters: 1 may fail, no more than with 3, and every write needs one more answer"),
+        ] {
+            assert_eq!(judged(counts, Some(voters)), Some((HostVerdict::Missing, words.to_owned())));
+        }
+        assert_eq!(judged(None, None), None);
+    }
+}

@@ -1,0 +1,232 @@
+//! Modules that the kernel loads on demand. Muster only checks that they exist.
+
+use std::collections::BTreeSet;
+
+use muster_core::profile::Manager;
+use muster_core::types::Known;
+
+use super::{HostVerdict, HostWanted, RowResult};
+use crate::{FileFacts, LiveFacts};
+
+/// The rules need one module of each group. k3s's iptables works through nf_tables, or with the old tables.
+const IPTABLES_MODULES: [&[&str]; 4] =
+    [&["nft_compat", "ip_tables"], &["xt_comment"], &["xt_conntrack"], &["br_netfilter"]];
+
+/// The two variants of iptables, each with its module.
+const IPTABLES_VARIANTS: [(&str, &str); 2] = [("nft", "nft_compat"), ("legacy", "ip_tables")];
+
+/// With flannel's default backend, k3s exits on a kernel without VXLAN.
+pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if !matches!(wanted.flannel_backend.as_str(), "" | "vxlan") {
+        return None;
+    }
+    let next = "install the distribution's extra modules package (Ubuntu on a Raspberry Pi: \
+                linux-modules-extra-raspi), or choose another k3s.flannel-backend for a new cluster";
+    let judged = match find("vxlan", files, live) {
+        Some(how) => RowResult::ok(how),
+        None => judge_unlisted("vxlan", files, live, next),
+    };
+
+    // Without the list of built-in modules, or with other settings for flannel, k3s may still run.
+    let is_certain = !files.builtin.is_absent()
+        && !wanted.options.is_set("flannel-conf")
+        && !wanted.options.is_set("flannel-backend");
+    Some(if is_certain { judged } else { judged.harmless() })
+}
+
+pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
+    let is_met = |name: &&str| {
+        let has_effect = live.effects.get(name).is_some_and(|effect| effect.yes().is_some());
+        has_effect || find(name, files, live).is_some() || wanted.skip.contains(&format!("module.{name}"))
+    };
+    let unmet = IPTABLES_MODULES.iter().filter(|group| !group.iter().any(is_met));
+    let lacking: Vec<String> = unmet.map(|group| group.join(" or ")).collect();
+    let judged = if !lacking.is_empty() {
+        judge_unlisted(&lacking.join(", no "), files, live, advise_extra_modules(files))
+    } else if let Some((module, other)) = find_unfit_variant(files, wanted, is_met) {
+        let next = format!(
+            "switch to iptables-{other}. On Debian and Ubuntu: update-alternatives --set iptables /usr/sbin/iptables-{other}, \
+             and the same for ip6tables"
+        );
+        judge_unlisted(&format!("{module}, which this host's iptables needs"), files, live, &next)
+    } else {
+        return RowResult::ok("this kernel has the modules");
+    };
+
+    // A container's module files may be those of another kernel, and another network plugin may need no iptables.
+    let is_certain = judged.verdict == HostVerdict::Missing
+        && files.builtin.yes().is_some()
+        && live.container.is_absent()
+        && wanted.flannel_backend != "none"
+        && !wanted.options.is_set("flannel-backend");
+    if is_certain { judged } else { judged.harmless() }
+}
+
+/// The module that the host's iptables lacks, and the other variant. k3s's own iptables chooses by itself.
+fn find_unfit_variant(
+    files: &FileFacts,
+    wanted: &HostWanted,
+    is_met: impl Fn(&&str) -> bool,
+) -> Option<(&'static str, &'static str)> {
+    let program = files.iptables_program.yes().filter(|_| !wanted.options.is_set("prefer-bundled-bin"))?;
+    let (_, module) =
+        IPTABLES_VARIANTS.into_iter().find(|(variant, _)| *program == format!("xtables-{variant}-multi"))?;
+    let (other, _) = IPTABLES_VARIANTS.into_iter().find(|(_, other)| *other != module)?;
+    (!is_met(&module)).then_some((module, other))
+}
+
+pub(super) fn advise_extra_modules(files: &FileFacts) -> &'static str {
+    match files.manager.yes() {
+        // Without the version, dnf installs the modules of the newest kernel, which may not be running.
+        Some(Manager::Dnf) => {
+            "run: dnf install kernel-modules-extra-$(uname -r). If that version is gone, install kernel and \
+             kernel-modules-extra, and reboot"
+        }
+        _ => {
+            "install the distribution's extra modules package for the running kernel, or reboot into the kernel whose \
+             modules are installed"
+        }
+    }
+}
+
+/// How the kernel has a module, if one of its lists names it.
+fn find(name: &str, files: &FileFacts, live: &LiveFacts) -> Option<&'static str> {
+    let lists_it = |list: &Known<BTreeSet<String>>| list.yes().is_some_and(|list| list.contains(name));
+    let lists =
+        [(&live.loaded, "loaded"), (&files.builtin, "built in"), (&files.loadable, "loaded on demand")];
+    lists.into_iter().find(|(list, _)| lists_it(list)).map(|(_, how)| how)
+}
+
+/// The result for modules that no list names.
+fn judge_unlisted(names: &str, files: &FileFacts, live: &LiveFacts, next: &str) -> RowResult {
+    match (&files.loadable, &live.loaded) {
+        (Known::Yes(_), Known::Yes(_)) => {
+            RowResult::missing(format!("this kernel has no module {names}"), next)
+        }
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
+        // A kernel without module files: the module is built in or missing, and only its use shows which.
+        (Known::Absent, _) | (_, Known::Absent) => {
+            RowResult::ok("cannot be told before it is used: no module files here")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::profile::Blocks;
+
+    use super::*;
+    use crate::facts::kernel::parse_module_paths;
+    use crate::testing::copy_of;
+    use crate::{HostFacts, Scope, Tree, plan, probe_as};
+
+    fn probe(tree: &str) -> HostFacts {
+        probe_as(&Tree::new(copy_of(tree).path()), Scope::Live)
+    }
+
+    /// The cloud images of Rocky and AlmaLinux 10 lack the package kernel-modules-extra.
+    fn without_extra_modules() -> HostFacts {
+        let mut facts = probe("almalinux-10.minimal.by-hand");
+        facts.files.loadable =
+            Known::Yes(["nf_conntrack", "nf_tables", "overlay", "vxlan"].map(String::from).into());
+        facts
+    }
+
+    #[test]
+    fn a_kernel_without_its_extra_modules_is_refused_with_their_package() {
+        let judged = plan(&without_extra_modules(), &HostWanted::default());
+        let worst = judged.worst().unwrap();
+
+        assert_eq!((worst.row.as_str(), worst.blocks), ("module.iptables", Blocks::Everything));
+        assert_eq!(
+            worst.why.detail,
+            "this kernel has no module nft_compat or ip_tables, no xt_comment, no xt_conntrack, no br_netfilter"
+        );
+        assert!(worst.why.next.contains("dnf install kernel-modules-extra-$(uname -r)"));
+    }
+
+    #[test]
+    fn missing_modules_do_not_block_a_member_or_another_network_plugin() {
+        let member = HostWanted { k3s_runs: true, ..HostWanted::default() };
+        let own_plugin = HostWanted { flannel_backend: "none".into(), ..HostWanted::default() };
+
+        for wanted in [member, own_plugin] {
+            assert!(plan(&without_extra_modules(), &wanted).may_run(), "{wanted:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_complete_lists_of_the_running_kernel_block() {
+        let doubts: [fn(&mut HostFacts); 5] = [
+            |facts| facts.files.builtin = Known::Absent,
+            |facts| facts.files.loadable = Known::Absent,
+            |facts| facts.files.loadable = Known::unknown("modules.dep", "denied"),
+            |facts| facts.live.as_mut().unwrap().loaded = Known::Absent,
+            |facts| facts.live.as_mut().unwrap().container = Known::Yes("docker".into()),
+        ];
+
+        for (at, doubt) in doubts.into_iter().enumerate() {
+            let mut facts = without_extra_modules();
+            doubt(&mut facts);
+            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostWanted::default());
+            assert!(!judged.blocks, "doubt {at}");
+        }
+    }
+
+    #[test]
+    fn debians_modules_count_whether_they_are_loadable_or_built_in() {
+        let list = include_str!("../../../testdata/host/network-modules.debian-12.6.1.0-59-cloud-amd64.txt");
+        let debians = Known::Yes(parse_module_paths(list));
+
+        let mut loadable = without_extra_modules();
+        loadable.files.loadable = debians.clone();
+        let mut built_in = without_extra_modules();
+        built_in.files.builtin = debians;
+
+        for facts in [loadable, built_in] {
+            let judged = iptables(&facts.files, facts.live.as_ref().unwrap(), &HostWanted::default());
+            assert_eq!(judged.verdict, HostVerdict::Ok, "{}", judged.detail);
+        }
+    }
+
+    #[test]
+    fn a_kernel_without_vxlan_blocks_only_that_backend() {
+        let mut facts = probe("debian-12.cloud-vm.by-hand");
+        let Known::Yes(loadable) = &mut facts.files.loadable else { panic!("there is no modules.dep") };
+        loadable.remove("vxlan");
+
+        for (backend, blocks) in [("vxlan", Blocks::Everything), ("host-gw", Blocks::Nothing)] {
+            let wanted = HostWanted { flannel_backend: backend.into(), ..HostWanted::default() };
+            assert_eq!(plan(&facts, &wanted).blocks(), blocks, "{backend}");
+        }
+    }
+
+    #[test]
+    fn the_kernel_needs_the_module_of_the_iptables_that_the_host_has() {
+        for (variant, module, advice) in [
+            ("nft", "ip_tables", Some("iptables-legacy")),
+            ("legacy", "nft_compat", Some("iptables-nft")),
+            ("nft", "nft_compat", None),
+            ("legacy", "ip_tables", None),
+        ] {
+            let tree = copy_of("debian-12.cloud-vm.by-hand");
+            let program = format!("xtables-{variant}-multi");
+            crate::testing::put(tree.path(), &format!("/usr/local/sbin/{program}"), "");
+            std::os::unix::fs::symlink(program, tree.path().join("usr/local/sbin/iptables")).unwrap();
+
+            let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
+            let modules =
+                [module, "xt_comment", "xt_conntrack", "br_netfilter", "vxlan", "overlay", "nf_conntrack"];
+            facts.files.loadable = Known::Yes(modules.map(String::from).into());
+            facts.live.as_mut().unwrap().loaded = Known::Yes(BTreeSet::new());
+
+            let judged = plan(&facts, &HostWanted::default());
+            let finding = judged
+                .findings
+                .iter()
+                .find(|one| one.row == "module.iptables" && one.blocks == Blocks::Everything);
+            assert_eq!(finding.is_some(), advice.is_some(), "{variant} with {module}");
+            assert!(finding.zip(advice).is_none_or(|(finding, advice)| finding.why.next.contains(advice)));
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! Compares the cluster's network settings with the machine's interfaces, addresses and routes.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use muster_core::config::{Seed, Settings};
+use muster_core::types::Known;
+use muster_sys::edge::net::link::{LinkKind, kind_of};
+use muster_sys::edge::net::netif::routes::Route;
+
+use super::machine::interface_name;
+use super::{HostWanted, RowResult, few};
+use crate::LiveFacts;
+
+/// Name prefixes of the bridges that other container engines and hypervisors create.
+const FOREIGN_BRIDGES: [&str; 7] = ["docker", "br-", "podman", "nerdctl", "virbr", "lxdbr", "lxcbr"];
+/// Name prefixes of interfaces that network plugins create, which [`kind_of`] classifies as something else.
+const PLUGIN_INTERFACES: [&str; 4] = ["tunl", "vxlan.calico", "wireguard.cali", "weave"];
+/// Networks to suggest instead of one that is in use.
+const SPARE_POD_NETWORKS: [&str; 3] = ["10.52.0.0/16", "172.28.0.0/16", "fd52::/56"];
+const SPARE_SERVICE_NETWORKS: [&str; 3] = ["10.53.0.0/16", "172.29.0.0/16", "fd53::/112"];
+
+/// The cluster's networks, and the addresses in the settings that must lie outside them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterNetworks {
+    pods: Vec<IpNet>,
+    services: Vec<IpNet>,
+    /// The cluster's DNS service. A host may use it as a name server on purpose.
+    dns: Vec<IpAddr>,
+    /// Each address with a description, such as "the seed".
+    configured: Vec<(&'static str, IpAddr)>,
+}
+
+impl ClusterNetworks {
+    pub(super) fn of(settings: &Settings) -> Self {
+        fn list<T: std::str::FromStr>(text: &str) -> Vec<T> {
+            text.split(',').filter_map(|one| one.trim().parse().ok()).collect()
+        }
+        let services: Vec<IpNet> = list(&settings.k3s.service_cidr);
+        // k3s's default is the network's address plus ten.
+        let tenth = |network: &IpNet| network.hosts().filter(|ip| *ip != network.network()).nth(9);
+        let dns = settings.k3s.cluster_dns.as_deref();
+        let seeds = settings.seeds.iter().filter_map(|seed| match seed {
+            Seed::Address(address) => Some(("the seed", address.ip())),
+            Seed::Name(..) => None,
+        });
+        let database = settings.k3s.datastore.as_ref().and_then(|store| store.host.parse().ok());
+        Self {
+            pods: list(&settings.k3s.cluster_cidr),
+            dns: dns.map_or_else(|| services.iter().filter_map(tenth).collect(), list),
+            services,
+            configured: (settings.node_ips.iter().map(|ip| ("this machine's address", *ip)))
+                .chain(seeds)
+                .chain(settings.listed_founders.iter().map(|ip| ("the founder", *ip)))
+                .chain(settings.floating_address.map(|ip| ("the floating address", ip)))
+                .chain(database.map(|ip| ("the database", ip)))
+                .collect(),
+        }
+    }
+}
+
+/// An address or network that the machine uses.
+struct Used {
+    what: String,
+    network: IpNet,
+}
+
+/// The row `network.overlap`: addresses that k3s would make unreachable.
+pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let networks = &wanted.networks;
+    if networks.services.is_empty() {
+        return None;
+    }
+    let used = essential(live, wanted);
+    let found = conflicts(&used, live, wanted);
+    Some(match (&live.addresses, &live.routes) {
+        _ if !found.is_empty() && wanted.knows_cluster => {
+            report(&found, wanted, "network.overlap").harmless()
+        }
+        _ if !found.is_empty() => report(&found, wanted, "network.overlap"),
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => RowResult::unknown(unread),
+        _ => RowResult::ok("the pod and service networks are not in use here"),
+    })
+}
+
+/// The row `network.routes`: other routes into those networks. They may be deliberate, so they block nothing.
+pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    // Other network plugins create interfaces and routes of any name.
+    if !has_flannel(wanted) {
+        return None;
+    }
+    let counts = |route: &&Route| {
+        let is_flannels = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
+        // A route for the whole service network is the usual substitute for a default route.
+        let is_for_services = wanted.networks.services.contains(&route.destination);
+        let is_essential = route.gateway.is_none() && is_own(&route.interface, live, wanted);
+        !(is_flannels || is_for_services || is_essential || is_of_cluster(&route.interface))
+    };
+    let used = |route: &Route| Used {
+        what: format!("the route to {} on {}", route.destination, route.interface),
+        network: route.destination,
+    };
+    let used: Vec<Used> = live.routes.yes()?.iter().filter(counts).map(used).collect();
+    let found = conflicts(&used, live, wanted);
+    (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
+}
+
+/// The row `flannel-iface`: an interface that is named in k3s's options must have an address.
+pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    // With `vpn-auth`, k3s creates the interface itself.
+    if !has_flannel(wanted) || wanted.options.is_set("vpn-auth") || wanted.options.is_set("vpn-auth-file") {
+        return None;
+    }
+    // The label of an additional address, such as `eth0:1`, begins with its interface.
+    let present: BTreeSet<&str> =
+        live.addresses.yes()?.iter().filter_map(|address| address.interface.split(':').next()).collect();
+    let missing: Vec<Option<&str>> = wanted
+        .options
+        .values("flannel-iface")
+        .map(|name| name.filter(|name| !present.contains(name)))
+        .collect();
+    let name = missing.iter().flatten().next()?;
+    let others: Vec<&str> = present.iter().copied().filter(|name| !is_of_cluster(name)).collect();
+    let judged = RowResult::missing(
+        format!(
+            "flannel-iface is {name:?}, and no interface of that name has an address here (found: {})",
+            few(&others)
+        ),
+        "bring that interface up, or correct flannel-iface in muster.toml or /etc/rancher/k3s/config.yaml and run \
+         muster up. Without flannel-iface, flannel uses the interface of the node's address",
+    );
+    // The machine can still take a role whose options are right.
+    Some(if missing.iter().all(Option::is_some) { judged } else { judged.harmless() })
+}
+
+fn has_flannel(wanted: &HostWanted) -> bool {
+    wanted.flannel_backend != "none"
+}
+
+/// Whether an interface belongs to a cluster's own networking, perhaps that of an earlier k3s.
+fn is_of_cluster(interface: &str) -> bool {
+    let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
+    among(&PLUGIN_INTERFACES)
+        || matches!(kind_of(interface), LinkKind::Container | LinkKind::Loopback) && !among(&FOREIGN_BRIDGES)
+}
+
+/// Whether an interface is certainly the machine's own.
+fn is_own(interface: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
+    interface_name(live, wanted) == Some(interface)
+        || has_flannel(wanted) && kind_of(interface) == LinkKind::Machine && !is_of_cluster(interface)
+}
+
+/// The addresses and networks that the machine cannot do without.
+fn essential(live: &LiveFacts, wanted: &HostWanted) -> Vec<Used> {
+    let address = |what: &str, ip: IpAddr| Used { what: format!("{what} {ip}"), network: ip.into() };
+    let mut used = Vec::new();
+    for own in live.addresses.yes().into_iter().flatten().filter(|own| is_own(&own.interface, live, wanted)) {
+        used.push(address("this machine's address", own.ip));
+    }
+    for route in
+        live.routes.yes().into_iter().flatten().filter(|route| is_own(&route.interface, live, wanted))
+    {
+        match route.gateway {
+            Some(gateway) if route.is_default() => used.push(address("the gateway", gateway)),
+            None if !wanted.networks.services.contains(&route.destination) => used.push(Used {
+                what: format!("the network {} on {}", route.destination, route.interface),
+                network: route.destination,
+            }),
+            _ => {}
+        }
+    }
+    let servers = live.name_servers.yes().into_iter().flatten().flat_map(|(_, servers)| servers);
+    let servers =
+        servers.filter_map(|server| server.parse().ok()).filter(|ip| !wanted.networks.dns.contains(ip));
+    used.extend(servers.map(|ip| address("the name server", ip)));
+    used.extend(wanted.networks.configured.iter().map(|(what, ip)| address(what, *ip)));
+    used
+}
+
+/// One of the cluster's networks that holds something else.
+struct Conflict {
+    detail: String,
+    /// The assignment that moves the network, such as `cluster-cidr = "10.52.0.0/16"`.
+    remedy: String,
+}
+
+/// A wider route, such as 10.0.0.0/8 over a VPN, is no conflict: the cluster's routes are more specific.
+fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Conflict> {
+    // Without flannel, pods may take their addresses from the machines' network by design.
+    let pods = if has_flannel(wanted) { wanted.networks.pods.as_slice() } else { &[] };
+    let mut found = Vec::new();
+    for (name, key, networks, spares) in [
+        ("pod", "cluster-cidr", pods, SPARE_POD_NETWORKS),
+        ("service", "service-cidr", wanted.networks.services.as_slice(), SPARE_SERVICE_NETWORKS),
+    ] {
+        let holds = |network: &IpNet| used.iter().any(|one| network.contains(&one.network));
+        let Some(network) = networks.iter().find(|network| holds(network)) else { continue };
+        let mut inside: Vec<(&IpNet, &str)> = Vec::new();
+        for one in used.iter().filter(|one| network.contains(&one.network)) {
+            if inside.iter().all(|(other, _)| **other != one.network) {
+                inside.push((&one.network, &one.what));
+            }
+        }
+        let inside: Vec<&str> = inside.into_iter().map(|(_, what)| what).collect();
+        let replace = |old: &IpNet| match holds(old) {
+            true => spare(*old, &spares, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
+            false => old.to_string(),
+        };
+        found.push(Conflict {
+            detail: format!("the {name} network {network} (k3s.{key}) contains {}", few(&inside)),
+            remedy: format!("{key} = \"{}\"", networks.iter().map(replace).collect::<Vec<_>>().join(",")),
+        });
+    }
+    found
+}
+
+/// A network of the same family as `old` that overlaps nothing known on this machine.
+fn spare(old: IpNet, spares: &[&'static str], live: &LiveFacts, wanted: &HostWanted) -> Option<&'static str> {
+    let routes = live.routes.yes().into_iter().flatten().map(|route| route.destination);
+    let taken: Vec<IpNet> = routes.chain(essential(live, wanted).iter().map(|one| one.network)).collect();
+    let cluster = || wanted.networks.pods.iter().chain(&wanted.networks.services);
+    let is_free = |spare: IpNet| {
+        spare.addr().is_ipv4() == old.addr().is_ipv4()
+            && !taken.iter().any(|taken| spare.contains(taken))
+            && !cluster().any(|other| spare.contains(other) || other.contains(&spare))
+    };
+    spares.iter().copied().find(|spare| spare.parse().is_ok_and(is_free))
+}
+
+fn report(found: &[Conflict], wanted: &HostWanted, row: &str) -> RowResult {
+    let details: Vec<&str> = found.iter().map(|one| one.detail.as_str()).collect();
+    let remedies: Vec<&str> = found.iter().map(|one| one.remedy.as_str()).collect();
+    let existing = format!(
+        "keeps its networks for life, so do not change them: move these addresses, or accept the overlap \
+         with host.skip = [\"{row}\"]"
+    );
+    let next = if wanted.knows_cluster || wanted.k3s_runs {
+        format!("the cluster {existing}")
+    } else {
+        format!(
+            "for a new cluster, write {} under [k3s] in /etc/muster/muster.toml on every machine, then run \
+             muster up. An existing cluster {existing}",
+            remedies.join(" and ")
+        )
+    };
+    RowResult::missing(format!("{}: k3s can make these unreachable", details.join("; ")), next)
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::profile::Blocks;
+    use muster_sys::edge::net::netif::Address;
+
+    use super::*;
+    use crate::testing::copy_of;
+    use crate::{HostFacts, HostFinding, K3sOptions, Scope, Tree, plan, probe_as};
+
+    fn wanted(env: &[(&str, &str)]) -> HostWanted {
+        HostWanted { networks: ClusterNetworks::of(&settings(env)), ..HostWanted::default() }
+    }
+
+    /// A machine with its default route on eth0, and these addresses with their connected routes.
+    fn machine(addresses: &[(&str, &str)]) -> HostFacts {
+        let mut facts = probe_as(&Tree::new(copy_of("debian-12.cloud-vm.by-hand").path()), Scope::Live);
+        let mut all = Vec::new();
+        for (interface, network) in addresses {
+            let network: IpNet = network.parse().unwrap();
+            all.push(Address {
+                interface: (*interface).into(),
+                ip: network.addr(),
+                prefix: network.prefix_len(),
+            });
+            facts = with_route(facts, interface, &network.trunc().to_string(), None);
+        }
+        facts.live.as_mut().unwrap().addresses = Known::Yes(all);
+        facts
+    }
+
+    fn with_route(mut facts: HostFacts, interface: &str, to: &str, gateway: Option<&str>) -> HostFacts {
+        let Known::Yes(routes) = &mut facts.live.as_mut().unwrap().routes else { panic!("no routes") };
+        let (destination, gateway) = (to.parse().unwrap(), gateway.map(|ip| ip.parse().unwrap()));
+        routes.push(Route {
+            interface: interface.into(),
+            destination,
+            gateway,
+            metric: 0,
+            advertised: false,
+        });
+        facts
+    }
+
+    fn finding(facts: &HostFacts, wanted: &HostWanted) -> Option<HostFinding> {
+        plan(facts, wanted).findings.into_iter().find(|finding| finding.row.starts_with("network."))
+    }
+
+    #[test]
+    fn a_machine_inside_the_pod_network_starts_no_k3s() {
+        let found = finding(&machine(&[("eth0", "10.42.0.5/24")]), &wanted(&[])).unwrap();
+        assert_eq!(found.blocks, Blocks::Everything);
+        assert!(found.why.detail.contains("(k3s.cluster-cidr) contains this machine's address 10.42.0.5"));
+        assert!(found.why.next.contains("cluster-cidr = \"10.52.0.0/16\""), "{found:?}");
+    }
+
+    #[test]
+    fn the_suggested_network_is_free_and_ends_the_finding() {
+        let facts = machine(&[("eth0", "10.43.7.5/8"), ("eth1", "10.53.0.5/24")]);
+        assert!(finding(&facts, &wanted(&[])).unwrap().why.next.contains("service-cidr = \"172.29.0.0/16\""));
+        let mut moved = settings(&[]);
+        moved.k3s.service_cidr = "172.29.0.0/16".into();
+        assert_eq!(
+            finding(&facts, &HostWanted { networks: ClusterNetworks::of(&moved), ..wanted(&[]) }),
+            None
+        );
+    }
+
+    #[test]
+    fn a_machine_of_an_existing_cluster_is_only_warned() {
+        for (k3s_runs, knows_cluster) in [(true, true), (false, true)] {
+            let wanted = HostWanted { k3s_runs, knows_cluster, ..wanted(&[]) };
+            let found = finding(&machine(&[("eth0", "10.42.0.5/24")]), &wanted).unwrap();
+            assert_eq!(found.blocks, Blocks::Nothing);
+            assert!(!found.why.next.contains("cluster-cidr ="), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_seed_inside_the_pod_network_blocks() {
+        let wanted = wanted(&[("MUSTER_FOUNDERS", "10.42.3.1,10.0.0.2,10.0.0.3")]);
+        let found = finding(&machine(&[]), &wanted).unwrap();
+        assert!(found.blocks == Blocks::Everything && found.why.detail.contains("10.42.3.1"), "{found:?}");
+    }
+
+    #[test]
+    fn a_name_server_blocks_unless_it_is_the_clusters_own() {
+        for (server, blocks) in [("10.43.0.2", true), ("10.42.0.10", true), ("10.43.0.10", false)] {
+            let mut facts = machine(&[]);
+            let files = vec![("/etc/resolv.conf".to_owned(), vec![server.to_owned()])];
+            facts.live.as_mut().unwrap().name_servers = Known::Yes(files);
+            assert_eq!(finding(&facts, &wanted(&[])).is_some(), blocks, "{server}");
+        }
+    }
+
+    #[test]
+    fn the_interfaces_of_an_earlier_k3s_are_no_conflict() {
+        let own = [("cni0", "10.42.0.1/24"), ("flannel.1", "10.42.0.0/32"), ("kube-ipvs0", "10.43.0.1/32")];
+        let facts = with_route(machine(&own), "flannel.1", "10.42.1.0/24", Some("10.42.1.0"));
+        assert_eq!(finding(&facts, &wanted(&[])), None);
+    }
+
+    #[test]
+    fn a_wider_route_and_one_for_the_whole_service_network_are_no_conflict() {
+        let facts = with_route(machine(&[("eth1", "10.0.0.5/8")]), "eth0", "10.43.0.0/16", None);
+        assert_eq!(finding(&facts, &wanted(&[])), None);
+    }
+
+    #[test]
+    fn a_docker_bridge_or_a_vpn_route_is_a_warning() {
+        for facts in
+            [machine(&[("docker0", "10.42.0.1/16")]), with_route(machine(&[]), "wg0", "10.42.8.0/24", None)]
+        {
+            let found = finding(&facts, &wanted(&[])).unwrap();
+            assert_eq!((&*found.row, found.blocks), ("network.routes", Blocks::Nothing));
+        }
+    }
+
+    #[test]
+    fn the_routes_of_host_gw_and_of_other_plugins_are_no_conflict() {
+        let facts = with_route(machine(&[]), "eth0", "10.42.1.0/24", Some("192.168.1.12"));
+        for backend in ["host-gw", "none"] {
+            assert_eq!(finding(&facts, &HostWanted { flannel_backend: backend.into(), ..wanted(&[]) }), None);
+        }
+    }
+
+    #[test]
+    fn a_missing_flannel_interface_blocks_if_every_role_names_it() {
+        let facts = machine(&[("ens18", "192.168.1.5/24")]);
+        let blocks = |roles: &[&str]| {
+            let wanted = HostWanted { options: K3sOptions::of_roles(roles), ..HostWanted::default() };
+            let mut findings = plan(&facts, &wanted).findings.into_iter();
+            findings.find(|finding| finding.row == "flannel-iface").map(|finding| finding.blocks)
+        };
+        assert_eq!(blocks(&["flannel-iface: eth1", "flannel-iface: eth1"]), Some(Blocks::Everything));
+        assert_eq!(blocks(&["flannel-iface: eth1", ""]), Some(Blocks::Nothing));
+        assert_eq!(blocks(&["flannel-iface: ens18"]), None);
+    }
+}

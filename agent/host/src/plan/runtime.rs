@@ -1,0 +1,172 @@
+//! Rows for k3s's container runtime and for the pods' volumes.
+
+use muster_core::profile::Package;
+use muster_core::types::Known;
+
+use super::{HostWanted, RowResult, minor};
+use crate::{FileFacts, LiveFacts};
+
+/// The oldest minor release that is known to lack the old flannel fields of a containerd template.
+const MINOR_WITHOUT_FLANNEL_FIELDS: u32 = 36;
+
+fn runs_own_containerd(wanted: &HostWanted) -> bool {
+    !wanted.options.is_set("docker") && !wanted.options.is_set("container-runtime-endpoint")
+}
+
+/// There is no row without a template.
+pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let template = match &live.containerd_template {
+        _ if !runs_own_containerd(wanted) => return None,
+        Known::Yes(template) => template,
+        Known::Absent => return None,
+        Known::Unknown(unread) => return Some(RowResult::unknown(unread).harmless()),
+    };
+    let path = &template.path;
+    let restart = if wanted.k3s_runs { ". Then restart k3s" } else { "" };
+    let next = format!(
+        "move that file away, or keep only your additions in it, below the line {{{{ template \"base\" . }}}}{restart}"
+    );
+    let fails_now = minor(&wanted.k3s_version).is_some_and(|minor| minor >= MINOR_WITHOUT_FLANNEL_FIELDS);
+    Some(match &template.removed_field {
+        Some(field) if fails_now => RowResult::missing(
+            format!(
+                "{path} uses {field}, which k3s {} does not have: k3s cannot start with it",
+                wanted.k3s_version
+            ),
+            next,
+        ),
+        Some(field) => RowResult::missing(
+            format!(
+                "{path} uses {field}, which newer releases of k3s do not have: v1.36 cannot start with it"
+            ),
+            next,
+        )
+        .harmless(),
+        None if !template.configures_cni && wanted.flannel_backend != "none" => RowResult::missing(
+            format!(
+                "{path} does not tell containerd where k3s's network plugins are, so the Node stays NotReady"
+            ),
+            next,
+        )
+        .harmless(),
+        None => RowResult::ok(path.clone()),
+    })
+}
+
+/// There is a row only if the file system cannot hold overlays. A member's k3s reports that itself.
+pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let uses_overlays =
+        wanted.options.values("snapshotter").all(|name| name.is_none_or(|name| name == "overlayfs"));
+    if wanted.k3s_runs || !uses_overlays || !runs_own_containerd(wanted) {
+        return None;
+    }
+    let mount = live.images_mount.yes().filter(|mount| matches!(&*mount.kind, "nfs" | "nfs4" | "overlay"))?;
+    let judged = RowResult::missing(
+        format!(
+            "k3s keeps container images on {} ({}), where containerd's overlayfs snapshotter does not work",
+            mount.point.display(),
+            mount.kind
+        ),
+        "mount a local disk at k3s's data directory, or set k3s.data-dir to one; or write snapshotter = \"native\" \
+         under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
+    );
+    // The root of a container is usually an overlay, even if a setup is only built or tried there.
+    Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.harmless() } else { judged })
+}
+
+/// There is a row only if iSCSI was asked for and multipathd starts.
+pub(super) fn multipath(files: &FileFacts, wanted: &HostWanted) -> Option<RowResult> {
+    let enabled = files.enabled.yes()?;
+    let starts = ["multipathd.service", "multipathd.socket"].iter().any(|unit| enabled.contains(*unit));
+    if !starts || !wanted.packages.contains(Package::Iscsi.word()) {
+        return None;
+    }
+    if *try_fact!(files.multipath_spares_disks)? {
+        return Some(RowResult::ok("multipathd has a blacklist, or takes only disks with several paths"));
+    }
+    Some(RowResult::missing(
+        "multipathd starts at boot and has no blacklist: it can claim Longhorn's volumes, and mounts then fail \
+             with \"already mounted or mount point busy\"",
+        "add this to /etc/multipath.conf, then run systemctl restart multipathd: blacklist {; device {; \
+             vendor \"IET\"; product \"VIRTUAL-DISK\"; }; }",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use muster_core::profile::Blocks;
+
+    use crate::testing::{copy_of, put};
+    use crate::{HostFinding, HostWanted, K3sOptions, Scope, Tree, plan, probe_with};
+
+    const VM: &str = "debian-12.cloud-vm.by-hand";
+    const OLD_TEMPLATE: &str = "{{ if not .NodeConfig.NoFlannel }}# settings for the GPU{{ end }}";
+
+    fn finding(root: &Path, row: &str, wanted: &HostWanted) -> Option<HostFinding> {
+        let facts = probe_with(&Tree::new(root), Scope::Live, wanted.data_dir.as_deref());
+        plan(&facts, wanted).findings.into_iter().find(|finding| finding.row == row)
+    }
+
+    fn release(version: &str) -> HostWanted {
+        HostWanted { k3s_version: version.into(), data_dir: Some("/srv/k3s".into()), ..HostWanted::default() }
+    }
+
+    #[test]
+    fn an_old_template_blocks_only_a_release_that_cannot_use_it() {
+        let tree = copy_of(VM);
+        put(tree.path(), "/srv/k3s/agent/etc/containerd/config.toml.tmpl", OLD_TEMPLATE);
+        for (version, blocks) in [("v1.36.3+k3s1", Blocks::Everything), ("v1.33.1+k3s1", Blocks::Nothing)] {
+            let found = finding(tree.path(), "containerd.template", &release(version)).unwrap();
+            assert_eq!(found.blocks, blocks);
+            assert!(found.why.detail.starts_with("/srv/k3s/agent/etc/containerd/config.toml.tmpl uses"));
+        }
+    }
+
+    #[test]
+    fn a_template_that_k3s_does_not_read_is_ignored() {
+        let tree = copy_of(VM);
+        let wanted = release("v1.36.3+k3s1");
+        put(tree.path(), "/srv/k3s/agent/etc/containerd/config.toml.tmpl", OLD_TEMPLATE);
+        let docker = HostWanted { options: K3sOptions::of_roles(&["docker: true"]), ..wanted.clone() };
+        assert_eq!(finding(tree.path(), "containerd.template", &docker), None);
+        put(tree.path(), "/srv/k3s/agent/etc/containerd/config-v3.toml.tmpl", "{{ template \"base\" . }}");
+        assert_eq!(finding(tree.path(), "containerd.template", &wanted), None);
+    }
+
+    #[test]
+    fn a_template_without_cni_is_a_warning() {
+        let tree = copy_of(VM);
+        put(tree.path(), "/srv/k3s/agent/etc/containerd/config.toml.tmpl", "version = 2\n");
+        let found = finding(tree.path(), "containerd.template", &release("v1.36.3+k3s1")).unwrap();
+        assert!(found.blocks == Blocks::Nothing && found.why.detail.ends_with("NotReady"), "{found:?}");
+    }
+
+    #[test]
+    fn multipathd_is_named_with_iscsi_until_the_advice_is_followed() {
+        let tree = copy_of(VM);
+        put(tree.path(), "/etc/systemd/system/sysinit.target.wants/multipathd.service", "");
+        put(tree.path(), "/etc/multipath.conf", "defaults {\n    user_friendly_names yes\n}\n");
+        assert_eq!(finding(tree.path(), "multipath", &HostWanted::default()), None);
+        let iscsi = HostWanted { packages: ["iscsi".to_owned()].into(), ..HostWanted::default() };
+        let next = finding(tree.path(), "multipath", &iscsi).unwrap().why.next;
+        let lines = next.rsplit_once(": ").unwrap().1.replace("; ", "\n");
+        put(tree.path(), "/etc/multipath/conf.d/longhorn.conf", &lines);
+        assert_eq!(finding(tree.path(), "multipath", &iscsi), None);
+    }
+
+    #[test]
+    fn images_on_nfs_or_an_overlay_block_unless_another_snapshotter_is_set() {
+        for kind in ["nfs4", "overlay"] {
+            let tree = copy_of(VM);
+            put(tree.path(), "/proc/self/mountinfo", &format!("9 1 0:20 / / rw - {kind} a rw\n"));
+            let blocks = |roles: &[&str]| {
+                let wanted = HostWanted { options: K3sOptions::of_roles(roles), ..HostWanted::default() };
+                finding(tree.path(), "disk.snapshotter", &wanted).map(|found| found.blocks)
+            };
+            assert_eq!(blocks(&["docker: false"]), Some(Blocks::Everything));
+            assert_eq!(blocks(&["snapshotter: native", ""]), None);
+        }
+    }
+}

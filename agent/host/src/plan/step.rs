@@ -1,0 +1,96 @@
+//! The steps of a plan: values, so that they can be printed, compared and tested.
+
+use std::fmt;
+
+use muster_core::profile::{Level, Manager, Package};
+use muster_core::types::Why;
+use serde::ser::SerializeStruct;
+use serde::{Serialize, Serializer};
+
+use crate::FileState;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HostAct {
+    SwapOff {
+        /// Path of the area, as the kernel names it.
+        path: String,
+        /// Its priority, for undoing the step.
+        priority: i32,
+    },
+    /// Writes or removes a file or link.
+    PutFile {
+        /// Absolute path on the host.
+        path: String,
+        /// The current state. It is checked again just before the change.
+        before: Option<FileState>,
+        after: Option<FileState>,
+        /// A description of the step, for people.
+        does: String,
+        /// The changed lines, for people. Never a whole file.
+        lines: Vec<String>,
+    },
+    /// Makes systemd reload its units.
+    ReloadUnits,
+    LoadModule {
+        name: &'static str,
+    },
+    Install {
+        package: Package,
+        manager: Manager,
+    },
+    /// Adds a rule to ufw.
+    UfwAllow {
+        /// As `ufw allow` takes it.
+        rule: String,
+    },
+    /// Sets a sysctl in the running kernel.
+    SetSysctl {
+        /// Its key, as sysctl takes it.
+        key: String,
+        /// Its current value. It is checked again just before the change.
+        before: String,
+        after: String,
+    },
+}
+
+impl fmt::Display for HostAct {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            HostAct::SwapOff { path, .. } => write!(f, "turn off swap on {path}"),
+            HostAct::PutFile { does, .. } => f.write_str(does),
+            HostAct::ReloadUnits => f.write_str("let systemd read its units again"),
+            HostAct::Install { package, manager } => {
+                write!(f, "install the package {}", package.name(*manager))
+            }
+            HostAct::UfwAllow { rule } => write!(f, "ufw allow {rule}"),
+            HostAct::LoadModule { name } => write!(f, "load the module {name}"),
+            HostAct::SetSysctl { key, before, after } => write!(f, "set {key} from {before} to {after}"),
+        }
+    }
+}
+
+/// One step of a plan, with its reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostStep {
+    pub row: &'static str,
+    pub level: Level,
+    pub act: HostAct,
+    pub why: Why,
+}
+
+/// Serialises the action and its reason, never the content of a file.
+impl Serialize for HostStep {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let lines = match &self.act {
+            HostAct::PutFile { lines, .. } => lines.as_slice(),
+            _ => &[],
+        };
+        let mut fields = serializer.serialize_struct("HostStep", 5)?;
+        fields.serialize_field("row", self.row)?;
+        fields.serialize_field("level", &self.level)?;
+        fields.serialize_field("does", &self.act.to_string())?;
+        fields.serialize_field("lines", lines)?;
+        fields.serialize_field("why", &self.why)?;
+        fields.end()
+    }
+}

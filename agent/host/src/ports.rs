@@ -1,0 +1,220 @@
+//! The ports that nodes need to reach on each other, as data. The rules for firewalls follow from them. Pure.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+
+use muster_core::config::{Engine, Settings};
+use muster_core::gossip::WantedRole;
+use muster_core::profile::{Applies, Protocol};
+
+/// A port, or a range of them, that must be open towards other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Port {
+    pub protocol: Protocol,
+    /// First port; none for the configured gossip port.
+    pub first: Option<u16>,
+    pub last: u16,
+    /// The roles that need it.
+    pub on: Applies,
+    pub from: &'static str,
+    /// The flannel backend that needs it; none when it is always needed.
+    pub backend: Option<&'static str>,
+    pub what: &'static str,
+}
+
+const fn port(
+    protocol: Protocol,
+    first: u16,
+    last: u16,
+    on: Applies,
+    from: &'static str,
+    what: &'static str,
+) -> Port {
+    Port { protocol, first: Some(first), last, on, from, backend: None, what }
+}
+
+impl Port {
+    const fn of(mut self, backend: &'static str) -> Self {
+        self.backend = Some(backend);
+        self
+    }
+}
+
+pub const PORTS: &[Port] = &[
+    port(Protocol::Tcp, 6443, 6443, Applies::Server, "all nodes", "supervisor and API"),
+    port(Protocol::Tcp, 2379, 2380, Applies::Server, "servers", "etcd"),
+    port(Protocol::Tcp, 10250, 10250, Applies::Every, "all nodes", "kubelet"),
+    port(Protocol::Udp, 8472, 8472, Applies::Every, "all nodes", "flannel's VXLAN").of("vxlan"),
+    port(Protocol::Udp, 51820, 51821, Applies::Every, "all nodes", "flannel's WireGuard, both families")
+        .of("wireguard-native"),
+    gossip(Protocol::Udp, "Muster's gossip (`gossip-port`)"),
+    gossip(Protocol::Tcp, "copies of backups (`gossip-port`)"),
+];
+
+/// The TCP ports that k3s's nodes need to reach on each other.
+pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
+
+/// The port that the configuration names.
+const fn gossip(protocol: Protocol, what: &'static str) -> Port {
+    Port { protocol, first: None, last: 0, on: Applies::Every, from: "all nodes", backend: None, what }
+}
+
+/// The ports and networks to open on one machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenPorts {
+    /// Protocol, first and last port.
+    pub ports: BTreeSet<(Protocol, u16, u16)>,
+    /// Networks that are trusted: those of pods and services.
+    pub networks: BTreeSet<String>,
+    /// Whether Keepalived needs VRRP, an IP protocol of its own, between machines.
+    pub vrrp: bool,
+}
+
+impl OpenPorts {
+    /// The ports for these settings, on a balancer or on a machine with k3s.
+    pub fn of(settings: &Settings, balances: bool) -> Self {
+        if balances {
+            let gossip = settings.gossip_port;
+            let ports = [
+                (Protocol::Tcp, 6443, 6443),
+                (Protocol::Tcp, gossip, gossip),
+                (Protocol::Udp, gossip, gossip),
+            ];
+            let vrrp = settings.engine == Engine::HaproxyKeepalived;
+            return Self { ports: ports.into(), networks: BTreeSet::new(), vrrp };
+        }
+        let networks = [&settings.k3s.cluster_cidr, &settings.k3s.service_cidr];
+        Self::new(
+            settings.role,
+            &settings.k3s.flannel_backend,
+            settings.gossip_port,
+            &networks.map(String::as_str),
+        )
+    }
+
+    /// Adds the ports on which every node serves images with `embedded-registry`.
+    pub fn with_registry(mut self, is_on: bool) -> Self {
+        self.ports.extend([5001, 6443].map(|port| (Protocol::Tcp, port, port)).into_iter().filter(|_| is_on));
+        self
+    }
+
+    /// The ports for a role. Each of `networks` is a comma-separated list.
+    pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
+        let wanted = PORTS.iter().filter(|port| port.on.to(role));
+        let wanted = wanted.filter(|port| port.backend.is_none_or(|needs| needs == backend));
+        Self {
+            ports: wanted
+                .map(|port| match port.first {
+                    Some(first) => (port.protocol, first, port.last),
+                    None => (port.protocol, gossip, gossip),
+                })
+                .collect(),
+            networks: networks
+                .iter()
+                .flat_map(|list| list.split(','))
+                .map(|one| one.trim().to_owned())
+                .collect(),
+            vrrp: false,
+        }
+    }
+
+    /// The ports in one line.
+    pub fn describe(&self) -> String {
+        let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
+            true => format!("{} {first}", protocol.word().to_uppercase()),
+            false => format!("{} {first}-{last}", protocol.word().to_uppercase()),
+        });
+        let networks = self.networks.iter().map(|network| format!("all from {network}"));
+        let vrrp = self.vrrp.then(|| "VRRP (IP protocol 112)".to_owned());
+        ports.chain(networks).chain(vrrp).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The rules as `ufw allow` takes them, in order.
+    pub fn ufw_rules(&self) -> Vec<String> {
+        let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
+            true => format!("{first}/{}", protocol.word()),
+            false => format!("{first}:{last}/{}", protocol.word()),
+        });
+        ports.chain(self.networks.iter().map(|network| format!("from {network}"))).collect()
+    }
+}
+
+/// The table of `docs/host.md`, made from [`PORTS`].
+pub fn document_ports() -> String {
+    let mut text = String::from("| port | on | from | what |\n|---|---|---|---|\n");
+    for port in PORTS {
+        let number = match port.first {
+            None => "7846".to_owned(),
+            Some(first) if first == port.last => first.to_string(),
+            Some(first) => format!("{first}-{}", port.last),
+        };
+        let on = match port.on {
+            Applies::Every => "every node",
+            Applies::Server => "servers",
+        };
+        let backend = port.backend.map(|backend| format!(", with `{backend}`")).unwrap_or_default();
+        let protocol = port.protocol.word().to_uppercase();
+        let _ = writeln!(text, "| {protocol} {number} | {on} | {} | {}{backend} |", port.from, port.what);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_config::HELD_BY_K3S;
+    use muster_core::config::testing::settings;
+
+    use super::*;
+
+    #[test]
+    fn a_balancer_opens_the_api_and_what_machines_ask_each_other() {
+        let opening = OpenPorts::of(&settings(&[("MUSTER_ROLE", "balancer")]), true);
+        assert_eq!(opening.ufw_rules(), ["6443/tcp", "7846/tcp", "7846/udp"]);
+    }
+
+    #[test]
+    fn a_worker_opens_the_ports_of_the_servers_registry() {
+        let mut worker = settings(&[("MUSTER_ROLE", "agent")]);
+        let ports =
+            |settings: &Settings| crate::HostWanted::of(settings, false, true).opening.unwrap().describe();
+        assert!(ports(&worker).starts_with("TCP 7846"));
+        worker.k3s.server_config.insert("embedded-registry".into(), true.into());
+        assert!(ports(&worker).starts_with("TCP 5001, TCP 6443"));
+    }
+
+    #[test]
+    fn a_role_opens_what_it_needs_and_no_more() {
+        let opening =
+            |role, backend| OpenPorts::new(role, backend, 7846, &["10.42.0.0/16,fd42::/56", "10.43.0.0/16"]);
+        assert_eq!(
+            opening(WantedRole::Auto, "vxlan").ufw_rules(),
+            [
+                "2379:2380/tcp",
+                "6443/tcp",
+                "7846/tcp",
+                "10250/tcp",
+                "7846/udp",
+                "8472/udp",
+                "from 10.42.0.0/16",
+                "from 10.43.0.0/16",
+                "from fd42::/56"
+            ]
+        );
+        let agent = opening(WantedRole::Agent, "wireguard-native");
+        assert_eq!(
+            agent.describe(),
+            "TCP 7846, TCP 10250, UDP 7846, UDP 51820-51821, all from 10.42.0.0/16, all from 10.43.0.0/16, all from fd42::/56"
+        );
+    }
+
+    #[test]
+    fn every_port_that_k3s_must_find_free_is_known_as_its_own() {
+        use muster_core::profile::{Check, ROWS, RowKind};
+        for row in ROWS {
+            if let RowKind::Check(Check::Port(Protocol::Tcp, port)) = row.kind {
+                assert!(HELD_BY_K3S.contains(&port), "{port}");
+            }
+        }
+        assert!(!HELD_BY_K3S.contains(&7846));
+    }
+}

@@ -1,0 +1,324 @@
+//! Reads the facts for the rows. It changes nothing and starts no process. On a running machine it takes a
+//! few milliseconds.
+
+mod live;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::path::Path;
+
+use muster_core::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
+use muster_core::types::{Known, try_known};
+
+pub use self::live::{container, k3s_process};
+pub(super) use self::live::{
+    default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes, sysctl_value,
+};
+use self::services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
+use crate::facts::{firewall, kernel, swap, sysctl};
+use crate::{
+    FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
+    SysctlFile, Tree, ZramConfig,
+};
+
+/// Reads a tree as a machine or as an image: a captured machine has its `/proc` in the tree.
+pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
+    collect(tree, scope, None)
+}
+
+/// Like `probe_as`, with a custom data directory for k3s.
+pub fn probe_with(tree: &Tree, scope: Scope, data_dir: Option<&Path>) -> HostFacts {
+    let mut facts = probe_as(tree, scope);
+    read_data_dir(tree, &mut facts, data_dir);
+    facts
+}
+
+/// Reads the facts that depend on k3s's data directory.
+pub(super) fn read_data_dir(tree: &Tree, facts: &mut HostFacts, data_dir: Option<&Path>) {
+    if let (Some(live), Some(data_dir)) = (&mut facts.live, data_dir) {
+        live.noexec = live::noexec(tree, data_dir);
+        live.images_mount = live::images_mount(tree, data_dir);
+        live.containerd_template = live::containerd_template(tree, data_dir);
+    }
+}
+
+/// Reads the facts again a moment later. The list of listening sockets is reused, because it takes longer
+/// than all the rest.
+pub(super) fn probe_again(tree: &Tree, scope: Scope, before: &HostFacts) -> HostFacts {
+    collect(tree, scope, before.live.as_ref().map(|live| live.listeners.clone()))
+}
+
+fn collect(tree: &Tree, scope: Scope, heard: Option<Known<Vec<Listener>>>) -> HostFacts {
+    let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    let live = (scope == Scope::Live).then(|| live::live(tree, heard));
+    HostFacts { owner, files: files(tree, scope), live, examined: None }
+}
+
+/// Directories of units, where a name in an earlier one hides it in a later one.
+const UNIT_DIRECTORIES: [&str; 8] = [
+    FileFacts::UNITS,
+    "/run/systemd/system",
+    "/run/systemd/generator.early",
+    "/run/systemd/generator",
+    "/run/systemd/generator.late",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
+/// Services of distributions that make swap without a swap unit: Raspberry Pi OS, Debian's and Ubuntu's zram
+/// packages, and the daemon that makes swap files on demand.
+const SWAP_SERVICES: [&str; 4] =
+    ["dphys-swapfile.service", "swapspace.service", "zram-config.service", "zramswap.service"];
+
+/// k3s takes the first `iptables` on the path of its service.
+fn iptables_program(tree: &Tree) -> Known<String> {
+    let places = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin"];
+    let found =
+        places.iter().map(|place| format!("{place}/iptables")).find(|path| !tree.there(path).is_absent());
+    let real = found.map_or(Known::Absent, |path| tree.real(std::path::Path::new(&path)));
+    real.map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
+}
+
+fn files(tree: &Tree, scope: Scope) -> FileFacts {
+    let os = tree.text("/etc/os-release").or_else(|| tree.text("/usr/lib/os-release"));
+    let enabled = enabled(tree);
+    let (builtin, loadable) = module_files(tree, scope);
+    FileFacts {
+        os: os.map(|text| kernel::parse_os_release(&text)),
+        fstab: tree.known(FSTAB),
+        systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
+        units: units(tree, scope, &enabled),
+        iptables: saved_iptables(tree, &enabled),
+        iptables_program: iptables_program(tree),
+        enabled,
+        zram: zram(tree, scope),
+        builtin,
+        loadable,
+        modules_file: tree.known(MODULES_FILE),
+        sysctl_file: tree.known(SYSCTL_FILE),
+        sysctl_others: sysctl_others(tree, scope),
+        network_manager: any_there(
+            tree,
+            &["/usr/lib/NetworkManager", "/usr/sbin/NetworkManager", "/usr/bin/NetworkManager"],
+        ),
+        network_manager_file: tree.known(NETWORK_MANAGER_FILE),
+        logind: any_there(tree, &["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"]),
+        logind_file: tree.known(LOGIND_FILE),
+        logind_own: logind_own(tree),
+        ufw: tree.text("/etc/ufw/ufw.conf").and_then(|text| {
+            let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
+            if is_enabled { Known::Yes(()) } else { Known::Absent }
+        }),
+        ufw_rules: match (tree.text("/etc/ufw/user.rules"), tree.text("/etc/ufw/user6.rules")) {
+            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+            (Known::Absent, Known::Absent) => Known::Absent,
+            (v4, v6) => Known::Yes(
+                v4.yes().into_iter().chain(v6.yes()).flat_map(|text| firewall::parse_ufw(text)).collect(),
+            ),
+        },
+        firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
+        nftables_drops: nftables_drops(tree),
+        multipath_spares_disks: multipath_spares_disks(tree),
+        manager: manager(tree),
+        packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
+        selinux_policy: any_there(
+            tree,
+            &[
+                "/usr/share/selinux/packages/k3s.pp",
+                "/var/lib/selinux/targeted/active/modules/100/k3s",
+                "/var/lib/selinux/targeted/active/modules/200/k3s",
+                "/var/lib/selinux/targeted/active/modules/400/k3s",
+            ],
+        ),
+        apparmor_parser: any_there(tree, &["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"]),
+        machine_id: tree.text("/etc/machine-id").map(|id| id.trim().to_owned()),
+    }
+}
+
+/// Whether a package's files are present.
+pub(super) fn package_there(tree: &Tree, package: Package) -> Known<()> {
+    any_there(tree, package.programs())
+}
+
+fn manager(tree: &Tree) -> Known<Manager> {
+    for (manager, programs) in Manager::ALL {
+        for program in programs {
+            if try_known!(tree.there(program)).is_some() {
+                return Known::Yes(manager);
+            }
+        }
+    }
+    Known::Absent
+}
+
+fn any_there(tree: &Tree, paths: &[&str]) -> Known<()> {
+    muster_sys::edge::fs::any_there(paths.iter().map(|path| tree.there(path)))
+}
+
+/// Reads and parses a file. An error of the parser makes the fact unknown.
+fn parsed<T, E: Display>(
+    tree: &Tree,
+    path: &'static str,
+    parse: impl FnOnce(&str) -> Result<T, E>,
+) -> Known<T> {
+    tree.text(path).and_then(|text| Known::of_result(path, parse(&text)))
+}
+
+/// Whether a directory must be searched. An image's `/run` is unused, and if `/lib` is a link to `/usr/lib`,
+/// its names were seen already.
+fn is_searched(tree: &Tree, scope: Scope, path: &str) -> bool {
+    let merged = || matches!(tree.read("/lib"), Ok(Some(FileState::Link { .. })));
+    (scope == Scope::Live || !path.starts_with("/run/")) && !(path.starts_with("/lib/") && merged())
+}
+
+fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<BTreeMap<String, HostUnit>> {
+    let mut seen = BTreeSet::new();
+    for directory in UNIT_DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
+        let names = try_known!(tree.names(directory)).into_iter().flatten();
+        seen.extend(names.filter(|name| name.ends_with(".swap") || SWAP_SERVICES.contains(&name.as_str())));
+    }
+    let mut units = BTreeMap::new();
+    for name in seen {
+        let is_enabled = try_known!(enabled.as_ref()).is_some_and(|enabled| enabled.contains(&name));
+        let wanted = name.ends_with(".swap") || is_enabled;
+        let in_etc = tree.known(&format!("{}/{name}", FileFacts::UNITS));
+        units.insert(name, HostUnit { in_etc, wanted });
+    }
+    Known::Yes(units)
+}
+
+/// The zram generator's files that take effect: the first main file, and of each drop-in's name the first.
+fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
+    const BASE: &str = "zram-generator.conf";
+    let bases = ["/etc/systemd", "/run/systemd", "/usr/local/lib/systemd", "/usr/lib/systemd"];
+    let mut effective: BTreeMap<String, String> = BTreeMap::new();
+    for base in bases.into_iter().filter(|base| scope == Scope::Live || !base.starts_with("/run")) {
+        if tree.known(&format!("{base}/{BASE}")).yes().is_some() {
+            effective.entry(BASE.into()).or_insert(format!("{base}/{BASE}"));
+        }
+        let names = try_known!(tree.names(&format!("{base}/{BASE}.d"))).unwrap_or_default();
+        for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
+            let relative = format!("{BASE}.d/{name}");
+            effective.entry(relative.clone()).or_insert(format!("{base}/{relative}"));
+        }
+    }
+    let mut configs = Vec::new();
+    for (relative, path) in effective {
+        let Some(text) = try_known!(tree.text(&path)) else { continue };
+        let override_path = format!("/etc/systemd/{relative}");
+        let in_etc = tree.known(&override_path);
+        configs.push(ZramConfig { devices: swap::parse_zram(&text), path, override_path, in_etc });
+    }
+    Known::Yes(configs)
+}
+
+/// Modules that are built in and that can be loaded: of the running kernel, or common to every kernel of an
+/// image.
+fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BTreeSet<String>>) {
+    let kernels = match scope {
+        Scope::Live => tree.text("/proc/sys/kernel/osrelease").map(|release| vec![release.trim().to_owned()]),
+        Scope::Image => tree.names("/usr/lib/modules").or_else(|| tree.names("/lib/modules")),
+    };
+    let kernels = match kernels {
+        Known::Yes(kernels) => kernels,
+        Known::Absent => return (Known::Absent, Known::Absent),
+        Known::Unknown(unread) => return (Known::Unknown(unread.clone()), Known::Unknown(unread)),
+    };
+    let common = |file: &str| {
+        let mut sets: Option<BTreeSet<String>> = None;
+        for release in &kernels {
+            let text = tree
+                .text(&format!("/lib/modules/{release}/{file}"))
+                .or_else(|| tree.text(&format!("/usr/lib/modules/{release}/{file}")));
+            let Some(text) = try_known!(text) else { continue };
+            let set = kernel::parse_module_paths(&text);
+            sets = Some(sets.map_or(set.clone(), |before| before.intersection(&set).cloned().collect()));
+        }
+        sets.map_or(Known::Absent, Known::Yes)
+    };
+    // The list of loadable modules is long, and is needed only for a running kernel.
+    let loadable = if scope == Scope::Live { common("modules.dep") } else { Known::Absent };
+    (common("modules.builtin"), loadable)
+}
+
+/// The file below `/etc` that sets logind's bound, but for Muster's and the one that the kubelet writes where the bound is too small.
+fn logind_own(tree: &Tree) -> Known<String> {
+    const DIRECTORY: &str = "/etc/systemd/logind.conf.d";
+    let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
+    let others = names.iter().filter(|name| name.ends_with(".conf") && *name != "99-kubelet.conf");
+    let paths = others.map(|name| format!("{DIRECTORY}/{name}")).filter(|path| path != LOGIND_FILE);
+    for path in paths.chain(["/etc/systemd/logind.conf".to_owned()]) {
+        let text = try_known!(tree.text(&path)).unwrap_or_default();
+        if text.lines().any(|line| line.trim().starts_with("InhibitDelayMaxSec")) {
+            return Known::Yes(path);
+        }
+    }
+    Known::Absent
+}
+
+fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
+    let mut files = Vec::new();
+    for directory in sysctl::DIRECTORIES.iter().filter(|path| is_searched(tree, scope, path)) {
+        let Some(names) = try_known!(tree.names(directory)) else { continue };
+        for name in names.into_iter().filter(|name| name.ends_with(".conf")) {
+            let path = format!("{directory}/{name}");
+            if path == SYSCTL_FILE {
+                continue;
+            }
+            if let Some(text) = try_known!(tree.text(&path)) {
+                files.push(SysctlFile { sets: sysctl::parse_file(&text), path, name });
+            }
+        }
+    }
+    let mut files = sysctl::in_order(files);
+    // systemd leaves this file alone; Debian links to it from sysctl.d.
+    if is_openrc(tree)
+        && let Known::Yes(text) = tree.text("/etc/sysctl.conf")
+    {
+        let sets = sysctl::parse_file(&text);
+        // The name sorts it after all other files, or before them.
+        let (at, name) = if read_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
+        files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, sets });
+    }
+    Known::Yes(files)
+}
+
+/// Whether OpenRC reads `/etc/sysctl.conf` before the files of sysctl.d. Its own script does so if sysctl is
+/// busybox's. procps reads it last, and so does the script with which Alpine replaced OpenRC's.
+fn read_first(tree: &Tree) -> bool {
+    let own = tree.text("/etc/init.d/sysctl").yes().is_some_and(|text| text.contains("BSD_sysctl"));
+    own && ["/sbin/sysctl", "/usr/sbin/sysctl", "/bin/sysctl"].into_iter().any(
+        |path| matches!(tree.read(path), Ok(Some(FileState::Link { target })) if target.ends_with("/busybox")),
+    )
+}
+
+/// Finds the names of the processes that hold the listening sockets on these ports. It walks `/proc/*/fd`, so
+/// call it only when a port is in use, not on every pass. A name that cannot be found stays unknown.
+pub fn name_owners(tree: &Tree, facts: &mut HostFacts, ports: &[u16]) {
+    let Some(LiveFacts { listeners: Known::Yes(listeners), .. }) = &mut facts.live else { return };
+    let mut wanted: Vec<&mut Listener> = listeners
+        .iter_mut()
+        .filter(|listener| ports.contains(&listener.port) && listener.inode != 0)
+        .collect();
+    let Known::Yes(processes) = tree.names("/proc") else { return };
+    for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
+        if wanted.iter().all(|listener| listener.owner.is_some()) {
+            return;
+        }
+        let Known::Yes(descriptors) = tree.names(&format!("/proc/{pid}/fd")) else { continue };
+        for descriptor in descriptors {
+            let Ok(Some(FileState::Link { target })) = tree.read(&format!("/proc/{pid}/fd/{descriptor}"))
+            else {
+                continue;
+            };
+            for listener in &mut wanted {
+                if target == format!("socket:[{}]", listener.inode) {
+                    let name = tree.text(&format!("/proc/{pid}/comm"));
+                    listener.owner = name.yes().map(|name| format!("{} (pid {pid})", name.trim()));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,350 @@
+//! The running kernel and this boot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use muster_core::profile::{Effect, Protocol, ROWS, RowKind};
+use muster_core::types::{Known, try_known, try_yes};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::mounts::Mount;
+use muster_sys::edge::net::link::{LinkKind, kind_of};
+use muster_sys::edge::net::netif::routes::{Route, RouteTable, default_interface};
+use muster_sys::edge::net::netif::{self, Address};
+use muster_sys::edge::net::sockets::{self, ListeningSocket};
+
+use super::parsed;
+use crate::facts::links::{InitLimits, Link, parse_init_limits};
+use crate::facts::template::ContainerdTemplate;
+use crate::facts::{kernel, network, swap, sysctl};
+use crate::{Cgroups, FileState, Listener, LiveFacts, Tree};
+
+pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
+    // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in
+    // parallel.
+    std::thread::scope(|scope| {
+        let walk = heard.is_none().then(|| scope.spawn(|| listeners(tree)));
+        let mut facts = all_but_listeners(tree);
+        facts.listeners = match (heard, walk.map(std::thread::ScopedJoinHandle::join)) {
+            (Some(heard), _) | (None, Some(Ok(heard))) => heard,
+            (None, _) => Known::unknown("/proc/net/tcp", "the look at it broke off"),
+        };
+        facts
+    })
+}
+
+fn all_but_listeners(tree: &Tree) -> LiveFacts {
+    let file_systems = tree.text("/proc/filesystems").map(|text| kernel::parse_filesystems(&text));
+    let mut effects = BTreeMap::new();
+    let mut sysctls = BTreeMap::new();
+    for row in ROWS {
+        match row.kind {
+            RowKind::Module(name, effect) => {
+                effects.insert(name, effect_seen(tree, effect, &file_systems));
+            }
+            RowKind::Sysctl(key, _) => {
+                sysctls.insert(key, sysctl_value(tree, key));
+            }
+            _ => {}
+        }
+    }
+    sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
+    let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
+    LiveFacts {
+        container: container(tree),
+        swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
+        loaded: tree.text("/proc/modules").map(|text| kernel::parse_modules(&text)),
+        effects,
+        sysctls,
+        proc_mounts: proc_mounts(tree),
+        advertised: advertised(tree, &routes6),
+        k3s: k3s_process(tree),
+        forwarding: forwarding(tree),
+        noexec: noexec(tree, Path::new(DATA_DIR)),
+        images_mount: images_mount(tree, Path::new(DATA_DIR)),
+        containerd_template: containerd_template(tree, Path::new(DATA_DIR)),
+        programs: programs(tree),
+        kmsg: tree.there("/dev/kmsg"),
+        host_name: tree.text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()),
+        memory_kib: parsed(tree, "/proc/meminfo", |text| {
+            kernel::parse_memory_kib(text).ok_or("it has no MemTotal")
+        }),
+        cpus: parsed(tree, "/sys/devices/system/cpu/online", |text| {
+            kernel::parse_cpu_list(text).ok_or_else(|| format!("not a list of processors: {text:?}"))
+        }),
+        clock: Known::Yes(clock::wall_seconds()),
+        cgroups: cgroups(tree),
+        command_line_file: command_line_file(tree),
+        route4: default_route(&routes4),
+        route6: default_route(&routes6),
+        routes: match (routes4, routes6) {
+            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+            (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
+        },
+        addresses: addresses(tree),
+        listeners: Known::Absent,
+        name_servers: name_servers(tree),
+        selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
+        apparmor: tree.text("/sys/module/apparmor/parameters/enabled").map(|text| text.trim() == "Y"),
+        init_limits: init_limits(tree),
+        links: links(tree),
+        product_uuid: tree.text("/sys/class/dmi/id/product_uuid").map(|uuid| uuid.trim().to_owned()),
+    }
+}
+
+fn cgroups(tree: &Tree) -> Known<Cgroups> {
+    if tree.names("/sys/fs/cgroup").yes().is_some_and(Vec::is_empty) {
+        return Known::Yes(Cgroups::Unmounted);
+    }
+    tree.text("/sys/fs/cgroup/cgroup.controllers")
+        .map(|text| Cgroups::V2(kernel::parse_controllers(&text)))
+        .or_else(|| tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text))))
+}
+
+/// The newer places come first: Raspberry Pi OS 12 leaves a note in the oldest one.
+fn command_line_file(tree: &Tree) -> Option<&'static str> {
+    ["/boot/firmware/current/cmdline.txt", "/boot/firmware/cmdline.txt", "/boot/cmdline.txt"]
+        .into_iter()
+        .find(|path| tree.there(path).yes().is_some())
+}
+
+pub(crate) fn routes(tree: &Tree, table: RouteTable) -> Known<Vec<Route>> {
+    parsed(tree, table.path(), |text| table.parse(text))
+}
+
+/// The interface of the default route.
+pub(crate) fn default_route(routes: &Known<Vec<Route>>) -> Known<String> {
+    flatten(routes.as_ref().map(|routes| default_interface(routes).map(ToOwned::to_owned)))
+}
+
+fn addresses(tree: &Tree) -> Known<Vec<Address>> {
+    if tree.root() != Path::new("/") {
+        return Known::Absent;
+    }
+    netif::addresses().map_or_else(|error| Known::unknown("the interfaces", error.to_string()), Known::Yes)
+}
+
+fn flatten<T>(known: Known<Option<T>>) -> Known<T> {
+    known.and_then(|value| value.map_or(Known::Absent, Known::Yes))
+}
+
+pub(crate) fn effect_seen(tree: &Tree, effect: Effect, file_systems: &Known<BTreeSet<String>>) -> Known<()> {
+    match (effect, file_systems) {
+        (Effect::Path(path), _) => tree.there(path),
+        (Effect::FileSystem(name), Known::Yes(names)) if names.contains(name) => Known::Yes(()),
+        (Effect::FileSystem(_), Known::Yes(_) | Known::Absent) => Known::Absent,
+        (Effect::FileSystem(_), Known::Unknown(unread)) => Known::Unknown(unread.clone()),
+    }
+}
+
+pub(crate) fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
+    tree.text(&format!("/proc/sys/{}", sysctl::key_path(key))).map(|value| value.trim().to_owned())
+}
+
+/// The PID namespace of the machine itself; the kernel gives it this number at boot.
+const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
+
+/// The container manager, by the files of systemd's container interface, Docker and podman. Those of the
+/// latter two stay behind when an image becomes a virtual machine, so they do not count in the first PID
+/// namespace.
+pub fn container(tree: &Tree) -> Known<String> {
+    for path in ["/run/systemd/container", "/run/host/container-manager"] {
+        match tree.text(path) {
+            Known::Absent => {}
+            known => return known.map(|name| name.trim().to_owned()),
+        }
+    }
+    if matches!(tree.read("/proc/self/ns/pid"), Ok(Some(FileState::Link { target })) if target == FIRST_PID_NAMESPACE)
+    {
+        return Known::Absent;
+    }
+    for (path, name) in [("/.dockerenv", "docker"), ("/run/.containerenv", "podman")] {
+        match tree.there(path) {
+            Known::Absent => {}
+            known => return known.map(|()| name.to_owned()),
+        }
+    }
+    Known::Absent
+}
+
+/// k3s's default data directory.
+const DATA_DIR: &str = "/var/lib/rancher/k3s";
+
+fn programs(tree: &Tree) -> Known<(String, bool)> {
+    // This process's mounts do not apply to another tree.
+    let other = muster_k3s::other_programs().filter(|_| tree.root() == Path::new("/"));
+    other.map_or(Known::Absent, |other| {
+        Known::Yes((other.to_owned(), !muster_k3s::is_read_only(Path::new(other))))
+    })
+}
+
+/// The mounts that decide which files below `/proc` are writable. systemd gives a sandboxed unit its own
+/// `/proc`. That one is writable even in a container whose `/proc` is not, and leads to the host's settings.
+/// So this process does not write files that process 1 may not write.
+fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
+    let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
+    read("/proc/self/mountinfo").map(|own| {
+        let mut mounts = read("/proc/1/mountinfo").yes().cloned().unwrap_or_default();
+        mounts.extend(own);
+        mounts.retain(|mount| mount.point.starts_with("/proc"));
+        mounts
+    })
+}
+
+/// The mount that forbids k3s to run its programs from its data directory.
+pub(super) fn noexec(tree: &Tree, data_dir: &Path) -> Known<String> {
+    // The programs are in `data`, which may be a file system of its own.
+    let mount = mount_of(tree, &data_dir.join("data"));
+    flatten(mount.map(|mount| mount.has_option("noexec").then(|| mount.point.display().to_string())))
+}
+
+pub(super) fn images_mount(tree: &Tree, data_dir: &Path) -> Known<Mount> {
+    mount_of(tree, &data_dir.join("agent/containerd"))
+}
+
+/// k3s uses the first of two files that exists.
+pub(super) fn containerd_template(tree: &Tree, data_dir: &Path) -> Known<ContainerdTemplate> {
+    for name in ["config-v3.toml.tmpl", "config.toml.tmpl"] {
+        let path = data_dir.join("agent/etc/containerd").join(name).display().to_string();
+        match tree.text(&path) {
+            Known::Absent => {}
+            text => return text.map(|text| ContainerdTemplate::parse(path, &text)),
+        }
+    }
+    Known::Absent
+}
+
+/// The mount that holds a path, or will hold it once it exists.
+fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
+    tree.real(path).and_then(|real| {
+        let mounts = tree.text("/proc/self/mountinfo").map(|text| Mount::parse_all(text.as_bytes()));
+        flatten(mounts.map(|mounts| Mount::covering(&mounts, Path::new(&real)).cloned()))
+    })
+}
+
+/// A process of k3s on this machine. A process in a container has a second PID there, and does not count.
+pub fn k3s_process(tree: &Tree) -> Known<String> {
+    let processes = try_yes!(tree.names("/proc"));
+    for pid in processes.iter().filter(|name| name.bytes().all(|byte| byte.is_ascii_digit())) {
+        let name = tree.text(&format!("/proc/{pid}/comm"));
+        // The names that k3s gives itself; its scripts and its short-lived commands have others.
+        let Some(name @ ("k3s" | "k3s-server" | "k3s-agent")) = name.yes().map(|name| name.trim()) else {
+            continue;
+        };
+        // Muster itself runs a new binary to read its release. A process that has just ended has no
+        // arguments.
+        let arguments = tree.text(&format!("/proc/{pid}/cmdline"));
+        if arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0")) {
+            continue;
+        }
+        let status = tree.text(&format!("/proc/{pid}/status"));
+        let numbers = status.yes().and_then(|text| text.lines().find_map(|line| line.strip_prefix("NSpid:")));
+        if numbers.is_none_or(|numbers| numbers.split_whitespace().count() == 1) {
+            return Known::Yes(format!("{name}, process {pid}"));
+        }
+    }
+    Known::Absent
+}
+
+/// The forwarding switch of each interface. Those of single pods are left out, because their bridge decides.
+pub(crate) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>> {
+    let mut all = BTreeMap::new();
+    for family in ["ipv4", "ipv6"] {
+        let directory = format!("/proc/sys/net/{family}/conf");
+        let Some(names) = try_known!(tree.names(&directory)) else { continue };
+        let of_pods = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
+        for name in names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !of_pods(name)) {
+            // Absent: the interface went away between the two looks.
+            if let Some(value) = try_known!(tree.text(&format!("{directory}/{name}/forwarding"))) {
+                all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
+            }
+        }
+    }
+    Known::Yes(all)
+}
+
+/// The interfaces through which the packets of all pods of a machine go.
+pub(crate) fn is_bridge_of_pods(name: &str) -> bool {
+    name.starts_with("cni") || name.starts_with("flannel")
+}
+
+fn init_limits(tree: &Tree) -> Known<InitLimits> {
+    let (limits, status) = (try_known!(tree.text("/proc/1/limits")), try_yes!(tree.text("/proc/1/status")));
+    limits.map_or(Known::Absent, |limits| {
+        Known::of_result("/proc/1/limits", parse_init_limits(&limits, &status))
+    })
+}
+
+fn links(tree: &Tree) -> Known<BTreeMap<String, Link>> {
+    const CLASS: &str = "/sys/class/net";
+    let names = try_yes!(tree.names(CLASS));
+    let mut links = BTreeMap::new();
+    for name in names.into_iter().filter(|name| kind_of(name) != LinkKind::Container) {
+        // `bonding_masters` is a file among the directories, and a link may disappear between two reads.
+        let (Known::Yes(mtu), Known::Yes(mac)) =
+            (tree.text(&format!("{CLASS}/{name}/mtu")), tree.text(&format!("{CLASS}/{name}/address")))
+        else {
+            continue;
+        };
+        let Ok(mtu) = mtu.trim().parse() else { continue };
+        let rp_filter = tree.text(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
+        let rp_filter = rp_filter.map(|value| value.trim().to_owned());
+        links.insert(name, Link { mtu, mac: mac.trim().to_owned(), rp_filter });
+    }
+    Known::Yes(links)
+}
+
+fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, String)>> {
+    let routes = try_yes!(routes.as_ref());
+    let mut learned = Vec::new();
+    for route in routes.iter().filter(|route| route.is_default() && route.advertised) {
+        // Absent: the interface went away between the two looks.
+        if let Some(value) =
+            try_known!(tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)))
+        {
+            learned.push((route.interface.clone(), value.trim().to_owned()));
+        }
+    }
+    Known::Yes(learned)
+}
+
+/// Queries the kernel on this machine. Falls back to the text in `/proc` in a container without `sock_diag`,
+/// or for another tree.
+fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
+    if tree.root() == Path::new("/")
+        && let Ok(listening) = sockets::listening()
+    {
+        let listener = |one: ListeningSocket| Listener {
+            protocol: if one.tcp { Protocol::Tcp } else { Protocol::Udp },
+            address: one.address,
+            port: one.port,
+            inode: one.inode,
+            owner: None,
+        };
+        return Known::Yes(listening.into_iter().map(listener).collect());
+    }
+    let files = [
+        ("/proc/net/tcp", Protocol::Tcp),
+        ("/proc/net/tcp6", Protocol::Tcp),
+        ("/proc/net/udp", Protocol::Udp),
+        ("/proc/net/udp6", Protocol::Udp),
+    ];
+    let mut all = Vec::new();
+    for (path, protocol) in files {
+        // Absent: a kernel without IPv6.
+        if let Some(listeners) = try_known!(parsed(tree, path, |text| network::parse_sockets(text, protocol)))
+        {
+            all.extend(listeners);
+        }
+    }
+    Known::Yes(all)
+}
+
+fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
+    let mut files = Vec::new();
+    for path in ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"] {
+        if let Some(text) = try_known!(tree.text(path)) {
+            files.push((path.to_owned(), network::parse_name_servers(&text)));
+        }
+    }
+    Known::Yes(files)
+}

@@ -1,0 +1,129 @@
+//! Reads the services that start at boot, by systemd or OpenRC, and the files that firewalls and multipathd
+//! load.
+
+use std::collections::BTreeSet;
+
+use muster_core::types::{Known, try_known, try_yes};
+
+use crate::facts::{SavedRules, firewall, iptables, multipath};
+use crate::{FileFacts, Tree};
+
+/// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
+const NFTABLES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
+
+/// Where Debian, RHEL, Arch and Alpine save iptables rules: the file, whether it is for IPv6, and its
+/// service.
+const IPTABLES_FILES: [(&str, bool, &str); 8] = [
+    ("/etc/iptables/rules.v4", false, "netfilter-persistent"),
+    ("/etc/iptables/rules.v6", true, "netfilter-persistent"),
+    ("/etc/sysconfig/iptables", false, "iptables"),
+    ("/etc/sysconfig/ip6tables", true, "ip6tables"),
+    ("/etc/iptables/iptables.rules", false, "iptables"),
+    ("/etc/iptables/ip6tables.rules", true, "ip6tables"),
+    ("/etc/iptables/rules-save", false, "iptables"),
+    ("/etc/iptables/rules6-save", true, "ip6tables"),
+];
+
+/// A file counts unless its service is installed and disabled. Without the service, a script usually loads
+/// it.
+pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
+    let mut files = Vec::new();
+    for (path, ipv6, service) in IPTABLES_FILES {
+        let unit = format!("{service}.service");
+        let places = [
+            format!("/usr/lib/systemd/system/{unit}"),
+            format!("/lib/systemd/system/{unit}"),
+            format!("/etc/init.d/{service}"),
+        ];
+        let is_disabled = enabled.yes().is_some_and(|enabled| !enabled.contains(&unit));
+        if is_disabled && places.iter().any(|place| tree.there(place).yes().is_some()) {
+            continue;
+        }
+        if let Some(text) = try_known!(tree.text(path)) {
+            files.push(SavedRules { path, ipv6, closed: iptables::closed_chains(&text) });
+        }
+    }
+    Known::Yes(files)
+}
+
+pub(super) fn multipath_spares_disks(tree: &Tree) -> Known<bool> {
+    let mut found = Known::Absent;
+    for path in matching_files(tree, "/etc/multipath/conf.d/*.conf")
+        .iter()
+        .map(String::as_str)
+        .chain(["/etc/multipath.conf"])
+    {
+        match tree.text(path).map(|text| multipath::spares_disks(&text)) {
+            Known::Yes(false) => found = Known::Yes(false),
+            Known::Absent => {}
+            decided => return decided,
+        }
+    }
+    found
+}
+
+/// The files that match a path with at most one `*` in its file name.
+fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
+    let parts =
+        pattern.rsplit_once('/').and_then(|(directory, name)| Some((directory, name.split_once('*')?)));
+    let Some((directory, (start, end))) = parts else { return vec![pattern.to_owned()] };
+    let names = tree.names(directory);
+    let names =
+        names.yes().into_iter().flatten().filter(|name| name.starts_with(start) && name.ends_with(end));
+    names.map(|name| format!("{directory}/{name}")).collect()
+}
+
+/// The rule files of nftables, and the files that they include, that have a chain that drops. Absent where
+/// nftables has no rule file.
+pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
+    let mut drops = BTreeSet::new();
+    let mut there = false;
+    for main in NFTABLES {
+        let Some(text) = try_known!(tree.text(main)) else { continue };
+        there = true;
+        for included in firewall::nftables_includes(&text).iter().flat_map(|path| matching_files(tree, path))
+        {
+            if try_known!(tree.text(&included)).is_some_and(|text| firewall::parse_nftables(&text)) {
+                drops.insert(included);
+            }
+        }
+        if firewall::parse_nftables(&text) {
+            drops.insert(main.to_owned());
+        }
+    }
+    if there { Known::Yes(drops) } else { Known::Absent }
+}
+
+/// Services of OpenRC's runlevels, by the names that their units have under systemd. On a systemd host,
+/// runlevels start nothing.
+fn runlevels(tree: &Tree) -> Known<BTreeSet<String>> {
+    const RUNLEVELS: &str = "/etc/runlevels";
+    let levels = try_yes!(tree.names(RUNLEVELS));
+    let mut enabled = BTreeSet::new();
+    for level in levels {
+        // Absent: a file among the directories.
+        if let Some(names) = try_known!(tree.names(&format!("{RUNLEVELS}/{level}"))) {
+            enabled.extend(names.into_iter().map(|name| format!("{name}.service")));
+        }
+    }
+    Known::Yes(enabled)
+}
+
+pub(super) fn is_openrc(tree: &Tree) -> bool {
+    ["/usr/lib/systemd/system", "/lib/systemd/system"].into_iter().all(|path| tree.there(path).is_absent())
+}
+
+pub(super) fn enabled(tree: &Tree) -> Known<BTreeSet<String>> {
+    if is_openrc(tree) && !tree.there("/etc/runlevels").is_absent() {
+        return runlevels(tree);
+    }
+    let directories = try_yes!(tree.names(FileFacts::UNITS));
+    let mut enabled = BTreeSet::new();
+    for directory in directories.iter().filter(|name| name.ends_with(".wants") || name.ends_with(".requires"))
+    {
+        if let Some(names) = try_known!(tree.names(&format!("{}/{directory}", FileFacts::UNITS))) {
+            enabled.extend(names);
+        }
+    }
+    Known::Yes(enabled)
+}

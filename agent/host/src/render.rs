@@ -1,0 +1,123 @@
+//! Makes the text of files from values.
+
+use crate::OpenPorts;
+use crate::facts::swap::{FstabLine, fstab_line, fstab_lines};
+
+/// The prefix of a disabled line in fstab. The unchanged line follows.
+pub const FSTAB_MARK: &str = "#muster-swap-off# ";
+
+const HEAD: &str = "# Written by muster: `muster plan` says why, `muster revert` takes it back.\n";
+
+/// An fstab with its lines of type swap commented out; every other byte is kept.
+pub fn fstab_without_swap(content: &[u8]) -> Vec<u8> {
+    let mut off = Vec::with_capacity(content.len());
+    for (bytes, text) in fstab_lines(content) {
+        if let FstabLine::Swap(_) = fstab_line(&text) {
+            off.extend_from_slice(FSTAB_MARK.as_bytes());
+        }
+        off.extend_from_slice(bytes);
+    }
+    off
+}
+
+/// A modules-load.d(5) file.
+pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
+    let lines: String = modules.into_iter().map(|module| format!("{module}\n")).collect();
+    format!("{HEAD}{lines}")
+}
+
+/// A sysctl.d(5) file in the only form that every reader accepts. busybox does not support the leading dash
+/// that tolerates a missing key, and OpenRC's script passes it the line's first word. So the file may contain
+/// only keys that exist when it is read.
+pub fn sysctl_file<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    let lines: String = values.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+    format!("{HEAD}{lines}")
+}
+
+/// A NetworkManager.conf(5) file. It adds to the list of unmanaged devices instead of replacing it.
+pub fn network_manager_file() -> String {
+    format!(
+        "{HEAD}[keyfile]\nunmanaged-devices+=interface-name:cni*;interface-name:flannel*;interface-name:veth*;interface-name:kube-*\n"
+    )
+}
+
+/// A logind.conf(5) file that allows the longest delay that the kubelet may request.
+pub fn logind_file() -> String {
+    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", muster_k3s::config::render::GRACE.as_secs())
+}
+
+/// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the
+/// networks of pods and services, one lets those networks pass through it. Policies of our own leave every
+/// zone of the operator's as it is.
+pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
+    let policy = |egress: &str, body: String| {
+        format!(
+            "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
+             <!-- Written by muster: `muster plan` says why, `muster revert` takes it back. -->\n\
+             <policy target=\"CONTINUE\" priority=\"-100\">\n  <ingress-zone name=\"ANY\"/>\n  \
+             <egress-zone name=\"{egress}\"/>\n{body}</policy>\n"
+        )
+    };
+    let rule = |side: &str, network: &String| {
+        let family = if network.contains(':') { "ipv6" } else { "ipv4" };
+        format!(
+            "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n    <accept/>\n  </rule>\n"
+        )
+    };
+    let ports: String = opening
+        .ports
+        .iter()
+        .map(|(protocol, first, last)| {
+            let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
+            format!("  <port port=\"{range}\" protocol=\"{}\"/>\n", protocol.word())
+        })
+        .collect();
+    let vrrp = if opening.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
+    let from: String = opening.networks.iter().map(|network| rule("source", network)).collect();
+    let to: String = opening.networks.iter().map(|network| rule("destination", network)).collect();
+    [policy("HOST", ports + vrrp + &from), policy("ANY", from + &to)]
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn line() -> impl Strategy<Value = Vec<u8>> {
+        prop_oneof![
+            Just(b"/dev/sda2 none swap sw 0 0".to_vec()),
+            Just(b"\t/swapfile  swap\tswap defaults 0 0\r".to_vec()),
+            Just(b"# swap is below".to_vec()),
+            Just(b"# f\xfcr den Tausch".to_vec()),
+            Just(b"//nas/k\xf6ln /srv cifs defaults 0 0".to_vec()),
+            Just(b"/dev/k\xf6ln none swap sw 0 0".to_vec()),
+            Just(b"UUID=a / ext4 errors=remount-ro 0 1".to_vec()),
+            "[ -~\t]{0,40}".prop_map(String::into_bytes),
+        ]
+    }
+
+    fn swaps(content: &[u8]) -> usize {
+        fstab_lines(content).filter(|(_, text)| matches!(fstab_line(text), FstabLine::Swap(_))).count()
+    }
+
+    proptest! {
+        #[test]
+        fn only_marks_are_added_and_no_swap_line_stays(
+            lines in proptest::collection::vec(line(), 0..12), end in any::<bool>()
+        ) {
+            let mut content = lines.join(&b'\n');
+            content.extend(end.then_some(b'\n'));
+            let off = fstab_without_swap(&content);
+            prop_assert_eq!(swaps(&off), 0);
+            prop_assert_eq!(&fstab_without_swap(&off), &off);
+            prop_assert_eq!(off.len(), content.len() + swaps(&content) * FSTAB_MARK.len());
+            for ((old, text), (new, _)) in fstab_lines(&content).zip(fstab_lines(&off)) {
+                match fstab_line(&text) {
+                    FstabLine::Swap(_) => prop_assert_eq!(new.strip_prefix(FSTAB_MARK.as_bytes()), Some(old)),
+                    _ => prop_assert_eq!(old, new),
+                }
+            }
+        }
+    }
+}

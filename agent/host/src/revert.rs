@@ -1,0 +1,89 @@
+//! Undoes exactly Muster's changes, by reading the journal backwards. Anything that somebody else has changed
+//! since is reported and left alone.
+
+use muster_core::profile::{Level, row};
+use muster_core::types::chain;
+
+use crate::apply::reload_owed;
+use crate::change_state::{ChangeState, change_state};
+use crate::journal_file::JournalFile;
+use crate::{Change, HostError, JournalEntry, JournalRecord, Machine, StepOutcome, StepReport};
+
+/// Undoes every change in the journal, the latest first; the journal is removed once it is empty.
+///
+/// # Errors
+/// When the journal cannot be read, trusted or written. A change that cannot be undone is no error: it stays
+/// in the journal and is reported.
+pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
+    if machine.journal().is_absent() {
+        return Ok(Vec::new());
+    }
+    machine.lock()?;
+    let reports = locked(machine).await;
+    machine.unlock();
+    reports
+}
+
+async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
+    let mut journal = JournalFile::load(machine)?;
+    let entries: Vec<JournalEntry> = journal.journal.entries().rev().cloned().collect();
+    let mut reports = Vec::new();
+    for entry in entries {
+        let outcome = take_back(machine, &entry.change).await;
+        if matches!(outcome, StepOutcome::Done | StepOutcome::AlreadySo) {
+            journal.write(machine, JournalRecord::Undone { n: entry.n })?;
+        }
+        reports.push(StepReport {
+            level: row(&entry.row).map_or(Level::Wished, |row| row.level),
+            what: format!("restore {}", entry.change),
+            row: entry.row,
+            outcome,
+        });
+    }
+    reports.extend(reload_owed(machine, &mut journal).await?);
+    if journal.journal.newer() > 0 {
+        let cause = "a newer version of muster made changes that this one does not know: run that version's muster revert";
+        reports.push(StepReport {
+            row: "journal".into(),
+            level: Level::Wished,
+            what: "undo everything".into(),
+            outcome: StepOutcome::Failed(cause.into()),
+        });
+    }
+    if journal.journal.is_empty() {
+        machine.journal_replace(None)?;
+    }
+    Ok(reports)
+}
+
+async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
+    // Remove the leftovers of an apply that died, or of an earlier revert.
+    if let Change::File { path, .. } = change
+        && let Err(error) = machine.sweep(path)
+    {
+        return StepOutcome::Failed(chain(&error));
+    }
+    match change_state(machine.tree(), change) {
+        ChangeState::Before => StepOutcome::AlreadySo,
+        ChangeState::Foreign => StepOutcome::ChangedByOthers(format!(
+            "{change} changed since muster changed it; it was not touched, and its old state stays in the journal"
+        )),
+        ChangeState::Unknown(cause) => StepOutcome::Failed(cause),
+        ChangeState::After => match undo(machine, change).await {
+            Ok(()) => StepOutcome::Done,
+            Err(error) => StepOutcome::Failed(chain(&error)),
+        },
+    }
+}
+
+async fn undo<M: Machine>(machine: &mut M, change: &Change) -> Result<(), HostError> {
+    match change {
+        Change::File { path, before, .. } => machine.put(path, before.as_ref()),
+        Change::Directory { path } => machine.remove_directory(path),
+        Change::Swap { path, priority } => machine.swap_on(path, *priority).await,
+        Change::Module { name } => machine.unload_module(name).await,
+        Change::Package { package, manager } => machine.uninstall(*manager, package.name(*manager)).await,
+        Change::Ufw { rule } => machine.ufw(false, rule).await,
+        Change::Sysctl { key, before, .. } => machine.set_sysctl(key, before),
+    }
+}

@@ -1,0 +1,149 @@
+//! Tables for people: the plan, its results, and the documentation of the rows.
+
+use std::fmt::Write;
+
+use muster_core::profile::{Applies, Blocks, Level, Need, ROWS};
+use muster_core::types::columns;
+
+use crate::{HostAct, HostFinding, HostPlan, HostVerdict, Scope, StepOutcome, StepReport};
+
+fn level(level: Level) -> &'static str {
+    match level {
+        Level::Needed => "needed",
+        Level::Wished => "wished",
+    }
+}
+
+fn blocks(blocks: Blocks) -> &'static str {
+    match blocks {
+        Blocks::Nothing => "",
+        Blocks::Server => "being a server",
+        Blocks::Everything => "running k3s",
+    }
+}
+
+/// A finding without its advice.
+pub(super) fn finding_line(finding: &HostFinding) -> String {
+    match blocks(finding.blocks) {
+        "" => format!("{}: {}", finding.row, finding.why.detail),
+        what => format!("{}: {} [stops this host from {what}]", finding.row, finding.why.detail),
+    }
+}
+
+/// Renders the plan: a table of rows, the steps, the tasks left to a person, and the roles that the machine
+/// can take.
+pub fn render_table(plan: &HostPlan) -> String {
+    let mut rows = vec![["ROW", "LEVEL", "STATE", "SEEN"].map(str::to_owned)];
+    for row in &plan.rows {
+        let state = match (row.verdict, row.planned) {
+            (HostVerdict::Ok, _) => "ok",
+            (HostVerdict::Missing, true) => "to do",
+            (HostVerdict::Missing, false) => "missing",
+            (HostVerdict::Unknown, _) => "unknown",
+            (HostVerdict::Skipped, _) => "skipped",
+        };
+        rows.push([row.row.clone(), level(row.level).into(), state.into(), row.detail.clone()]);
+    }
+    let mut text = columns(&rows);
+    if !plan.steps.is_empty() {
+        let _ = writeln!(text, "\nTo do:");
+        let mut row = "";
+        for (number, step) in plan.steps.iter().enumerate() {
+            // Print the reason once for each row.
+            if step.row != row {
+                row = step.row;
+                let _ = writeln!(text, "  {row}: {}", step.why.next);
+            }
+            let _ = writeln!(text, "{:>5}. {}", number + 1, step.act);
+            if let HostAct::PutFile { lines, .. } = &step.act {
+                for line in lines {
+                    let _ = writeln!(text, "         {line}");
+                }
+            }
+        }
+    }
+    if !plan.findings.is_empty() {
+        let _ = writeln!(text, "\nLeft to you:");
+        for finding in &plan.findings {
+            let _ = writeln!(text, "  {}: {}", finding_line(finding), finding.why.next);
+        }
+    }
+    let _ = match plan.steps.len() {
+        0 => write!(text, "\nNothing to do."),
+        1 => write!(text, "\n1 step to do."),
+        steps => write!(text, "\n{steps} steps to do."),
+    };
+    let _ = writeln!(text, " {}", verdict(plan));
+    text
+}
+
+fn verdict(plan: &HostPlan) -> &'static str {
+    let known = |blocks| {
+        plan.findings
+            .iter()
+            .any(|finding| finding.blocks == blocks && finding.verdict == HostVerdict::Missing)
+    };
+    match (plan.scope, plan.blocks()) {
+        (_, Blocks::Everything) if plan.balances => {
+            "This machine cannot be a balancer yet, for the reasons above."
+        }
+        _ if plan.balances => "This machine can be a balancer. It needs no k3s.",
+        (Scope::Image, Blocks::Nothing) => "Machines made from this image can run k3s.",
+        (Scope::Live, Blocks::Nothing) => "This machine can run k3s as a server or as an agent.",
+        (_, Blocks::Server) if known(Blocks::Server) => {
+            "This machine can run k3s as an agent, but not as a server, for the reasons above."
+        }
+        (_, Blocks::Everything) if known(Blocks::Everything) => {
+            "This machine cannot run k3s yet, for the reasons above."
+        }
+        _ => "Muster cannot tell whether this machine can run k3s, for the reasons above.",
+    }
+}
+
+/// The results of the steps, one per line.
+pub fn render_reports(reports: &[StepReport]) -> String {
+    let mut text = String::new();
+    for report in reports {
+        let _ = match &report.outcome {
+            StepOutcome::Done => writeln!(text, "done       {}", report.what),
+            StepOutcome::AlreadySo => writeln!(text, "already so {}", report.what),
+            StepOutcome::ChangedByOthers(cause) => writeln!(text, "left alone {}: {cause}", report.what),
+            StepOutcome::Failed(cause) => {
+                writeln!(text, "failed     {} ({}): {cause}", report.what, level(report.level))
+            }
+        };
+    }
+    text
+}
+
+/// The table of `docs/host-rows.md`, made from [`ROWS`].
+pub fn document_table() -> String {
+    let mut text = String::from(
+        "| row | level | whose need | for | why | probed | changed by | undone by | while missing, no |\n|---|---|---|---|---|---|---|---|---|\n",
+    );
+    for row in ROWS {
+        let need = match row.need {
+            Need::K3s => "k3s",
+            Need::K3sDoesIt => "k3s, which does it itself",
+            Need::Kubelet => "kubelet, which does it itself",
+            Need::Muster => "Muster",
+            Need::Advice => "advice",
+        };
+        let applies = match row.applies {
+            Applies::Every => "every node",
+            Applies::Server => "servers",
+        };
+        let _ = writeln!(
+            text,
+            "| `{}` | {} | {need} | {applies} | {} | {} | {} | {} | {} |",
+            row.name,
+            level(row.level),
+            row.reason,
+            row.probed(),
+            row.changed(),
+            row.undone(),
+            blocks(row.blocks),
+        );
+    }
+    text
+}

@@ -1,0 +1,294 @@
+//! Checks repeatedly that the host still has what a running k3s needs. A hardening script, a restart of the
+//! network or a person may change it at any time, and k3s sets it only at its start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_core::decide::Fault;
+use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
+use muster_core::types::Known;
+use muster_sys::edge::net::netif::routes::RouteTable;
+
+use crate::facts::swap::parse_swaps;
+use crate::facts::sysctl::plain;
+use crate::probe::{default_route, routes, switches, sysctl_value};
+use crate::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
+
+/// The pause between checks. Each reads some twenty small files of the kernel.
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(20);
+/// How long a repair is reported.
+const REPORT_DURATION: Duration = Duration::from_secs(3_600);
+/// The pause before a failed repair is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Default)]
+pub struct Checked {
+    /// Rows that were not in the state that k3s needs.
+    off: BTreeSet<&'static str>,
+    /// The same for rows that were skipped.
+    still_off: BTreeSet<&'static str>,
+    reports: Vec<StepReport>,
+}
+
+/// The recent repairs.
+#[derive(Debug, Default)]
+pub struct Upkeep {
+    repaired: BTreeMap<&'static str, Repaired>,
+}
+
+#[derive(Debug)]
+struct Repaired {
+    times: u32,
+    last: Duration,
+    what: String,
+    /// Why it could not be set.
+    failed: Option<String>,
+}
+
+impl Upkeep {
+    /// Rows that are skipped for now, because they could not be set.
+    pub fn resting(&self, now: Duration) -> BTreeSet<&'static str> {
+        let rests = |repaired: &Repaired| {
+            repaired.failed.is_some() && now.saturating_sub(repaired.last) < RETRY_DELAY
+        };
+        self.repaired.iter().filter(|(_, repaired)| rests(repaired)).map(|(row, _)| *row).collect()
+    }
+
+    /// Takes the result of a check. True if there is anything new to report.
+    pub fn record(&mut self, now: Duration, found: &Checked) -> bool {
+        let before = self.repaired.len();
+        self.repaired.retain(|_, repaired| now.saturating_sub(repaired.last) < REPORT_DURATION);
+        self.repaired.retain(|row, repaired| {
+            repaired.failed.is_none() || found.still_off.contains(row) || found.off.contains(row)
+        });
+        for row in &found.off {
+            let of_row = || found.reports.iter().filter(|report| report.row == *row);
+            let failed = of_row().find_map(|report| match &report.outcome {
+                StepOutcome::Failed(cause) | StepOutcome::ChangedByOthers(cause) => Some(cause.clone()),
+                StepOutcome::Done | StepOutcome::AlreadySo => None,
+            });
+            let failed = failed.or_else(|| {
+                of_row().next().is_none().then(|| "it cannot be set from here: muster doctor".to_owned())
+            });
+            let times = self.repaired.get(row).map_or(0, |repaired| repaired.times);
+            let what = of_row().map(|report| report.what.as_str()).next().unwrap_or_default().to_owned();
+            self.repaired.insert(row, Repaired { times: times.saturating_add(1), last: now, what, failed });
+        }
+        !found.off.is_empty() || self.repaired.len() != before
+    }
+
+    /// Findings for a person: something on this machine works against k3s.
+    pub fn faults(&self) -> Vec<Fault> {
+        self.repaired.iter().filter_map(|(name, repaired)| fault(row(name)?, repaired)).collect()
+    }
+}
+
+fn fault(of: &Row, repaired: &Repaired) -> Option<Fault> {
+    let (row, subject) = (of.name, subject(of));
+    match repaired.failed.clone() {
+        // Swap on a container's host is not this machine's fault.
+        Some(_) if of.level == Level::Wished => None,
+        Some(cause) => Some(Fault::HostSettingNotSet { row, subject, cause }),
+        None => {
+            Some(Fault::HostSettingReset { row, subject, times: repaired.times, what: repaired.what.clone() })
+        }
+    }
+}
+
+/// The subject of a row, for use in a sentence.
+fn subject(row: &Row) -> &'static str {
+    match row.kind {
+        RowKind::Sysctl(key, _) => key,
+        _ => row.name,
+    }
+}
+
+/// Checks once, and repairs the settings that a running k3s needs. If all is well, this reads a few files,
+/// writes nothing and starts no process.
+pub async fn repair<M: Machine>(
+    machine: &mut M,
+    wanted: &HostWanted,
+    resting: &BTreeSet<&'static str>,
+) -> Result<Checked, HostError> {
+    let (still_off, mut off): (BTreeSet<_>, BTreeSet<_>) =
+        switched_off(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
+    if off.is_empty() {
+        return Ok(Checked { still_off, ..Checked::default() });
+    }
+    let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
+    let mut judged = plan(&facts, wanted);
+    judged.steps.retain(|step| off.contains(step.row));
+    // Somebody fixed it in the meantime.
+    off.retain(|name| {
+        judged.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
+    });
+    let reports = apply(machine, &judged).await?;
+    for report in &reports {
+        tracing::warn!(row = %report.row, outcome = ?report.outcome, "changed while k3s runs: {}", report.what);
+    }
+    Ok(Checked { off, still_off, reports })
+}
+
+/// Rows that are watched: sysctls without which pods lose their network, and swap.
+fn is_watched(row: &Row) -> bool {
+    matches!((row.kind, row.level), (RowKind::Sysctl(..), Level::Needed) | (RowKind::Swap, _))
+}
+
+/// The watched rows that are not met. An unreadable value does not count as changed.
+fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
+    let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
+    let is_off = |row: &&Row| match row.kind {
+        RowKind::Sysctl(key, Wish::Exactly(wish)) => {
+            sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wish)
+                || is_closed(key, tree, wanted)
+        }
+        RowKind::Swap => tree
+            .text("/proc/swaps")
+            .yes()
+            .is_some_and(|text| parse_swaps(text).is_ok_and(|all| !all.is_empty())),
+        _ => false,
+    };
+    ROWS.iter().filter(asked).filter(is_off).map(|row| row.name).collect()
+}
+
+/// Whether forwarding is off for an interface by which packets of pods come in.
+fn is_closed(key: &str, tree: &Tree, wanted: &HostWanted) -> bool {
+    if !matches!(key, FORWARDING | IPV6_FORWARDING) {
+        return false;
+    }
+    let Known::Yes(all) = switches(tree) else { return false };
+    let [v4, v6] = [RouteTable::V4, RouteTable::V6].map(|table| default_route(&routes(tree, table)));
+    let node = wanted.interface.as_ref().or(v4.yes()).or(v6.yes()).map(String::as_str);
+    !super::plan::closed_among(key, &all, node).is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use muster_sys::edge::fs;
+
+    use super::*;
+    use crate::testing::{PlayedMachine, copy_of, put};
+    use crate::{prepare, revert};
+
+    const VM: &str = "debian-12.cloud-vm.by-hand";
+
+    fn run<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    }
+
+    impl Upkeep {
+        fn why(&self) -> Vec<muster_core::types::Why> {
+            self.faults().iter().map(Fault::why).collect()
+        }
+    }
+
+    fn serving() -> HostWanted {
+        HostWanted { k3s_version: "v1.33.1+k3s1".into(), k3s_runs: true, ..HostWanted::default() }
+    }
+
+    fn value(root: &Path, path: &str) -> String {
+        fs::read_text(&root.join(path)).unwrap().unwrap().trim().to_owned()
+    }
+
+    #[test]
+    fn what_is_switched_off_under_a_running_k3s_is_set_again_and_told_for_a_while() {
+        let tree = copy_of(VM);
+        put(tree.path(), "/proc/sys/net/ipv4/conf/default/forwarding", "1\n");
+        put(tree.path(), "/proc/sys/net/ipv4/conf/eth0/forwarding", "1\n");
+        let mut machine = PlayedMachine::new(tree.path());
+        run(prepare(&mut machine, &serving())).unwrap();
+        let mut upkeep = Upkeep::default();
+        let mut now = Duration::from_secs(100);
+        let look = |machine: &mut PlayedMachine, upkeep: &mut Upkeep, now| {
+            let found = run(repair(machine, &serving(), &upkeep.resting(now))).unwrap();
+            upkeep.record(now, &found)
+        };
+        let changes = machine.changes;
+        assert!(!look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
+        assert_eq!(machine.changes, changes, "all is well: nothing is written");
+        let journal = fs::read(&machine.journal_path()).unwrap();
+        for times in 1..=3 {
+            for (path, off) in
+                [("proc/sys/net/ipv4/ip_forward", "0"), ("proc/sys/net/bridge/bridge-nf-call-iptables", "0")]
+            {
+                put(tree.path(), path, off);
+            }
+            now += Duration::from_secs(60);
+            assert!(look(&mut machine, &mut upkeep, now));
+            assert_eq!(value(tree.path(), "proc/sys/net/ipv4/ip_forward"), "1");
+            let why = upkeep.why();
+            assert_eq!(why.len(), 2, "{why:?}");
+            assert_eq!(why[0].rule, "host.sysctl.net.bridge.bridge-nf-call-iptables");
+            assert_eq!(why[1].detail.contains("3 times"), times == 3, "{why:?}");
+        }
+        assert_eq!(
+            fs::read(&machine.journal_path()).unwrap(),
+            journal,
+            "the journal grows with every quarrel"
+        );
+        // The switch of one interface alone, with the one for all still on.
+        put(tree.path(), "/proc/sys/net/ipv4/conf/eth0/forwarding", "0\n");
+        now += UPKEEP_INTERVAL;
+        assert!(look(&mut machine, &mut upkeep, now));
+        assert_eq!(value(tree.path(), "proc/sys/net/ipv4/conf/eth0/forwarding"), "1");
+        // The setting is no longer being changed.
+        now += REPORT_DURATION;
+        assert!(look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
+        let reports = run(revert(&mut machine)).unwrap();
+        assert!(reports.iter().all(StepReport::succeeded), "{reports:#?}");
+    }
+
+    #[test]
+    fn what_cannot_be_set_is_told_and_not_tried_at_every_look() {
+        let tree = copy_of(VM);
+        let mut machine = PlayedMachine::new(tree.path());
+        run(prepare(&mut machine, &serving())).unwrap();
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
+        put(tree.path(), "/proc/self/mountinfo", "30 22 0:5 / /proc/sys ro - proc proc rw\n");
+        let mut upkeep = Upkeep::default();
+        let now = Duration::from_secs(100);
+        let found = run(repair(&mut machine, &serving(), &upkeep.resting(now))).unwrap();
+        assert!(upkeep.record(now, &found));
+        let why = upkeep.why();
+        assert!(why[0].detail.starts_with("net.ipv4.ip_forward is not as k3s needs it"), "{why:?}");
+        let soon = now + UPKEEP_INTERVAL;
+        assert_eq!(upkeep.resting(soon), ["sysctl.net.ipv4.ip_forward"].into());
+        let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
+        assert!(!upkeep.record(soon, &found) && upkeep.why() == why);
+        assert!(upkeep.resting(now + RETRY_DELAY).is_empty());
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
+        let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
+        assert!(upkeep.record(soon, &found) && upkeep.why().is_empty(), "a person has set it");
+    }
+
+    #[test]
+    fn a_proc_of_its_own_opens_no_setting_that_the_container_may_not_change() {
+        let tree = copy_of(VM);
+        let mut machine = PlayedMachine::new(tree.path());
+        run(prepare(&mut machine, &serving())).unwrap();
+        put(tree.path(), "/proc/sys/kernel/panic", "0\n");
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
+        let container = "30 22 0:5 / /proc rw - proc proc rw\n31 30 0:5 /sys /proc/sys ro - proc proc rw\n\
+                         32 31 0:5 /sys/net /proc/sys/net rw - proc proc rw\n";
+        put(tree.path(), "/proc/1/mountinfo", container);
+        put(tree.path(), "/proc/self/mountinfo", "40 22 0:6 / /proc rw - proc proc rw\n");
+        run(repair(&mut machine, &serving(), &BTreeSet::new())).unwrap();
+        assert_eq!(value(tree.path(), "proc/sys/kernel/panic"), "0", "it is the machine outside's");
+        assert_eq!(value(tree.path(), "proc/sys/net/ipv4/ip_forward"), "1");
+    }
+
+    #[test]
+    fn rows_that_are_left_to_others_are_not_watched() {
+        let tree = copy_of(VM);
+        put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
+        put(tree.path(), "/proc/swaps", "Filename Type Size Used Priority\n/swapfile file 1 0 -2\n");
+        let names = ["sysctl.net.ipv4.ip_forward", "swap"];
+        let all = switched_off(&Tree::new(tree.path()), &serving());
+        assert!(names.iter().all(|name| all.contains(name)), "{all:?}");
+        let skip = names.map(ToOwned::to_owned).into();
+        let left = switched_off(&Tree::new(tree.path()), &HostWanted { skip, ..serving() });
+        assert!(names.iter().all(|name| !left.contains(name)), "{left:?}");
+    }
+}

@@ -1,0 +1,364 @@
+//! The CA hash of a cluster, as k3s computes it over the bundle that `/cacerts` serves.
+//!
+//! One certificate: SHA-256 over the exact bytes, white space included. More than one: SHA-256 over the DER
+//! of the root that the first certificate chains to, so that a renewed intermediate keeps the hash; if no
+//! chain closes, over the bytes. This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except for the
+//! clock: validity times are not checked here.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use muster_core::types::CaHash;
+use ring::digest::{SHA256, digest};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::pem::Pem;
+use x509_parser::prelude::FromDer;
+
+/// Longest chain that is followed.
+const LONGEST_CHAIN: usize = 8;
+/// The most signatures to check for one bundle. Bundles are untrusted, and certificates that all name each
+/// other as issuer have too many chains to try. Go has the same limit (`maxChainSignatureChecks` in
+/// crypto/x509), with the same result: no chain.
+const MOST_CHECKS: u32 = 100;
+
+/// Bytes that are not a CA bundle.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CaError {
+    /// No certificate in it: an error page, or a file cut short.
+    #[error("no certificate in the {length} bytes of a CA bundle")]
+    Empty { length: usize },
+    /// `index` counts from 1.
+    #[error("certificate {index} of a CA bundle cannot be read: {cause}")]
+    Broken { index: usize, cause: String },
+}
+
+/// A CA bundle with its hash.
+#[derive(Clone, PartialEq, Eq)]
+pub struct CaBundle {
+    pem: Vec<u8>,
+    hash: CaHash,
+    /// The DER of the root, where the hash covers nothing else.
+    root: Option<Vec<u8>>,
+}
+
+impl std::fmt::Debug for CaBundle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("CaBundle").field(&self.hash).finish()
+    }
+}
+
+impl CaBundle {
+    /// Reads a bundle and computes its hash.
+    pub fn from_pem(pem: Vec<u8>) -> Result<Self, CaError> {
+        let root = root(&pem)?;
+        let hash = CaHash::from_digest(digest(&SHA256, root.as_ref().unwrap_or(&pem)).as_ref());
+        Ok(Self { pem, hash, root })
+    }
+
+    /// The bundle as it came. To verify another machine, use [`CaBundle::pinned`].
+    pub fn pem(&self) -> &[u8] {
+        &self.pem
+    }
+
+    /// The certificates that the hash proves, as PEM: the root and the CAs below it, or all of a bundle
+    /// that is hashed byte for byte. Anyone can add a CA next to a root without changing the hash.
+    pub fn pinned(&self) -> Vec<u8> {
+        let Some(root) = &self.root else { return self.pem.clone() };
+        let blocks = blocks(&self.pem);
+        let below = follow(&blocks, |der, _| der == root, |issuer, other| (issuer, other));
+        let text = |(_, der): &Block<'_>| {
+            format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der))
+        };
+        below.into_iter().map(text).collect::<String>().into_bytes()
+    }
+
+    /// The hashes of the CAs that have signed the root's key, directly or through others, and of the root
+    /// itself. Each is given as `K10<hash>::` named it while it was the cluster's only CA or its root.
+    /// `k3s certificate rotate-ca` wants the old CA among them.
+    ///
+    /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
+    /// root of their own.
+    pub fn signers(&self) -> Vec<CaHash> {
+        let Some(Ok((_, root))) = self.root.as_deref().map(X509Certificate::from_der) else {
+            return Vec::new();
+        };
+        let blocks = blocks(&self.pem);
+        let has_its_key =
+            |_: &[u8], other: &X509Certificate<'_>| other.public_key().raw == root.public_key().raw;
+        let hashes = |(text, der): &Block<'_>| {
+            [*text, der.as_slice()].map(|bytes| CaHash::from_digest(digest(&SHA256, bytes).as_ref()))
+        };
+        follow(&blocks, has_its_key, |child, other| (other, child)).into_iter().flat_map(hashes).collect()
+    }
+
+    /// The hash in `K10<hash>::` for this cluster.
+    pub fn hash(&self) -> &CaHash {
+        &self.hash
+    }
+}
+
+/// A certificate of a bundle: the text that it would have as a file of its own, and its DER.
+type Block<'a> = (&'a [u8], Vec<u8>);
+
+fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
+    const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
+    let begins: Vec<usize> = (0..pem.len()).filter(|at| pem[*at..].starts_with(BEGIN)).collect();
+    let ends = begins.iter().skip(1).copied().chain([pem.len()]);
+    let texts = begins.iter().zip(ends).map(|(begin, end)| &pem[*begin..end]);
+    texts.filter_map(|text| Some((text, Pem::iter_from_buffer(text).next()?.ok()?.contents))).collect()
+}
+
+/// Follows signatures from the CAs that `is_start` selects, and returns every CA that it reaches.
+/// `issuer_first` gives the direction: it orders the index of a reached CA and that of another one.
+fn follow<'a, 'b>(
+    blocks: &'b [Block<'a>],
+    is_start: impl Fn(&[u8], &X509Certificate<'_>) -> bool,
+    issuer_first: fn(usize, usize) -> (usize, usize),
+) -> Vec<&'b Block<'a>> {
+    let parsed = blocks.iter().filter_map(|block| Some((block, X509Certificate::from_der(&block.1).ok()?.1)));
+    let cas: Vec<_> = parsed.filter(|(_, certificate)| certificate.is_ca()).collect();
+    let mut reached: Vec<usize> = (0..cas.len()).filter(|at| is_start(&cas[*at].0.1, &cas[*at].1)).collect();
+    let (mut at, mut checks) = (0, MOST_CHECKS);
+    while let Some(from) = reached.get(at).copied().filter(|_| checks > 0) {
+        for other in 0..cas.len() {
+            let (issuer, child) = issuer_first(from, other);
+            let (issuer, child) = (&cas[issuer].1, &cas[child].1);
+            if checks == 0 || !may_have_signed(issuer, child) || reached.contains(&other) {
+                continue;
+            }
+            checks -= 1;
+            if child.verify_signature(Some(issuer.public_key())).is_ok() {
+                reached.push(other);
+            }
+        }
+        at += 1;
+    }
+    reached.into_iter().map(|at| cas[at].0).collect()
+}
+
+/// The DER of the root by which k3s hashes this bundle; `None` where it hashes the bytes.
+fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
+    let mut ders = Vec::new();
+    for block in Pem::iter_from_buffer(pem) {
+        let block =
+            block.map_err(|error| CaError::Broken { index: ders.len() + 1, cause: error.to_string() })?;
+        if block.label == "CERTIFICATE" {
+            ders.push(block.contents);
+        }
+    }
+    let mut certificates = Vec::with_capacity(ders.len());
+    for (index, der) in ders.iter().enumerate() {
+        let (_, certificate) = X509Certificate::from_der(der)
+            .map_err(|error| CaError::Broken { index: index + 1, cause: error.to_string() })?;
+        certificates.push((der.as_slice(), certificate));
+    }
+    let (first, others) = certificates.split_first().ok_or(CaError::Empty { length: pem.len() })?;
+    Ok(root_of(first, others, LONGEST_CHAIN, &mut { MOST_CHECKS }).map(<[u8]>::to_vec))
+}
+
+type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
+
+/// The DER of the root that this certificate chains to, if one of the others is that root. `checks` is the
+/// number of signature checks that remain.
+fn root_of<'a>(
+    child: &CaCertificate<'a>,
+    others: &[CaCertificate<'a>],
+    left: usize,
+    checks: &mut u32,
+) -> Option<&'a [u8]> {
+    if left == 0 {
+        return None;
+    }
+    // The same certificate twice: the second copy counts as a root, and it is its own chain.
+    if let Some((der, _)) = others.iter().find(|(der, other)| *der == child.0 && is_root(other)) {
+        return Some(*der);
+    }
+    let mut signers = Vec::new();
+    for other in others.iter().filter(|other| other.0 != child.0 && may_have_signed(&other.1, &child.1)) {
+        *checks = checks.checked_sub(1)?;
+        if child.1.verify_signature(Some(other.1.public_key())).is_ok() {
+            if is_root(&other.1) {
+                return Some(other.0);
+            }
+            signers.push(other);
+        }
+    }
+    signers.into_iter().find_map(|next| root_of(next, others, left - 1, checks))
+}
+
+/// k3s's test for a root in a bundle: no authority key id, or one that names its own key.
+fn is_root(certificate: &X509Certificate<'_>) -> bool {
+    let (mut authority, mut subject) = (None, None);
+    for extension in certificate.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(id) => {
+                authority = id.key_identifier.as_ref().map(|key| key.0);
+            }
+            ParsedExtension::SubjectKeyIdentifier(id) => subject = Some(id.0),
+            _ => {}
+        }
+    }
+    authority.is_none_or(|id| id.is_empty() || Some(id) == subject)
+}
+
+fn may_have_signed(by: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
+    by.is_ca() && by.subject().as_raw() == child.issuer().as_raw()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
+
+    use super::*;
+
+    fn params(name: &str) -> CertificateParams {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params.use_authority_key_identifier_extension = true;
+        params
+    }
+
+    fn root(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+        CertifiedIssuer::self_signed(params(name), KeyPair::generate().unwrap()).unwrap()
+    }
+
+    fn under(name: &str, issuer: &CertifiedIssuer<'static, KeyPair>) -> CertifiedIssuer<'static, KeyPair> {
+        CertifiedIssuer::signed_by(params(name), KeyPair::generate().unwrap(), issuer).unwrap()
+    }
+
+    fn sha(bytes: &[u8]) -> String {
+        hex::encode(digest(&SHA256, bytes))
+    }
+
+    fn hash_of(pem: &str) -> String {
+        CaBundle::from_pem(pem.as_bytes().to_vec()).unwrap().hash().to_string()
+    }
+
+    #[test]
+    fn one_certificate_is_hashed_byte_for_byte() {
+        let pem = root("k3s-server-ca@1750000000").pem();
+        assert_eq!(hash_of(&pem), sha(pem.as_bytes()));
+        let with_space = format!("{pem}\n");
+        assert_eq!(hash_of(&with_space), sha(with_space.as_bytes()));
+        assert_ne!(hash_of(&pem), hash_of(&with_space));
+    }
+
+    #[test]
+    fn a_bundle_is_hashed_by_the_root_of_its_first_certificate() {
+        let (anchor, stranger) = (root("root"), root("stranger"));
+        let middle = under("middle", &anchor);
+        let first = under("server ca", &middle);
+        let renewed = under("server ca", &middle);
+        let wanted = sha(anchor.der());
+        let bundle = |first: &str| format!("{first}{}{}{}", stranger.pem(), middle.pem(), anchor.pem());
+        assert_eq!(hash_of(&bundle(&first.pem())), wanted);
+        assert_eq!(hash_of(&bundle(&renewed.pem())), wanted, "a renewed intermediate keeps the hash");
+    }
+
+    #[test]
+    fn a_bundle_without_a_chain_is_hashed_byte_for_byte() {
+        let bundle = format!("{}{}", root("new").pem(), root("old").pem());
+        assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
+        // Same name, different key: the name alone does not make a chain.
+        let (one, two) = (root("root"), root("root"));
+        let bundle = format!("{}{}", under("ca", &one).pem(), two.pem());
+        assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
+    }
+
+    #[test]
+    fn certificates_that_all_signed_each_other_do_not_take_for_ever() {
+        // All 40 share a name and a key, and each has another one's key id as its authority. None is a root,
+        // and there are 39^8 chains.
+        let key = KeyPair::generate().unwrap();
+        let mut bundle = String::new();
+        for serial in 1..=40_u64 {
+            let mut params = params("ring");
+            params.serial_number = Some(serial.into());
+            params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![9; 20]);
+            let issuer = rcgen::Issuer::new(params.clone(), &key);
+            params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(serial.to_be_bytes().to_vec());
+            bundle.push_str(&params.signed_by(&key, &issuer).unwrap().pem());
+        }
+        assert_eq!(hash_of(&bundle), sha(bundle.as_bytes()));
+    }
+
+    /// A CA, and its successor as k3s's `rotate-default-ca-certs.sh` makes it: a new root, the same root
+    /// signed by `by`, and the unchanged old CA.
+    fn rotation(by: Option<&CertifiedIssuer<'static, KeyPair>>) -> (CaBundle, CaBundle) {
+        let old = root("k3s-server-ca@1750000000");
+        let key = KeyPair::generate().unwrap();
+        let own = params("k3s-server-root@1790000000");
+        let new = rcgen::Issuer::new(own.clone(), &key);
+        let first =
+            params("k3s-server-ca@1790000000").signed_by(&KeyPair::generate().unwrap(), &new).unwrap().pem();
+        let (alone, crossed) =
+            (own.self_signed(&key).unwrap().pem(), own.signed_by(&key, by.unwrap_or(&old)).unwrap().pem());
+        let bundle = |pem: String| CaBundle::from_pem(pem.into_bytes()).unwrap();
+        (bundle(old.pem()), bundle(format!("{first}{alone}{crossed}{}", old.pem())))
+    }
+
+    pub(crate) fn rotated() -> (CaBundle, CaBundle) {
+        rotation(None)
+    }
+
+    #[test]
+    fn a_ca_that_the_old_one_has_signed_names_it() {
+        let (old, new) = rotated();
+        assert!(new.hash() != old.hash() && new.signers().contains(old.hash()));
+        let (old, forged) = rotation(Some(&root("k3s-server-ca@1750000000")));
+        assert!(!forged.signers().contains(old.hash()), "its name and its presence prove nothing");
+    }
+
+    fn bundle(certificates: &[&str]) -> CaBundle {
+        CaBundle::from_pem(certificates.concat().into_bytes()).unwrap()
+    }
+
+    fn pinned(bundle: &CaBundle) -> Vec<Vec<u8>> {
+        blocks(&bundle.pinned()).into_iter().map(|(_, der)| der).collect()
+    }
+
+    #[test]
+    fn a_root_pins_only_the_cas_below_it() {
+        let anchor = root("root");
+        let (ca, stranger) = (under("ca", &anchor), root("root"));
+        // Every agent holds such a certificate, with its key.
+        let kubelet = CertificateParams::default().signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+        let shown = bundle(&[&ca.pem(), &anchor.pem(), &stranger.pem(), &kubelet.pem()]);
+        assert_eq!(shown.hash(), bundle(&[&ca.pem(), &anchor.pem()]).hash());
+        assert_eq!(pinned(&shown), [anchor.der().to_vec(), ca.der().to_vec()]);
+    }
+
+    #[test]
+    fn a_bundle_that_is_hashed_byte_for_byte_is_pinned_whole() {
+        let shown = bundle(&[&root("new").pem(), &root("old").pem()]);
+        assert_eq!(shown.pinned(), shown.pem());
+    }
+
+    #[test]
+    fn a_second_chain_for_a_public_certificate_makes_no_successor() {
+        let (anchor, stranger) = (root("root"), root("stranger"));
+        let ca = under("ca", &anchor);
+        let serving = CertificateParams::default().signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+        // Signing it takes only the public half of the CA's key.
+        let crossed = params("ca").signed_by(ca.key(), &stranger).unwrap();
+        let shown = bundle(&[&serving.pem(), &crossed.pem(), &stranger.pem(), &ca.pem(), &anchor.pem()]);
+        assert_eq!(shown.hash().to_string(), sha(stranger.der()));
+        assert!(!shown.signers().contains(bundle(&[&ca.pem(), &anchor.pem()]).hash()));
+    }
+
+    #[test]
+    fn a_ca_directly_below_the_old_one_names_it() {
+        let old = root("old");
+        let new = bundle(&[&under("new", &old).pem(), &old.pem()]);
+        assert!(new.signers().contains(bundle(&[&old.pem()]).hash()));
+    }
+
+    #[test]
+    fn an_error_page_is_no_bundle() {
+        assert_eq!(CaBundle::from_pem(b"404 page not found\n".to_vec()), Err(CaError::Empty { length: 19 }));
+        let cut = &root("ca").pem().as_bytes()[..100].to_vec();
+        assert!(CaBundle::from_pem(cut.clone()).is_err());
+    }
+}

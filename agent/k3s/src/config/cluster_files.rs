@@ -1,0 +1,206 @@
+//! The files of a revision: checks them, and puts them in place and back.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use muster_config::files::file_kinds::{DROP_INS, FileKind, PACKAGED, path_of};
+use muster_config::refused_k3s_keys;
+use muster_core::config::k3s_flags::is_for_agents;
+use muster_core::k3s::facts::digest_of;
+use muster_core::types::{Secret, brief};
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::state::StateFile;
+
+use super::config_file::read_mapping;
+use super::place;
+use super::render::WantedFile;
+use crate::Paths;
+
+pub const MAX_BYTES: usize = 1 << 20;
+
+/// The files that Muster has placed, each with the content that it replaced.
+pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
+    StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
+
+/// The digest with which each file that keeps its edits was last placed.
+pub const PLACED: StateFile<BTreeMap<String, String>> =
+    StateFile::json("revision-placed.json", "the cluster's files then replace their edited copies here");
+
+/// The place of a file, unless the file or its directory is a link.
+fn unlinked(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
+    let path = path_of(paths, name)?;
+    // A file that a setting names may lie below a link, as k3s's data directory often is.
+    let is_named = FileKind::of(name).is_some_and(FileKind::needs_setting);
+    for part in path.ancestors().take(if is_named { 1 } else { name.split('/').count() }) {
+        let is_link = fs::known_entry(part).into_result()?.is_some_and(|entry| entry.is_symlink());
+        ensure!(!is_link, "{} is a link, and Muster writes through none", part.display());
+    }
+    Ok(path)
+}
+
+pub fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
+    unlinked(paths, name)?;
+    ensure!(text.len() <= MAX_BYTES, "{name} is larger than 1 MiB");
+    let stem = name.strip_prefix(FileKind::Manifest.prefix()).and_then(|file| file.strip_suffix(".yaml"));
+    ensure!(stem.is_none_or(|stem| !PACKAGED.contains(&stem)), "k3s overwrites {name}. Choose another name");
+    if name.starts_with(DROP_INS) {
+        let keys = read_mapping(text).ok().with_context(|| format!("{name} is not a list of k3s's flags"))?;
+        if let Some((key, reason)) = refused_k3s_keys(&keys).into_iter().next() {
+            bail!("{name} sets {}: {reason}", brief(key));
+        }
+        // The file reaches agents, which do not start with a flag that they do not know.
+        if let Some(key) = keys.keys().find(|key| !is_for_agents(key)).map(|key| brief(key)) {
+            bail!(
+                "{name} sets {key}, which agents do not know. Use: muster config set k3s.server-config.{key}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Makes these the files that Muster has placed. The original of a file is saved before it is replaced, and
+/// forgotten after it is back, so this may be repeated after a crash at any point.
+pub fn put(paths: &Paths, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    let state = &paths.state_dir;
+    let mut replaced = REPLACED.read(state).into_result()?.unwrap_or_default();
+    let mut placed = PLACED.read(state).into_result()?.unwrap_or_default();
+    let write =
+        |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
+
+    for (name, original) in replaced.clone().into_iter().filter(|(name, _)| !files.contains_key(name)) {
+        let path = unlinked(paths, &name)?;
+        if placed.remove(&name).is_some() {
+            PLACED.write(state, &placed)?;
+        }
+        match original {
+            Some(text) => _ = write(path, &text)?,
+            None if fs::known_there(&path).is_absent() => {}
+            None => fs::remove_synced(&path)?,
+        }
+        replaced.remove(&name);
+        REPLACED.write(state, &replaced)?;
+    }
+
+    for (name, text) in files {
+        let path = unlinked(paths, name)?;
+        if !replaced.contains_key(name) {
+            replaced.insert(name.clone(), fs::read_text(&path)?);
+            REPLACED.write(state, &replaced)?;
+        }
+
+        let digest = FileKind::of(name).is_some_and(FileKind::keeps_edits).then(|| digest_of(text));
+        if digest.is_some() && placed.get(name) == digest.as_ref() && !fs::known_there(&path).is_absent() {
+            continue;
+        }
+
+        fs::create_directory(fs::directory_of(&path), 0o700)?;
+        write(path, text)?;
+        if let Some(digest) = digest {
+            placed.insert(name.clone(), digest);
+            PLACED.write(state, &placed)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use muster_config::files::file_kinds::{AUDIT, REGISTRIES};
+    use muster_core::k3s::K3sRole;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_goes_back_leaves_what_was_there_before() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let read = |name| fs::read_text(&path_of(&paths, name).unwrap()).unwrap();
+        for directory in [&paths.state_dir, &paths.config_dir()] {
+            fs::create_directory(directory, 0o700).unwrap();
+        }
+        fs::write_atomic(&path_of(&paths, REGISTRIES).unwrap(), b"own", 0o600).unwrap();
+        for text in ["one", "two"] {
+            let files = [REGISTRIES, "manifests/app.yaml"].map(|name| (name.to_owned(), text.to_owned()));
+            put(&paths, &files.into()).unwrap();
+            assert_eq!(read(REGISTRIES).as_deref(), Some(text));
+        }
+        for file in [path_of(&paths, REGISTRIES).unwrap(), REPLACED.path(&paths.state_dir)] {
+            assert_eq!(fs::known_entry(&file).yes().unwrap().mode() & 0o777, 0o600);
+        }
+        put(&paths, &BTreeMap::new()).unwrap();
+        assert_eq!((read(REGISTRIES).as_deref(), read("manifests/app.yaml")), (Some("own"), None));
+    }
+
+    #[test]
+    fn files_stay_in_their_directories_and_follow_no_link() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        for name in ["config.yaml", "manifests/../token.yaml", "/a.yaml", "manifests/coredns.yaml"] {
+            assert!(check(&paths, name, "").is_err(), "{name}");
+        }
+        assert!(check(&paths, "config.yaml.d/a.yaml", "debug: true\n").is_ok());
+        for text in ["cluster-init: true\n", "etcd-s3-secret-key: x\n", "disable: [traefik]\n"] {
+            assert!(check(&paths, "config.yaml.d/a.yaml", text).is_err(), "{text}");
+        }
+        let large = "#".repeat(MAX_BYTES + 1);
+        assert!(check(&paths, REGISTRIES, &large[1..]).is_ok() && check(&paths, REGISTRIES, &large).is_err());
+        fs::create_directory(&paths.config_dir(), 0o700).unwrap();
+        std::os::unix::fs::symlink(root.path(), paths.config_dir().join("config.yaml.d")).unwrap();
+        std::os::unix::fs::symlink(root.path().join("a.yaml"), paths.config_dir().join(REGISTRIES)).unwrap();
+        for name in ["config.yaml.d/a.yaml", REGISTRIES, "manifests/../../a.yaml"] {
+            assert!(put(&paths, &[(name.to_owned(), String::new())].into()).is_err(), "{name}");
+        }
+        assert!(fs::known_there(&root.path().join("a.yaml")).is_absent());
+    }
+
+    #[test]
+    fn a_key_that_was_changed_by_hand_stays_until_a_revision_changes_it() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let key = root.path().join("etc/muster/store-key");
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        let place = |text: &str| {
+            put(&paths, &[("server-files/etc/muster/store-key".to_owned(), text.to_owned())].into()).unwrap();
+            fs::read_text(&key).unwrap().unwrap()
+        };
+
+        assert_eq!(place("one"), "one");
+        fs::write_atomic(&key, b"edited", 0o600).unwrap();
+        assert_eq!(place("one"), "edited");
+        assert_eq!(place("two"), "two");
+        fs::remove(&key).unwrap();
+        assert_eq!(place("two"), "two");
+    }
+
+    #[test]
+    fn no_name_reaches_a_file_of_the_system_of_k3s_or_of_muster() {
+        let paths = Paths::under(std::path::Path::new("/"));
+        for name in [
+            "files/etc/shadow",
+            "files/etc/muster/../shadow",
+            "files//etc/muster/key",
+            "files/etc/muster/token",
+            "files/etc/muster/conf.d/a.toml",
+            "files/etc/rancher/k3s/config.yaml.d/a.yaml",
+            "server-files/var/lib/rancher/k3s/server/token",
+            "containerd/config.toml",
+            "kubelet.conf.d/05-muster.conf",
+            "registries.yaml/a",
+        ] {
+            assert!(path_of(&paths, name).is_err(), "{name}");
+        }
+        for token in
+            [paths.token_file(K3sRole::Server), paths.token_file(K3sRole::Agent), paths.agent_password_file()]
+        {
+            assert_eq!(FileKind::File.name_of(&paths, &token), None);
+        }
+
+        for name in ["server-files/etc/muster/store-key", "containerd/certs.d/a:5000/hosts.toml", AUDIT] {
+            let path = path_of(&paths, name).unwrap();
+            assert_eq!(FileKind::of(name).unwrap().name_of(&paths, &path).unwrap(), name);
+        }
+    }
+}

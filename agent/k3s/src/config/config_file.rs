@@ -1,0 +1,209 @@
+//! The keys of a k3s configuration file that affect creating or joining a cluster.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use muster_config::files::yaml::{self, YamlError};
+use muster_config::{deciding_argument, items};
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::k3s::facts::{ConfigFile, digest_of};
+use muster_core::types::{Datastore, lock};
+use serde_json::Value;
+
+use super::extra_files::text_for_k3s;
+use crate::Paths;
+
+/// The start of every configuration that any release of Muster writes.
+pub const MARK: &str = "# Written by muster";
+/// The start of the last line of Muster's file.
+const CHECKSUM: &str = "# Checksum: ";
+
+/// Muster's configuration with the line that reveals an edit.
+pub fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
+}
+
+/// Older versions wrote no checksum.
+pub(super) fn is_edited(text: &str) -> bool {
+    text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
+}
+
+/// Whether a text is a configuration that Muster wrote.
+pub fn is_musters(text: &str) -> bool {
+    text.starts_with(MARK)
+}
+
+/// The keys of `config.yaml`. `None` if it is unreadable or not Muster's.
+pub fn musters_keys(paths: &Paths) -> Option<BTreeMap<String, Value>> {
+    read_mapping(text_for_k3s(&paths.config()).yes().filter(|text| is_musters(text))?).ok()
+}
+
+/// Reads a text. An empty one is a file without keys.
+pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
+    let map = read_mapping(text)?;
+    let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
+    let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
+    Ok(ConfigFile {
+        digest: digest_of(text),
+        by_muster: is_musters(text),
+        cluster_init: set("cluster-init"),
+        server: text_of("server").or_else(|| text_of("s")),
+        token_file: text_of("token-file").map(PathBuf::from),
+        inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
+        cluster_reset: map.iter().any(|(key, value)| key.starts_with("cluster-reset") && !is_false(value)),
+        argument: map.iter().find_map(|(key, value)| deciding(key, value)),
+        datastore: text_of("datastore-endpoint").map_or(Datastore::Etcd, |_| Datastore::Database),
+        data_dir: text_of("data-dir").or_else(|| text_of("d")).map(PathBuf::from),
+        node_name: text_of("node-name"),
+        node_ip: map.get("node-ip").map(list).unwrap_or_default(),
+        keys: map.into_keys().collect(),
+    })
+}
+
+/// An argument among those of a key that decides which cluster the node is in, such as
+/// `etcd-arg: force-new-cluster`.
+pub fn deciding(key: &str, value: &Value) -> Option<String> {
+    deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
+}
+
+/// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
+/// a key has two spellings, such as `debug` and `--debug`, all values count.
+pub fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
+    // Every tick parses the same few files several times.
+    static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
+    if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
+        return Ok(keys.clone());
+    }
+    let keys = parse_mapping(text)?;
+    let mut recent = lock(&RECENT);
+    recent.insert(0, (text.to_owned(), keys.clone()));
+    recent.truncate(4);
+    Ok(keys)
+}
+
+fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
+    let mut flags = BTreeMap::new();
+    for (key, value) in yaml::entries(text)? {
+        match key.trim().strip_suffix('+') {
+            Some(key) => append(&mut flags, key, value),
+            None => drop(flags.insert(key.trim().to_owned(), value)),
+        }
+    }
+    let mut plain = BTreeMap::new();
+    flags.into_iter().for_each(|(key, value)| append(&mut plain, plain_key(&key), value));
+    Ok(plain)
+}
+
+fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
+    let value = match keys.remove(key) {
+        None => value,
+        Some(before) => {
+            let mut all = if let Value::Array(all) = before { all } else { vec![before] };
+            all.extend(items(&value).cloned());
+            all.into()
+        }
+    };
+    keys.insert(key.to_owned(), value);
+}
+
+fn scalar(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.trim().to_owned(),
+        Value::Array(items) => items.last().map(scalar).unwrap_or_default(),
+        other => other.to_string(),
+    }
+}
+
+fn list(value: &Value) -> Vec<String> {
+    let texts: Vec<String> = items(value).map(scalar).collect();
+    let parts = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
+    parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
+}
+
+/// Whether Go's flag parser reads the value as false. Anything else counts as set, which is the safe choice.
+pub fn is_false(value: &Value) -> bool {
+    match value {
+        Value::Bool(set) => !set,
+        Value::Array(items) => !items.is_empty() && items.iter().all(is_false),
+        other => matches!(scalar(other).as_str(), "0" | "f" | "F" | "false" | "False" | "FALSE"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_and_yaml_are_read_alike() {
+        let yaml = "# comment\ncluster-init: true\nserver: https://10.77.0.2:6443\ntoken-file: /t\nnode-ip:\n  - 10.77.0.1\n  - fd00::1\n";
+        let json = r#"{"cluster-init": true, "server": "https://10.77.0.2:6443", "token-file": "/t", "node-ip": "10.77.0.1,fd00::1"}"#;
+        for text in [yaml, json] {
+            let file = parse_config(text).unwrap();
+            assert!(file.cluster_init, "{text}");
+            assert_eq!(file.server.as_deref(), Some("https://10.77.0.2:6443"));
+            assert_eq!(file.token_file, Some(PathBuf::from("/t")));
+            assert_eq!(file.node_ip, ["10.77.0.1", "fd00::1"]);
+            assert!(file.is(text) && !file.is("other"));
+        }
+    }
+
+    #[test]
+    fn what_counts_as_set_is_what_k3s_would_take_for_set() {
+        let cases = [
+            ("cluster-init: false", false),
+            ("cluster-init: \"false\"", false),
+            ("cluster-init: 0", false),
+            ("cluster-init: \"true\"", true),
+            ("cluster-init: 1", true),
+            ("cluster-init:", true),
+            ("--cluster-init: true", true),
+            ("cluster-init: true\ncluster-init+: false", true),
+            ("cluster-init: [false, true, false]", true),
+            ("cluster-init: [false]", false),
+            ("cluster-init: true\ncluster-init: false", false),
+            ("cluster-init: false\ncluster-init: true\n---\n", true),
+            ("other: x", false),
+        ];
+        for (text, set) in cases {
+            assert_eq!(parse_config(text).unwrap().cluster_init, set, "{text}");
+        }
+        let empty = parse_config("server: \"\"\ntoken:\n").unwrap();
+        assert_eq!((empty.server, empty.inline_token), (None, false));
+        assert!(parse_config("token: abc").unwrap().inline_token);
+        let argument = "etcd-arg: [force-new-cluster=true]\netcd-arg+: [quota-backend-bytes=1]\n";
+        assert_eq!(parse_config(argument).unwrap().argument.as_deref(), Some("etcd-arg: force-new-cluster"));
+        assert_eq!(parse_config("etcd-arg: [quota-backend-bytes=1]").unwrap().argument, None);
+        assert!(parse_config("cluster-reset-restore-path: /x").unwrap().cluster_reset);
+    }
+
+    #[test]
+    fn half_a_file_is_an_error_and_an_empty_one_is_not() {
+        for text in ["", "\n# nothing\n---\n"] {
+            assert_eq!(parse_config(text).unwrap().keys, Vec::<String>::new());
+        }
+        for text in ["{\"cluster-init\": tr", "- a\n- b\n", "server: \"https://10", "just words"] {
+            assert!(parse_config(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_non_breaking_space_is_named() {
+        let refused = read_mapping("# pasted\ndebug:\u{a0}true\n").unwrap_err();
+        assert!(refused.to_string().starts_with("line 2: it has a non-breaking space"), "{refused}");
+    }
+
+    #[test]
+    fn aliases_are_followed_and_a_bomb_of_them_is_refused() {
+        let ten = |item: &str| [item; 10].join(", ");
+        let mut text = format!("a: &a [{}]\n", ten("x"));
+        text.push_str("tls-san: *a\n");
+        assert_eq!(read_mapping(&text).unwrap()["tls-san"].as_array().map(Vec::len), Some(10));
+        for (name, of) in [('b', 'a'), ('c', 'b'), ('d', 'c'), ('e', 'd')] {
+            text.push_str(&format!("{name}: &{name} [{}]\n", ten(&format!("*{of}"))));
+        }
+        let refused = read_mapping(&text).unwrap_err();
+        assert!(refused.to_string().contains("alias"), "{refused}");
+    }
+}

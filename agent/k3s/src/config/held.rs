@@ -1,0 +1,233 @@
+//! Holds back changes of k3s's flags that need more than a restart. k3s keeps the values that it runs with
+//! until the operator names the flag in `k3s.allow-change`.
+
+use std::collections::BTreeMap;
+
+use muster_config::{OperatorsFile, argument_name, items};
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_changes::Procedure;
+use muster_core::config::k3s_flags::{is_for_agents, plain_key, procedures};
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::K3sRole;
+use muster_core::types::Why;
+use serde_json::Value;
+
+use super::config_file::{is_false, musters_keys};
+use super::own::drop_ins;
+use crate::Paths;
+
+/// The values of flags and arguments, by name. An empty list is k3s's default.
+pub type FlagValues = BTreeMap<String, Vec<String>>;
+type Keys = BTreeMap<String, Value>;
+
+/// The one flag with a procedure that has a setting of its own.
+const BACKEND: &str = "flannel-backend";
+
+fn of_role(role: K3sRole) -> impl Iterator<Item = Procedure> {
+    procedures().filter(move |one| role == K3sRole::Server || is_for_agents(one.flag))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// The value that these keys give. Different spellings of k3s's default are the same value.
+fn value_in(keys: &Keys, one: &Procedure) -> Vec<String> {
+    let Some((_, value)) = keys.iter().find(|(key, _)| plain_key(key) == one.flag) else { return Vec::new() };
+    if one.default == "false" {
+        return (!is_false(value)).then(|| "true".to_owned()).into_iter().collect();
+    }
+    let values = items(value).filter(|item| !item.is_null()).map(text);
+    let values: Vec<String> = match one.argument {
+        None => values.collect(),
+        Some(name) => {
+            let named = values.filter(|item| argument_name(item) == name);
+            named.map(|item| item.split_once('=').unwrap_or_default().1.to_owned()).collect()
+        }
+    };
+    if values == [one.default] || values == [""] { Vec::new() } else { values }
+}
+
+/// Whether going from one set of keys to the other needs more than a restart.
+pub(super) fn differ(before: &Keys, after: &Keys) -> bool {
+    procedures().any(|one| value_in(before, &one) != value_in(after, &one))
+}
+
+/// The value that k3s takes from `keys` and the drop-ins after them.
+fn effective(keys: &Keys, drop_ins: &[OperatorsFile], one: &Procedure) -> Vec<String> {
+    let mut value = value_in(keys, one);
+    for file in drop_ins.iter().filter(|file| file.keys.contains_key(one.flag)) {
+        if !file.appends(one.flag) {
+            value.clear();
+        }
+        value.extend(value_in(&file.keys, one));
+    }
+    value
+}
+
+fn set(keys: &mut Keys, one: &Procedure, values: &[String]) {
+    let key = keys.keys().find(|key| plain_key(key) == one.flag).cloned();
+    let before = key.and_then(|key| keys.remove(&key));
+    let all: Vec<Value> = match one.argument {
+        None => values.iter().map(|value| value.as_str().into()).collect(),
+        Some(name) => {
+            let others = before.iter().flat_map(items).filter(|item| argument_name(&text(item)) != name);
+            others.cloned().chain(values.iter().map(|value| format!("{name}={value}").into())).collect()
+        }
+    };
+    // `true` and `"true"` mean the same to k3s, but a changed spelling would count as a changed setting.
+    let value = match all.as_slice() {
+        [] => return,
+        [_] if one.default == "false" => Value::Bool(true),
+        [single] if one.argument.is_none() => single.clone(),
+        _ => Value::Array(all),
+    };
+    keys.insert(one.flag.to_owned(), value);
+}
+
+/// The values in k3s's files. `None` unless Muster has written `config.yaml`.
+pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
+    let (keys, drop_ins) = (musters_keys(paths)?, drop_ins(paths));
+    Some(of_role(role).map(|one| (one.name().to_owned(), effective(&keys, &drop_ins, &one))).collect())
+}
+
+/// The values in a server's response to `/v1-k3s/config`. k3s refuses a joining server with other values.
+pub fn of_server(config: &Value) -> FlagValues {
+    const FIELDS: [(&str, &str); 6] = [
+        ("DisableCCM", "disable-cloud-controller"),
+        ("DisableKubeProxy", "disable-kube-proxy"),
+        ("DisableNPC", "disable-network-policy"),
+        ("EgressSelectorMode", "egress-selector-mode"),
+        ("FlannelBackend", BACKEND),
+        ("FlannelIPv6Masq", "flannel-ipv6-masq"),
+    ];
+    let keys: Keys = FIELDS
+        .iter()
+        .filter_map(|(field, flag)| Some(((*flag).to_owned(), config.get(field)?.clone())))
+        .collect();
+    let shown = procedures().filter(|one| keys.contains_key(one.flag));
+    shown.map(|one| (one.name().to_owned(), value_in(&keys, &one))).collect()
+}
+
+/// Puts the `running` values into the settings, and reports the values that were requested instead.
+/// `settings` include the operator's `config.yaml`.
+pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, paths: &Paths) -> Vec<Why> {
+    hold_changes(running, settings, role, paths).iter().map(K3sFileFault::why).collect()
+}
+
+/// [`hold`] with typed reports.
+pub fn hold_changes(
+    running: &FlagValues,
+    settings: &mut K3sSettings,
+    role: K3sRole,
+    paths: &Paths,
+) -> Vec<K3sFileFault> {
+    let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
+    let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };
+    keys.insert(BACKEND.to_owned(), settings.flannel_backend.as_str().into());
+    for one in of_role(role).filter(|one| !settings.allow_change.iter().any(|name| name == one.name())) {
+        let wanted = effective(keys, &drop_ins, &one);
+        let Some(has) = running.get(one.name()).filter(|has| **has != wanted) else { continue };
+        set(keys, &one, has);
+        let overrides = effective(keys, &drop_ins, &one) != *has;
+        let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag));
+        let (running, drop_in) = (has.clone(), drop_in.map(|file| file.path.clone()));
+        notes.push(K3sFileFault::ChangeHeld { procedure: one, running, wanted, drop_in });
+    }
+    let backend = keys.remove(BACKEND).as_ref().map(text);
+    settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::types::Rule;
+    use serde_json::json;
+
+    use super::super::config_file::MARK;
+    use super::super::own::tests::{host, write};
+    use super::*;
+    use crate::testing::settings;
+
+    const DROP_IN: &str = "etc/rancher/k3s/config.yaml.d/10.yaml";
+
+    /// A server that runs with these keys, and its settings after `hold`.
+    fn held(runs: &str, drop_in: &str, mut settings: K3sSettings) -> (K3sSettings, Vec<Why>) {
+        let (_root, paths) = host(&format!("{MARK}\n{runs}"));
+        let running = written(&paths, K3sRole::Server).unwrap();
+        write(&paths, DROP_IN, drop_in);
+        let notes = hold(&running, &mut settings, K3sRole::Server, &paths);
+        (settings, notes)
+    }
+
+    fn with(keys: Value) -> K3sSettings {
+        K3sSettings { server_config: serde_json::from_value(keys).unwrap(), ..settings() }
+    }
+
+    #[test]
+    fn adding_changing_and_removing_are_held() {
+        for (runs, asked, expected) in [
+            ("", json!({ "disable-network-policy": true }), json!({})),
+            ("snapshotter: native", json!({ "snapshotter": "stargz" }), json!({ "snapshotter": "native" })),
+            ("docker: true", json!({}), json!({ "docker": true })),
+            ("flannel-ipv6-masq: true", json!({}), json!({ "flannel-ipv6-masq": true })),
+            ("", json!({ "servicelb-namespace": "edge" }), json!({})),
+        ] {
+            let (settings, notes) = held(runs, "", with(asked));
+            assert_eq!(json!(settings.server_config), expected);
+            assert!(notes.len() == 1 && notes[0].rule == Rule::K3sChangeHeld, "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn another_backend_is_held_until_the_operator_allows_it() {
+        let asked = K3sSettings { flannel_backend: "wireguard-native".into(), ..settings() };
+        let (settings, notes) = held("flannel-backend: vxlan", "", asked.clone());
+        assert_eq!(settings.flannel_backend, "vxlan");
+        assert!(notes[0].next.contains("k3s.allow-change = [\"flannel-backend\"]"), "{notes:?}");
+        let allowed = K3sSettings { allow_change: vec!["flannel-backend".into()], ..asked };
+        let (settings, notes) = held("flannel-backend: vxlan", "", allowed);
+        assert_eq!(
+            (&*settings.flannel_backend, notes, settings.server_config.len()),
+            ("wireguard-native", vec![], 0)
+        );
+    }
+
+    #[test]
+    fn only_the_argument_is_held_and_the_rest_of_its_list_changes() {
+        let asked = with(json!({ "kubelet-arg+": ["max-pods=200", "--cpu-manager-policy=static"] }));
+        let (settings, notes) = held("kubelet-arg: [max-pods=110]", "", asked);
+        assert_eq!(json!(settings.server_config), json!({ "kubelet-arg": ["max-pods=200"] }));
+        assert!(notes[0].next.contains("cpu_manager_state"), "{notes:?}");
+    }
+
+    #[test]
+    fn a_default_that_is_written_out_is_no_change() {
+        let asked = with(
+            json!({ "snapshotter": "overlayfs", "docker": "false", "kubelet-arg": "cpu-manager-policy=none" }),
+        );
+        assert_eq!(held("", "", asked).1, []);
+    }
+
+    #[test]
+    fn a_drop_in_that_would_apply_the_change_is_named() {
+        let runs = "kube-apiserver-arg: [encryption-provider-config=/etc/kms.yaml]";
+        let asked = || with(json!({ "kube-apiserver-arg": ["encryption-provider-config=/etc/kms.yaml"] }));
+        assert_eq!(held(runs, "kube-apiserver-arg+: [v=2]", asked()).1, []);
+        let notes = held(runs, "kube-apiserver-arg: [v=2]", asked()).1;
+        assert!(
+            notes[0].rule == Rule::K3sFileContradicts && notes[0].detail.contains("10.yaml"),
+            "{notes:?}"
+        );
+    }
+
+    #[test]
+    fn a_joining_server_reads_the_values_of_the_cluster() {
+        let values =
+            of_server(&json!({ "FlannelBackend": "host-gw", "DisableNPC": false, "DisableCCM": true }));
+        let expected = json!({
+            "flannel-backend": ["host-gw"], "disable-network-policy": [], "disable-cloud-controller": ["true"]
+        });
+        assert_eq!(json!(values), expected);
+    }
+}

@@ -1,0 +1,253 @@
+//! Keeps the operator's flags with which k3s last worked here, and puts them in place of flags that failed.
+
+use std::collections::BTreeMap;
+
+use muster_core::config::k3s_flags::is_for_operators;
+use muster_core::decide::change::last_good::{self, WrittenFlags};
+use muster_core::decide::change::{SettingsSeen, SettingsVerdict, Untried};
+use muster_core::types::{Unread, chain};
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::state::StateFile;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::config_file::musters_keys;
+use super::spec::K3sSpec;
+use super::started::{NOT_SETTINGS, Started};
+use super::{held, permanent, unreadable};
+use crate::Paths;
+use crate::secrets::key_file;
+
+pub const GOOD: StateFile<Flags> =
+    StateFile::json("k3s-good-settings.json", "the configured flags then apply, with no way back");
+/// It is read every time, because an operator deletes it to try the same flags again.
+pub const FAILED: StateFile<Failed> =
+    StateFile::json("k3s-failed-settings.json", "the configured flags are then tried again");
+
+/// The keys of `config.yaml` that can go back. No `Debug`: the values may be secret.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Flags {
+    role: String,
+    keys: BTreeMap<String, Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Failed {
+    flags: Flags,
+    cause: String,
+}
+
+/// Encryption follows the cluster, and flannel's interface follows the machine's address.
+fn can_go_back(key: &str) -> bool {
+    is_for_operators(key) && key != key_file::FLAG && key != "flannel-iface"
+}
+
+impl Flags {
+    fn of(spec: &K3sSpec) -> Self {
+        let mut keys = spec.keys.clone();
+        keys.retain(|key, _| can_go_back(key));
+        Self { role: spec.role.word().to_owned(), keys }
+    }
+}
+
+impl last_good::Flags for Flags {
+    /// A change that needed a procedure cannot be taken back by a restart either.
+    fn can_replace(&self, other: &Self) -> bool {
+        self.role == other.role && !held::differ(&self.keys, &other.keys)
+    }
+}
+
+/// The wanted way into the cluster, with the settings that are in `config.yaml`. `None` unless Muster has
+/// written that file for the same role.
+fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
+    let written =
+        musters_keys(paths).filter(|keys| keys.get("token-file") == wanted.keys.get("token-file"))?;
+    let is_setting = |key: &str| !NOT_SETTINGS.contains(&key) && !key.starts_with("datastore-");
+    let mut spec = wanted.clone();
+    spec.keys.retain(|key, _| !is_setting(key));
+    spec.keys.extend(written.into_iter().filter(|(key, _)| is_setting(key)));
+    let encrypts = spec.encrypts() || wanted.encrypts();
+    Some(spec.with_encryption(encrypts))
+}
+
+pub struct LastGood {
+    paths: Paths,
+    pub written: WrittenFlags<Flags>,
+}
+
+impl LastGood {
+    pub fn load(paths: &Paths) -> Self {
+        Self { paths: paths.clone(), written: WrittenFlags::default() }
+    }
+
+    /// The first damaged one of the files by which a change of the settings is judged.
+    fn damaged(&self) -> Option<Unread> {
+        let state = &self.paths.state_dir;
+        let files =
+            [GOOD.read(state).map(drop), FAILED.read(state).map(drop), permanent::FILE.read(state).map(drop)];
+        files.into_iter().find_map(|file| file.into_result().err())
+    }
+
+    /// The configuration to write. While a file that it depends on cannot be read, k3s keeps its settings.
+    ///
+    /// # Errors
+    /// When the operator's file cannot be read, and Muster has written no settings for this role.
+    pub fn choose(&mut self, wanted: &K3sSpec) -> Result<K3sSpec, Unread> {
+        match unreadable::of_users_file(&self.paths) {
+            Some(fault) => with_written_settings(wanted, &self.paths).ok_or(fault),
+            None if self.damaged().is_some() => {
+                Ok(with_written_settings(wanted, &self.paths).unwrap_or_else(|| wanted.clone()))
+            }
+            None => Ok(self.instead_of(wanted)),
+        }
+    }
+
+    /// The wanted configuration, unless exactly its flags have failed here.
+    fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
+        let (flags, mut spec) = (Flags::of(wanted), wanted.clone());
+        let failed = FAILED.read(&self.paths.state_dir).assume_absent("`choose` has looked for damage");
+        let (has_failed, good) = (failed.is_some(), self.good());
+        if let Some(good) = self.written.instead_of(&flags, good, failed.map(|one| (one.flags, one.cause))) {
+            spec.keys.retain(|key, _| !can_go_back(key));
+            spec.keys.extend(good.keys);
+        } else if has_failed {
+            self.forget_failure();
+        }
+        spec
+    }
+
+    fn forget_failure(&self) {
+        let state = &self.paths.state_dir;
+        if !FAILED.read(state).is_unknown()
+            && let Err(error) = fs::remove(&FAILED.path(state))
+        {
+            tracing::debug!(error = %chain(&error), "the record of failed settings could not be deleted");
+        }
+    }
+
+    fn good(&self) -> Option<Flags> {
+        GOOD.read(&self.paths.state_dir).assume_absent("k3s keeps its settings while the file is damaged")
+    }
+
+    /// Records that this configuration is in k3s's files.
+    pub fn note_written(&mut self, spec: &K3sSpec) {
+        self.written.note_written(Flags::of(spec));
+    }
+
+    /// Whether k3s was started with the files as they are.
+    fn runs_written(&self) -> bool {
+        Started::is_current(&self.paths) == Some(true)
+    }
+
+    pub fn untried(&self) -> Option<Untried> {
+        self.written.untried(self.good().as_ref(), || self.runs_written())
+    }
+
+    /// The state of the settings, without their trial, which the core times.
+    pub fn read(&mut self) -> SettingsSeen {
+        let mut written = std::mem::take(&mut self.written);
+        let seen = written.read(|| self.good(), || self.runs_written());
+        self.written = written;
+        // A restart that changes no setting needs none of the damaged files.
+        let unjudged = || self.damaged().filter(|_| !self.runs_written());
+        let unreadable = unreadable::for_k3s(&self.paths).into_iter().next().or_else(unjudged);
+        SettingsSeen { unreadable, unrecorded: Started::read(&self.paths).is_none(), ..seen }
+    }
+
+    /// Saves a verdict. After a failed write, the next observation gives it again.
+    pub fn save(&mut self, verdict: Option<SettingsVerdict>) {
+        let Some((verdict, flags)) =
+            verdict.and_then(|verdict| Some((verdict, self.written.flags()?.clone())))
+        else {
+            return;
+        };
+        let state = &self.paths.state_dir;
+        match verdict {
+            SettingsVerdict::Good => _ = GOOD.try_write(state, &flags),
+            SettingsVerdict::Retry => self.forget_failure(),
+            SettingsVerdict::Failed(cause) => {
+                if FAILED.try_write(state, &Failed { flags, cause }) {
+                    self.written.note_failure();
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::k3s::K3sRole;
+    use serde_json::json;
+
+    use super::super::own::tests::{host, write};
+    use super::super::render::config_text;
+    use super::*;
+
+    fn spec(keys: Value) -> K3sSpec {
+        K3sSpec { role: K3sRole::Server, keys: serde_json::from_value(keys).unwrap(), secrets: Vec::new() }
+    }
+
+    /// A machine on which the first configuration worked and the second one failed.
+    fn after(good: &K3sSpec, bad: &K3sSpec) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        let mut kept = LastGood::load(&paths);
+        for (spec, verdict) in
+            [(good, SettingsVerdict::Good), (bad, SettingsVerdict::Failed("no DNS".into()))]
+        {
+            kept.note_written(spec);
+            kept.save(Some(verdict));
+        }
+        (root, paths)
+    }
+
+    #[test]
+    fn only_the_operators_flags_go_back_and_that_outlasts_a_restart() {
+        let good = spec(json!({ "server": "old", "kubelet-arg": ["max-pods=200"] }));
+        let bad =
+            spec(json!({ "server": "new", "secrets-encryption": true, "kube-apiserver-arg": ["typo=1"] }));
+        let (_root, paths) = after(&good, &bad);
+        let mut kept = LastGood::load(&paths);
+        let expected =
+            json!({ "server": "new", "secrets-encryption": true, "kubelet-arg": ["max-pods=200"] });
+        assert_eq!(json!(kept.instead_of(&bad).keys), expected);
+        assert_eq!(kept.read().failed.as_deref(), Some("no DNS"));
+    }
+
+    #[test]
+    fn corrected_flags_are_tried_and_end_the_failure() {
+        let (bad, corrected) =
+            (spec(json!({ "kubelet-arg": "typo=1" })), spec(json!({ "kubelet-arg": "v=1" })));
+        let (_root, paths) = after(&spec(json!({})), &bad);
+        let mut kept = LastGood::load(&paths);
+        assert_ne!(kept.instead_of(&bad), bad);
+        assert_eq!(kept.instead_of(&corrected), corrected);
+        assert_eq!(kept.read().failed, None);
+        assert_eq!(kept.instead_of(&bad), bad, "it may be tried again");
+    }
+
+    #[test]
+    fn neither_a_held_flag_nor_the_flags_of_another_role_go_back() {
+        let bad = spec(json!({ "kube-apiserver-arg": ["encryption-provider-config=/etc/kms.yaml"] }));
+        let (_root, paths) = after(&spec(json!({})), &bad);
+        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+        let bad = spec(json!({ "debug": true }));
+        let (_root, paths) = after(&K3sSpec { role: K3sRole::Agent, ..spec(json!({})) }, &bad);
+        assert_eq!(LastGood::load(&paths).instead_of(&bad), bad);
+    }
+
+    #[test]
+    fn a_typo_in_the_operators_file_takes_no_setting_from_k3s() {
+        let has =
+            json!({ "token-file": "/t", "server": "old", "kube-apiserver-arg": ["audit-log-path=/log"] });
+        let (_root, paths) = host(&config_text(&spec(has)));
+        write(&paths, "etc/rancher/k3s/config.user.yaml", "kube-apiserver-arg: [\n");
+        let choose = |keys| LastGood::load(&paths).choose(&spec(keys)).map(|spec| json!(spec.keys));
+        assert_eq!(
+            choose(json!({ "token-file": "/t", "server": "new" })),
+            Ok(json!({ "token-file": "/t", "server": "new", "kube-apiserver-arg": ["audit-log-path=/log"] }))
+        );
+        assert!(choose(json!({ "token-file": "/of-another-role" })).is_err());
+    }
+}

@@ -1,0 +1,426 @@
+//! Handles an operator's own `config.yaml`. Muster writes that file, so it keeps the original as
+//! `config.user.yaml` and merges it in. Keys that Muster manages are ignored and reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use muster_config::{OperatorsFile, is_for_group, is_permanent, items, refused_k3s_keys, texts, unsettled};
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::{is_for_agents, plain_key};
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::facts::{ConfigFile, ForeignKind};
+use muster_core::types::{Known, Why, brief};
+use muster_sys::edge::fs::{self, FsError};
+use serde_json::Value;
+
+use super::config_file::{MARK, is_edited, is_musters, musters_keys, read_mapping};
+use super::extra_files::{extra_config_files, text_for_k3s, variables};
+use super::render::yaml;
+use crate::Paths;
+
+/// The name of the kept file, next to `config.yaml`. k3s does not read it.
+const KEPT: &str = "config.user.yaml";
+/// The name of the copy of Muster's own file that somebody edited.
+const EDITED: &str = "config.edited.yaml";
+
+/// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
+/// wins for the same key or list argument. A key that ends in `+` appends.
+pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
+    let (all, mut notes) = with_users_file(settings, paths);
+    notes.extend(overridden(&all, paths));
+    let edited = paths.config_dir().join(EDITED);
+    if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
+        notes.push(K3sFileFault::Edited { file: paths.config(), copy: edited });
+    }
+    (all, notes.iter().map(K3sFileFault::why).collect())
+}
+
+/// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
+fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
+    let written = musters_keys(paths);
+    let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
+    // k3s puts the node's own name and addresses on the certificate anyway.
+    let own = [written("node-ip"), written("node-name")].concat();
+    let names = written("tls-san").into_iter().chain(settings.tls_san.iter().cloned());
+    let names: BTreeSet<String> = names.filter(|name| !own.contains(name)).collect();
+    let (files, mut notes) = (drop_ins(paths), Vec::new());
+    for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
+        let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
+        else {
+            continue;
+        };
+        let kept: Vec<String> =
+            files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
+        let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
+        if !lost.is_empty() {
+            notes.push(K3sFileFault::ListReplaced { file: files[last].path.clone(), key, lost });
+        }
+    }
+    for (flag, ours) in settings.shared_flags() {
+        let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
+        // Once k3s is set up, its flags are compared with the values that it runs with.
+        if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
+            let theirs = brief(&texts(&file.keys[flag]).join(","));
+            let (file, ours) = (file.path.clone(), ours.to_owned());
+            notes.push(K3sFileFault::SettingOverridden { file, flag, theirs, ours });
+        }
+    }
+    notes
+}
+
+fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K3sFileFault>) {
+    let mut all = settings.clone();
+    // `unreadable.rs` reports a fault, and k3s then keeps the settings that it has.
+    let Known::Yes((path, text)) = users_file(paths) else { return (all, Vec::new()) };
+    let Ok(mut keys) = read_mapping(&text) else { return (all, Vec::new()) };
+    if let Some(names) = keys.remove("tls-san") {
+        all.tls_san.extend(texts(&names));
+    }
+    let mut notes = Vec::new();
+    // Both keys apply when a node first gets its name and address. An existing node keeps its own.
+    let has = text_for_k3s(&paths.config()).yes().and_then(|text| crate::parse_config(text).ok());
+    let (wanted, has) = (crate::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
+    for (key, differs) in [
+        ("node-name", has.as_ref().is_some_and(|has| has.node_name != wanted.node_name)),
+        ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != wanted.node_ip)),
+    ] {
+        if keys.remove(key).is_some() && differs {
+            notes.push(K3sFileFault::NodeKeyIgnored { file: path.clone(), key });
+        }
+    }
+    let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        keys.into_iter().partition(|(key, _)| is_for_group(key));
+    for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
+        let theirs = brief(&texts(&for_group[&key]).join(","));
+        let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
+        let ours = match &*key {
+            "disable" => Some(settings.disable.join(",")),
+            "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
+            _ => shared.map(|(_, value)| value.to_owned()),
+        };
+        // The address of a database may hold a password. Before k3s is set up, it blocks the founding
+        // instead.
+        let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), has.is_some());
+        if values.is_some() || is_set_up {
+            let (file, is_permanent) = (path.clone(), is_permanent(&key));
+            notes.push(K3sFileFault::GroupKeyIgnored { file, key, values, is_set_up, is_permanent });
+        }
+    }
+    if for_group.contains_key("no-deploy") {
+        let (key, reason) = ("no-deploy".into(), "k3s has dropped it, so use k3s.disable".into());
+        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key, reason });
+    }
+    let refused: Vec<(String, String)> =
+        refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
+    for (key, reason) in refused {
+        keys.remove(&key);
+        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key: brief(&key), reason });
+    }
+    merge_into(&mut all, keys);
+    (all, notes)
+}
+
+/// The settings as they will be once [`write_kept`] has written these keys.
+pub fn with_keys(settings: &K3sSettings, mut keys: BTreeMap<String, Value>) -> K3sSettings {
+    let mut all = settings.clone();
+    all.tls_san.extend(keys.remove("tls-san").iter().flat_map(texts));
+    merge_into(&mut all, keys);
+    all
+}
+
+fn merge_into(settings: &mut K3sSettings, keys: BTreeMap<String, Value>) {
+    let agents = keys.iter().filter(|(key, _)| is_for_agents(key));
+    let agents = agents.map(|(key, value)| (key.clone(), value.clone())).collect();
+    settings.agent_config = merged(agents, &settings.agent_config);
+    settings.server_config = merged(keys, &settings.server_config);
+}
+
+pub fn kept_file(paths: &Paths) -> PathBuf {
+    paths.config_dir().join(KEPT)
+}
+
+/// Writes the operator's flags of an adopted machine.
+pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), FsError> {
+    let text = format!("# This machine's own flags of k3s. Muster adds them to config.yaml.\n{}", yaml(keys));
+    fs::create_directory(&paths.config_dir(), 0o755)?;
+    fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
+}
+
+fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) -> BTreeMap<String, Value> {
+    for (key, value) in ours {
+        let before = users.remove(plain_key(key));
+        // If both lists have an argument, muster.toml wins.
+        let name =
+            |item: &Value| item.as_str().map(|text| text.split('=').next().unwrap_or_default().to_owned());
+        let ours: BTreeSet<_> = items(value).filter_map(name).collect();
+        let adds = key.ends_with('+');
+        let stays = |item: &&Value| adds || name(item).is_none_or(|name| !ours.contains(&name));
+        let value = match before {
+            Some(before) if adds || before.is_array() || value.is_array() => {
+                items(&before).filter(stays).chain(items(value)).cloned().collect()
+            }
+            _ => value.clone(),
+        };
+        users.insert(key.clone(), value);
+    }
+    users
+}
+
+/// The operator's configuration, for the node's name and address.
+pub fn users_config(paths: &Paths) -> Option<ConfigFile> {
+    let file = users_file(paths);
+    crate::parse_config(&file.yes()?.1).ok()
+}
+
+/// The operator's newest file: `config.yaml` until Muster writes its own, then the kept copy.
+pub fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
+    let path = paths.config();
+    match text_for_k3s(&path) {
+        Known::Yes(text) if !is_musters(&text) && !is_wiped(text.as_bytes()) => {
+            return Known::Yes((path, text));
+        }
+        Known::Unknown(unread) => return Known::Unknown(unread),
+        Known::Yes(_) | Known::Absent => {}
+    }
+    let path = path.with_file_name(KEPT);
+    text_for_k3s(&path).map(|text| (path, text))
+}
+
+/// A crash can leave a file empty or full of zeros. It must not replace the operator's kept file.
+fn is_wiped(content: &[u8]) -> bool {
+    content.iter().all(|byte| *byte == 0)
+}
+
+/// The operator's files for k3s. A later one wins: the environment, `config.yaml`, the drop-ins.
+pub fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
+    let extra = extra_config_files(paths);
+    let environment = extra.yes().into_iter().flatten().filter(|(kind, _)| *kind == ForeignKind::Environment);
+    let environment = environment.filter_map(|(_, path)| {
+        let text = text_for_k3s(path).assume_absent("the gate reports it")?;
+        // k3s has a variable for no other cluster-wide flag that Muster can take over.
+        let mut keys = variables(&text);
+        keys.retain(|key, _| key == "data-dir");
+        Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
+    });
+    let own = users_file(paths).assume_absent("unreadable.rs reports it").and_then(|(path, text)| {
+        Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
+    });
+    environment.chain(own).chain(drop_ins(paths)).collect()
+}
+
+/// The drop-ins in the order in which k3s reads them.
+pub fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
+    let files = extra_config_files(paths).assume_absent("unreadable.rs reports it, and k3s is not restarted");
+    let files = files.iter().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    let read = |path: &PathBuf| {
+        let text = text_for_k3s(path).assume_absent("unreadable.rs reports it")?;
+        Some(OperatorsFile { path: path.clone(), keys: read_mapping(&text).ok()?, is_drop_in: true, text })
+    };
+    files.filter_map(|(_, path)| read(path)).collect()
+}
+
+/// Whether the configuration that Muster wrote here names an interface for pods' packets. `None` if Muster
+/// wrote none.
+pub fn names_interface(paths: &Paths) -> Option<bool> {
+    let text = text_for_k3s(&paths.config()).assume_absent("unreadable.rs reports it")?;
+    is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))
+}
+
+/// Keeps a `config.yaml` that Muster did not write, or that somebody edited, before another one replaces it.
+///
+/// # Errors
+/// When it cannot be renamed, or its author cannot be determined. It stays in place then.
+pub fn keep(config: &Path) -> Result<(), FsError> {
+    match fs::read(config)?.filter(|text| !is_wiped(text)) {
+        Some(text) if !text.starts_with(MARK.as_bytes()) => {
+            let kept = config.with_file_name(KEPT);
+            fs::rename(config, &kept)?;
+            tracing::warn!(from = %config.display(), to = %kept.display(), "a configuration of k3s that muster did not write is kept");
+            Ok(())
+        }
+        Some(text) if is_edited(&String::from_utf8_lossy(&text)) => {
+            fs::write_atomic(&config.with_file_name(EDITED), &text, 0o600)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes the configuration, so that an accidental start neither creates nor joins a cluster. An operator's
+/// file is kept.
+pub fn disarm(paths: &Paths) -> Result<(), FsError> {
+    keep(&paths.config())?;
+    fs::remove(&paths.config())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use muster_core::types::Secret;
+    use serde_json::json;
+
+    use super::super::config_file::with_checksum;
+    use super::super::render::WantedFile;
+    use super::super::{place, unreadable};
+    use super::*;
+    use crate::testing::settings;
+
+    const WRITTEN: &str = "write-kubeconfig-mode: \"0644\"\ntls-san:\n  - k3s.example.org\nkubelet-arg:\n  - max-pods=250\n\
+        node-taint:\n  - CriticalAddonsOnly=true:NoExecute\netcd-snapshot-retention: 9\ntoken: hunter2\n";
+
+    pub(crate) fn host(config: &str) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        fs::create_directory(&paths.config_dir(), 0o755).unwrap();
+        fs::write_atomic(&paths.config(), config.as_bytes(), 0o644).unwrap();
+        (root, paths)
+    }
+
+    pub(crate) fn write(paths: &Paths, file: &str, text: &str) {
+        let path = paths.root.join(file);
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+    }
+
+    fn rules(notes: &[Why]) -> String {
+        notes.iter().map(|why| format!("{}\n", why.detail)).collect()
+    }
+
+    #[test]
+    fn what_a_person_wrote_for_k3s_works_and_what_muster_decides_is_named() {
+        let (_root, paths) = host(WRITTEN);
+        let mut configured = settings();
+        configured.server_config.insert("kubelet-arg+".into(), json!("v=2"));
+        configured.server_config.insert("etcd-snapshot-retention".into(), json!(3));
+        let (all, notes) = with_users_keys(&configured, &paths);
+        assert_eq!(all.tls_san, ["k3s.example.org"]);
+        assert_eq!(all.server_config["kubelet-arg+"], json!(["max-pods=250", "v=2"]));
+        assert_eq!(all.server_config["etcd-snapshot-retention"], json!(3), "muster.toml holds");
+        assert_eq!(all.server_config["node-taint"], json!(["CriticalAddonsOnly=true:NoExecute"]));
+        let agent: Vec<&str> = all.agent_config.keys().map(String::as_str).collect();
+        assert_eq!(agent, ["kubelet-arg", "node-taint"], "an agent dies on a server's keys");
+        let reported = rules(&notes);
+        assert!(
+            reported.contains("sets write-kubeconfig-mode") && reported.contains("use k3s.token-file"),
+            "{reported}"
+        );
+        assert!(!reported.contains("hunter2"), "{reported}");
+    }
+
+    #[test]
+    fn a_list_in_both_places_is_one_list() {
+        let (_root, paths) =
+            host("kubelet-arg: [\"feature-gates=A=true\", \"max-pods=250\", \"fail-cgroupv1=false\"]\n");
+        let mut configured = settings();
+        configured.server_config.insert("kubelet-arg".into(), json!(["max-pods=99"]));
+        let all = with_users_keys(&configured, &paths).0;
+        assert_eq!(
+            all.server_config["kubelet-arg"],
+            json!(["feature-gates=A=true", "fail-cgroupv1=false", "max-pods=99"])
+        );
+    }
+
+    #[test]
+    fn a_node_that_has_its_name_keeps_it_and_says_so() {
+        let (_root, paths) = host("node-name: k3s-m1\nnode-ip: 10.0.0.11\n");
+        assert_eq!(users_config(&paths).unwrap().node_name.as_deref(), Some("k3s-m1"));
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        keep(&paths.config()).unwrap();
+        let ours = format!("{MARK}\nnode-name: node1\nnode-ip: 10.0.0.11\n");
+        fs::write_atomic(&paths.config(), ours.as_bytes(), 0o600).unwrap();
+        let reported = rules(&with_users_keys(&settings(), &paths).1);
+        assert!(reported.contains("sets node-name") && !reported.contains("sets node-ip"), "{reported}");
+    }
+
+    #[test]
+    fn it_is_kept_when_muster_writes_its_own_and_goes_on_counting() {
+        let (_root, paths) = host(WRITTEN);
+        let ours = format!("{MARK} for k3s server; changes are overwritten.\n");
+        let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
+        let first = with_users_keys(&settings(), &paths).0;
+        place::put(std::slice::from_ref(&wanted)).unwrap();
+        let kept = paths.config_dir().join(KEPT);
+        assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
+        assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
+        assert_eq!(with_users_keys(&settings(), &paths).0.server_config, first.server_config);
+        // Only the operator's file is kept. Muster's own file is replaced without a trace.
+        place::put(&[WantedFile { content: Secret::new(format!("{MARK} again\n")), ..wanted }]).unwrap();
+        assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
+        disarm(&paths).unwrap();
+        assert!(fs::known_there(&paths.config()).is_absent() && fs::known_there(&kept).yes().is_some());
+    }
+
+    #[test]
+    fn lines_that_were_appended_to_musters_file_are_kept_and_named() {
+        let ours = with_checksum(&format!("{MARK}\ndebug: false\n"));
+        let (_root, paths) = host(&ours);
+        keep(&paths.config()).unwrap();
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml", &edited);
+        place::put(&[WantedFile { path: paths.config(), content: Secret::new(ours), mode: 0o600 }]).unwrap();
+        assert_eq!(fs::read_text(&paths.config_dir().join(EDITED)).unwrap(), Some(edited));
+        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("Muster has undone that"));
+    }
+
+    #[test]
+    fn a_drop_in_that_replaces_a_list_is_named_with_what_is_lost() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\ntls-san: [10.0.0.1, 10.0.0.100]\n"));
+        let ours = K3sSettings { disable: vec!["traefik".into()], ..settings() };
+        let reported = |text: &str| {
+            write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", text);
+            rules(&with_users_keys(&ours, &paths).1)
+        };
+        let lost = reported("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
+        assert!(lost.contains("ignores 10.0.0.100\n") && lost.contains("ignores traefik\n"), "{lost}");
+        assert_eq!(reported("tls-san+: [k3s.example.org]\ndisable: [servicelb, traefik]\n"), "");
+    }
+
+    #[test]
+    fn a_network_in_two_places_is_reported_with_both_values() {
+        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\n");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "service-cidr: 10.53.0.0/16\n");
+        let reported = rules(&with_users_keys(&settings(), &paths).1);
+        for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
+            assert!(reported.contains(value), "{reported}");
+        }
+    }
+
+    #[test]
+    fn a_member_is_told_how_to_change_what_is_not_fixed_for_life() {
+        let (_root, paths) = host(&format!("{MARK}\nnode-ip: 10.0.0.1\n"));
+        for (text, expected) in [
+            ("flannel-backend: wireguard-native", "set k3s.flannel-backend"),
+            ("cluster-cidr: 10.52.0.0/16", "leave Muster's settings as they are"),
+        ] {
+            write(&paths, "etc/rancher/k3s/config.user.yaml", text);
+            let notes = with_users_keys(&settings(), &paths).1;
+            assert!(notes[0].next.contains(expected), "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn a_named_pipe_is_no_configuration() {
+        let (_root, paths) = host("");
+        fs::remove(&paths.config()).unwrap();
+        nix::unistd::mkfifo(&paths.config(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert!(rules(&unreadable::reasons(&paths)).contains("not a regular file"));
+    }
+
+    #[test]
+    fn a_file_that_nobody_can_read_is_kept_and_named() {
+        let (_root, paths) = host("tls-san: [\n");
+        assert_eq!(unreadable::reasons(&paths)[0].rule, "k3s-file-unreadable");
+        disarm(&paths).unwrap();
+        assert!(fs::known_there(&paths.config_dir().join(KEPT)).yes().is_some());
+    }
+
+    #[test]
+    fn a_wiped_configuration_does_not_replace_the_kept_file() {
+        for wiped in ["", "\0\0\0\0"] {
+            let (_root, paths) = host(wiped);
+            write(&paths, "etc/rancher/k3s/config.user.yaml", WRITTEN);
+            assert!(with_users_keys(&settings(), &paths).0.server_config.contains_key("kubelet-arg"));
+            keep(&paths.config()).unwrap();
+            assert_eq!(fs::read_text(&kept_file(&paths)).unwrap().as_deref(), Some(WRITTEN));
+        }
+    }
+}

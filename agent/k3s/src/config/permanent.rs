@@ -1,0 +1,340 @@
+//! A cluster's permanent values, which later settings cannot change: its networks, domain and datastore, and
+//! the CAs that succeeded the certificate's.
+//!
+//! They have their own file, because older programs refuse a ledger with an extra field. The file describes
+//! one cluster, identified by its CA. If it is lost, the values are learned again.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use muster_config::items;
+use muster_core::config::K3sSettings;
+use muster_core::config::discovery::Cidr;
+use muster_core::config::k3s_flags::is_kept_for_life;
+use muster_core::decide::Fault;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::trouble::StartHazard;
+use muster_core::types::CaHash;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::config_file::musters_keys;
+use super::held::{self, FlagValues};
+use super::own::drop_ins;
+use super::started::Started;
+use crate::{CaBundle, Paths};
+
+pub const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARNED_AGAIN);
+
+/// Set where an external database keeps the cluster. Its address may change.
+const OUTSIDE: &str = "datastore-endpoint";
+
+/// The permanent values of one cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permanent {
+    /// The CA on its certificate.
+    certificate: CaHash,
+    /// k3s's keys, with the values with which it first served here. `None` before that.
+    #[serde(default)]
+    keys: Option<BTreeMap<String, String>>,
+    /// CAs that this one, or one of these, has signed; the newest last.
+    #[serde(default)]
+    cas: Vec<CaHash>,
+    /// The flags that need more than a restart, as k3s last served with them here.
+    #[serde(default)]
+    flags: FlagValues,
+}
+
+impl Permanent {
+    /// Reads the values of the cluster with this CA from the state directory.
+    pub fn read(state_dir: &Path, certificate: &CaHash) -> Self {
+        let kept = FILE.read(state_dir).assume_absent("k3s keeps its settings while the file is damaged");
+        kept.filter(|kept| kept.is_of(certificate)).unwrap_or_else(|| Self {
+            certificate: certificate.clone(),
+            keys: None,
+            cas: Vec::new(),
+            flags: FlagValues::new(),
+        })
+    }
+
+    /// False if it must be tried again.
+    pub fn save(&self, state_dir: &Path) -> bool {
+        FILE.try_write(state_dir, self)
+    }
+
+    /// Whether it describes the cluster whose certificate has this CA.
+    pub fn is_of(&self, certificate: &CaHash) -> bool {
+        self.certificate == *certificate
+    }
+
+    /// Whether a CA is the cluster's: that of its certificate, or one that followed it.
+    pub fn has(&self, ca: &CaHash) -> bool {
+        self.certificate == *ca || self.cas.contains(ca)
+    }
+
+    /// Maps a successor CA to the one on the certificate.
+    pub fn certified(&self, ca: CaHash) -> CaHash {
+        if self.has(&ca) { self.certificate.clone() } else { ca }
+    }
+
+    /// The CA that k3s's tokens must name now.
+    pub fn newest(&self) -> &CaHash {
+        self.cas.last().unwrap_or(&self.certificate)
+    }
+
+    /// Accepts a CA that a known one has signed, as `k3s certificate rotate-ca` requires. Returns whether it
+    /// is new.
+    pub fn learn(&mut self, shown: &CaBundle) -> bool {
+        let new = !self.has(shown.hash()) && shown.signers().iter().any(|signer| self.has(signer));
+        if new {
+            self.cas.push(shown.hash().clone());
+        }
+        new
+    }
+
+    /// Records the values from a working server's files, once. `pods` are its Node's pod networks: if the
+    /// files match none, they were edited under the running cluster and are ignored. Returns whether anything
+    /// is new.
+    pub fn keep(&mut self, paths: &Paths, pods: &[String]) -> bool {
+        if self.keys.is_some() {
+            return false;
+        }
+        let Some(keys) = written(paths) else { return false };
+        let networks = keys.get("cluster-cidr").into_iter().flat_map(|text| text.split(','));
+        let networks: Vec<Cidr> = networks.filter_map(Cidr::containing).collect();
+        let within = |pods: &String| {
+            let first = pods.split('/').next().and_then(|text| text.parse().ok());
+            first.is_some_and(|first| networks.iter().any(|network| network.contains(first)))
+        };
+        let holds = pods.iter().all(within);
+        if holds {
+            self.keys = Some(keys);
+        }
+        holds
+    }
+
+    pub fn flags(&self) -> &FlagValues {
+        &self.flags
+    }
+
+    /// Records the flags of a k3s that serves, unless its files have changed since it started. Returns
+    /// whether anything is new.
+    pub fn keep_flags(&mut self, paths: &Paths, role: K3sRole) -> bool {
+        let Some(written) = held::written(paths, role).filter(|written| *written != self.flags) else {
+            return false;
+        };
+        // Without a record of the start, the files are all that is known.
+        let runs = Started::is_current(paths).unwrap_or(self.flags.is_empty());
+        if runs {
+            self.flags = written;
+        }
+        runs
+    }
+
+    /// Takes the flags of the server that this one joins.
+    pub fn join_with(&mut self, flags: FlagValues) {
+        self.flags.extend(flags);
+    }
+
+    /// Puts the values of this cluster into the settings, and reports the values that they had instead.
+    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Fault> {
+        let keys = self.keys.as_ref()?;
+        let mut found = Vec::new();
+        let mut back = Vec::new();
+        let mut differs = |setting: &str, configured: &str, has: &str| {
+            found.push(format!("{setting} is {configured:?} there and {has:?} in this cluster"));
+            back.push(format!("{setting} = {has:?}"));
+        };
+        let has = |key: &str| keys.get(key).map_or("", String::as_str);
+        for (key, configured) in [
+            ("cluster-cidr", &mut settings.cluster_cidr),
+            ("service-cidr", &mut settings.service_cidr),
+            ("cluster-domain", &mut settings.cluster_domain),
+        ] {
+            if !has(key).is_empty() && has(key) != configured {
+                differs(&format!("k3s.{key}"), configured, has(key));
+                has(key).clone_into(configured);
+            }
+        }
+        let dns = settings.cluster_dns.take().unwrap_or_default();
+        if has("cluster-dns") != dns {
+            differs("k3s.cluster-dns", &dns, has("cluster-dns"));
+        }
+        settings.cluster_dns = Some(has("cluster-dns").to_owned()).filter(|dns| !dns.is_empty());
+        if !keys.contains_key(OUTSIDE) && settings.datastore.take().is_some() {
+            found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
+            back.push("no section k3s.datastore".to_owned());
+        }
+        (!found.is_empty()).then_some(Fault::SettingsOverruled { found, back })
+    }
+
+    /// Whether an external database keeps the cluster, and the settings do not name it any more.
+    pub fn misses_database(&self, settings: &K3sSettings) -> bool {
+        settings.datastore.is_none() && self.keys.as_ref().is_some_and(|keys| keys.contains_key(OUTSIDE))
+    }
+
+    /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
+    pub fn contradicted(&self, paths: &Paths) -> Option<StartHazard> {
+        let keys = self.keys.as_ref()?;
+        let (path, key) = extra_settings(paths).into_iter().find_map(|(path, in_file)| {
+            let (key, _) = in_file.iter().find(|(key, value)| keys.get(*key) != Some(*value))?;
+            Some((path, key.clone()))
+        })?;
+        Some(StartHazard::FileContradicts { path, key })
+    }
+}
+
+/// The permanent values in k3s's files; later files win. `None` if `config.yaml` is unreadable or not
+/// Muster's.
+fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
+    let all = musters_keys(paths)?;
+    let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
+    let mut keys = permanent_keys(all);
+    keys.extend(outside);
+    for (_, in_file) in extra_settings(paths) {
+        keys.extend(in_file);
+    }
+    Some(keys)
+}
+
+/// Like `written`, for each extra file that k3s reads.
+fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
+    drop_ins(paths).into_iter().map(|file| (file.path, permanent_keys(file.keys))).collect()
+}
+
+fn permanent_keys(keys: BTreeMap<String, Value>) -> BTreeMap<String, String> {
+    let text = |value: &Value| {
+        let texts: Vec<String> = items(value)
+            .map(|item| item.as_str().map_or_else(|| item.to_string(), |text| text.trim().to_owned()))
+            .collect();
+        texts.join(",")
+    };
+    keys.iter()
+        .filter(|(key, _)| is_kept_for_life(key))
+        .map(|(key, value)| (key.clone(), text(value)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::k3s::gate::GateLedger;
+    use muster_core::types::Known;
+    use muster_sys::edge::fs;
+
+    use super::*;
+    use crate::ca::tests::rotated;
+    use crate::probe::gate_facts;
+    use crate::testing::settings;
+
+    const FOUNDED: &str = "# Written by muster for k3s server; changes are overwritten.\ncluster-cidr: \"10.42.0.0/16\"\n\
+        service-cidr: \"10.43.0.0/16\"\ncluster-domain: \"cluster.local\"\n";
+
+    fn ca(byte: u8) -> CaHash {
+        CaHash::from_digest(&[byte; 32])
+    }
+
+    fn host(config: &str) -> (tempfile::TempDir, Paths) {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        for directory in [paths.config_dir().join("config.yaml.d"), paths.state_dir.clone()] {
+            fs::create_directory(&directory, 0o755).unwrap();
+        }
+        fs::write_atomic(&paths.config(), config.as_bytes(), 0o600).unwrap();
+        (root, paths)
+    }
+
+    fn changed() -> K3sSettings {
+        K3sSettings {
+            cluster_cidr: "10.52.0.0/16".into(),
+            service_cidr: "10.53.0.0/16".into(),
+            cluster_domain: "other.example".into(),
+            cluster_dns: Some("10.53.0.9".into()),
+            ..settings()
+        }
+    }
+
+    /// The invariant: once a server has served, no settings change its cluster's permanent values.
+    #[test]
+    fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
+        let (_root, paths) = host(FOUNDED);
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
+        let mut configured = changed();
+        assert_eq!(kept.hold(&mut configured), None, "nothing is known before the cluster serves");
+        assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
+        assert!(kept.save(&paths.state_dir));
+        // Later edits of the file change nothing.
+        fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
+        let mut again = Permanent::read(&paths.state_dir, &ca(1));
+        assert!(!again.keep(&paths, &[]) && again == kept);
+        let why = again.hold(&mut configured).unwrap().why();
+        let all = |k3s: &K3sSettings| {
+            (
+                k3s.cluster_cidr.clone(),
+                k3s.service_cidr.clone(),
+                k3s.cluster_domain.clone(),
+                k3s.cluster_dns.clone(),
+            )
+        };
+        assert_eq!(all(&configured), all(&settings()));
+        assert!(why.next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""), "{why:?}");
+        assert_eq!(again.hold(&mut settings()), None);
+        // The values do not apply to another cluster.
+        assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).hold(&mut changed()), None);
+    }
+
+    /// After `k3s certificate rotate-ca` every server has a new CA on its disk, and every worker must name it
+    /// in its token.
+    #[test]
+    fn a_ca_that_the_old_one_has_signed_is_the_clusters() {
+        let (_root, paths) = host(FOUNDED);
+        let (old, new) = rotated();
+        let tls = paths.data_dir.join("server/tls");
+        fs::create_directory(&tls, 0o700).unwrap();
+        fs::write_atomic(&tls.join("server-ca.crt"), new.pem(), 0o600).unwrap();
+        let seen = |certificate: &CaHash| {
+            let ledger = GateLedger { certificate: Some(certificate.clone()), ..GateLedger::default() };
+            gate_facts(&paths, Known::Yes(ledger)).disk.ca
+        };
+        assert_eq!(seen(old.hash()), Known::Yes(old.hash().clone()), "the gate lets its server start");
+        assert_eq!(seen(&ca(1)), Known::Yes(new.hash().clone()), "and no other cluster's");
+
+        let mut kept = Permanent::read(&paths.state_dir, old.hash());
+        assert!(kept.learn(&new) && !kept.learn(&new));
+        assert_eq!((kept.newest(), kept.certified(new.hash().clone())), (new.hash(), old.hash().clone()));
+        assert!(!Permanent::read(&paths.state_dir, &ca(1)).learn(&new));
+    }
+
+    #[test]
+    fn files_that_were_changed_under_a_running_cluster_prove_nothing() {
+        let (_root, paths) = host(&FOUNDED.replace("10.42", "10.52"));
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
+        assert!(!kept.keep(&paths, &["10.42.3.0/24".into()]));
+        assert_eq!(kept.hold(&mut changed()), None, "who puts the networks back is not hindered");
+    }
+
+    #[test]
+    fn flags_are_recorded_only_once_k3s_has_started_with_them() {
+        let (_root, paths) = host(FOUNDED);
+        super::super::own::tests::write(&paths, "usr/local/bin/k3s", "");
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
+        Started::note(&paths);
+        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"].is_empty());
+        fs::write_atomic(&paths.config(), format!("{FOUNDED}docker: true\n").as_bytes(), 0o600).unwrap();
+        assert!(!kept.keep_flags(&paths, K3sRole::Server));
+        Started::note(&paths);
+        assert!(kept.keep_flags(&paths, K3sRole::Server) && kept.flags()["docker"] == ["true"]);
+    }
+
+    #[test]
+    fn a_file_beside_musters_counts_as_k3s_takes_it() {
+        let (_root, paths) = host(FOUNDED);
+        let other = paths.config_dir().join("config.yaml.d/10.yaml");
+        fs::write_atomic(&other, b"cluster-cidr: 10.52.0.0/16\n", 0o644).unwrap();
+        let mut kept = Permanent::read(&paths.state_dir, &ca(1));
+        assert!(kept.keep(&paths, &["10.52.0.0/24".into()]));
+        assert_eq!(kept.contradicted(&paths), None);
+        fs::write_atomic(&other, b"cluster-cidr: 10.62.0.0/16\n", 0o644).unwrap();
+        assert_eq!(kept.contradicted(&paths).unwrap().why().rule, "k3s-file-contradicts");
+    }
+}

@@ -1,0 +1,252 @@
+//! Records the settings that k3s was started with. The gate writes the record before every start, and the
+//! agent compares it with the current files. This shows every changed setting until k3s restarts, no matter
+//! who changed it or who restarts k3s.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+
+use muster_config::files::file_kinds::{AUDIT, CREDENTIAL_PROVIDERS, FileKind, path_of};
+use muster_config::items;
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::facts::ForeignKind;
+use muster_core::types::{KeyState, Known, Why, chain};
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::cluster_files::REPLACED;
+use super::config_file::read_mapping;
+use super::extra_files::{extra_config_files, text_for_k3s};
+use super::own::drop_ins;
+use crate::Paths;
+use crate::secrets::key_file;
+
+/// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
+pub(super) const NOT_SETTINGS: [&str; 7] =
+    ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
+/// The key of the binary's entry.
+const BINARY: &str = "k3s";
+/// The name of the state of the keys for Secrets.
+const KEYS: &str = "encryption-state.json";
+
+const RESTART: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
+/// Padded, so that a later record fits into its place on a full disk.
+pub const FILE: StateFile<Started> = StateFile {
+    encode: |started| Some(format!("{:4096}", serde_json::to_string(started).ok()?).into_bytes().into()),
+    ..StateFile::json("k3s-started.json", RESTART)
+};
+/// The releases of the running binary and of the installed one, by their files.
+pub const RELEASES: StateFile<BTreeMap<String, String>> = StateFile::json("k3s-releases.json", LEARNED_AGAIN);
+
+/// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Started(BTreeMap<String, String>);
+
+impl Started {
+    /// The settings that k3s would start with now. `None` if any of them cannot be read.
+    pub fn now(paths: &Paths) -> Option<Self> {
+        let mut parts = BTreeMap::new();
+        let config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
+        let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
+        let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
+        for (key, value) in &config {
+            if !NOT_SETTINGS.contains(&key.as_str()) {
+                // The API's certificate has this machine's names, too.
+                let foreign =
+                    items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
+                let foreign: Vec<&Value> = foreign.collect();
+                parts.insert(key.clone(), short_hash(&serde_json::to_vec(&foreign).ok()?));
+            }
+        }
+        // Muster repeats a drop-in's value in config.yaml. That is no change.
+        if drop_ins(paths).iter().any(|file| file.keys.contains_key(key_file::FLAG)) {
+            parts.remove(key_file::FLAG);
+        }
+        let extra = extra_config_files(paths).into_result().ok()?.unwrap_or_default();
+        let drop_ins = extra.into_iter().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+        let registries = paths.config_dir().join("registries.yaml");
+        let mut settings = serde_json::to_string(&config).ok()?;
+        for path in drop_ins.map(|(_, path)| path).chain([registries]) {
+            if let Some(text) = fs::read_text(&path).ok()? {
+                let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                parts.insert(name, short_hash(text.as_bytes()));
+                settings.push_str(&text);
+            }
+        }
+        // Of other files, only the cluster's count. Older records lack a machine's own, which is no change.
+        let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
+        for name in placed.unwrap_or_default().into_keys() {
+            let is_listed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
+            if !is_listed && is_read_at_start(paths, &name, &settings) {
+                let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
+                parts.extend(content.map(|content| (name, short_hash(&content))));
+            }
+        }
+        let reserve = super::memory_reserve::read_if_set(paths).ok()?;
+        parts.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
+        let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
+        let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
+        parts.insert(BINARY.to_owned(), which);
+        parts.extend(key_file::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
+        Some(Self(parts))
+    }
+
+    pub fn keys(&self) -> Option<KeyState> {
+        self.0.get(KEYS).cloned().map(KeyState)
+    }
+
+    /// The settings that k3s was started with. `None` if they are unknown.
+    pub fn read(paths: &Paths) -> Option<Self> {
+        FILE.read(&paths.state_dir).assume_absent("a missing and a damaged record are both reported")
+    }
+
+    /// The warning for a k3s that runs without a record of its start.
+    pub fn lost(paths: &Paths) -> Option<Why> {
+        let Known::Absent = FILE.read(&paths.state_dir) else { return None };
+        Some(K3sFileFault::StartRecordMissing { file: FILE.path(&paths.state_dir), advice: RESTART }.why())
+    }
+
+    /// Whether k3s was started with the files as they are. `None` if either is unknown.
+    pub fn is_current(paths: &Paths) -> Option<bool> {
+        Some(Self::read(paths)?.changed(&Self::now(paths)?).is_empty())
+    }
+
+    /// Records that k3s starts now. If the write fails, the outdated record is deleted.
+    pub fn note(paths: &Paths) {
+        let path = FILE.path(&paths.state_dir);
+        let written = Self::now(paths).is_some_and(|now| {
+            let in_place = || fs::overwrite_volatile(&path, &serde_json::to_vec(&now).ok()?).ok();
+            FILE.replace(&paths.state_dir, &now).is_ok() || in_place() == Some(true)
+        });
+        if !written && let Err(error) = fs::remove(&path) {
+            tracing::debug!(error = %chain(&error), "the record of k3s's start settings could not be deleted");
+        }
+    }
+
+    /// Remembers the installed binary's release. Once the binary is replaced, only a responding k3s could
+    /// report it.
+    pub fn remember(&self, paths: &Paths, release: &str) {
+        let Some(binary) = self.0.get(BINARY) else { return };
+        let mut releases = releases(paths);
+        if releases.get(binary).is_some_and(|known| known == release) {
+            return;
+        }
+        let started = Self::read(paths).and_then(|started| started.0.get(BINARY).cloned());
+        releases.retain(|binary, _| Some(binary) == started.as_ref());
+        releases.insert(binary.clone(), release.to_owned());
+        if let Err(error) = RELEASES.replace(&paths.state_dir, &releases) {
+            tracing::debug!(error = %chain(&error), "the release of k3s could not be saved");
+        }
+    }
+
+    /// The release with which k3s was started.
+    pub fn release(&self, paths: &Paths) -> Option<String> {
+        releases(paths).remove(self.0.get(BINARY)?)
+    }
+
+    /// The names of the settings that are not the same in both.
+    pub fn changed(&self, now: &Self) -> Vec<String> {
+        let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
+        let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
+        changed
+            .map(|key| if now.0.contains_key(key) { key.clone() } else { format!("{key} (removed)") })
+            .collect()
+    }
+
+    /// Whether k3s was started from the binary that is there now.
+    pub fn is_of(&self, now: &Self) -> bool {
+        self.0.get(BINARY) == now.0.get(BINARY)
+    }
+}
+
+/// Whether k3s must restart to use a file of a revision. `settings` is the text of its flags and registries.
+pub fn is_read_at_start(paths: &Paths, name: &str, settings: &str) -> bool {
+    match FileKind::of(name) {
+        Some(FileKind::AuditPolicy) => settings.contains(AUDIT),
+        Some(FileKind::ServerFile | FileKind::File) => path_of(paths, name).is_ok_and(|path| {
+            path.ends_with(CREDENTIAL_PROVIDERS) || settings.contains(&*path.to_string_lossy())
+        }),
+        kind => kind.is_some_and(FileKind::is_read_at_start),
+    }
+}
+
+fn releases(paths: &Paths) -> BTreeMap<String, String> {
+    RELEASES.read(&paths.state_dir).assume_absent("the Node reports the release, too").unwrap_or_default()
+}
+
+/// A digest that is just long enough to detect a change.
+fn short_hash(bytes: &[u8]) -> String {
+    hex::encode(&digest(&SHA256, bytes).as_ref()[..8])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_setting_is_known_by_its_name_until_k3s_starts_again() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let put = |name: &str, text: &str| {
+            let path = paths.config_dir().join(name);
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+        };
+        let config = |server: &str, ip: &str, more: &str| {
+            let text = format!(
+                "server: {server}\nnode-ip: {ip}\nnode-name: node1\ntls-san: [{ip}, node1, {more}]\n"
+            );
+            put("config.yaml", &text);
+        };
+        let changed = || Some(Started::read(&paths)?.changed(&Started::now(&paths)?));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        fs::create_directory(paths.binary.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
+        config("https://10.0.0.2:6443", "10.0.0.1", "api");
+        assert_eq!(changed(), None, "a k3s that an older gate started");
+        assert!(Started::lost(&paths).is_some());
+        Started::note(&paths);
+        assert_eq!(Started::lost(&paths), None);
+        assert_eq!(changed(), Some(vec![]));
+        config("https://10.0.0.3:6443", "10.0.0.9", "api");
+        assert_eq!(changed(), Some(vec![]), "another server or address is no setting");
+        config("https://10.0.0.3:6443", "10.0.0.9", "api, vip");
+        put("registries.yaml", "mirrors: {}\n");
+        put("config.yaml.d/50-mine.yaml", "debug: true\n");
+        let all = ["tls-san", "50-mine.yaml", "registries.yaml"].map(str::to_owned).to_vec();
+        assert_eq!(changed(), Some(all));
+        Started::note(&paths);
+        assert_eq!(changed(), Some(vec![]));
+        put("config.yaml", "server: [\n");
+        assert_eq!(changed(), None, "what cannot be read is not known to differ");
+    }
+
+    #[test]
+    fn the_binary_is_known_by_its_file() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        for directory in [paths.config_dir(), paths.binary.parent().unwrap().to_owned()] {
+            fs::create_directory(&directory, 0o755).unwrap();
+        }
+        fs::write_atomic(&paths.config(), b"debug: true\n", 0o600).unwrap();
+        fs::write_atomic(&paths.binary, b"one", 0o755).unwrap();
+        let before = Started::now(&paths).unwrap();
+        assert!(before.is_of(&Started::now(&paths).unwrap()));
+        fs::create_directory(&paths.state_dir, 0o700).unwrap();
+        Started::note(&paths);
+        before.remember(&paths, "v1.36.4+k3s1");
+        fs::write_atomic(&paths.binary, b"another", 0o755).unwrap();
+        let now = Started::now(&paths).unwrap();
+        assert!(!before.is_of(&now) && before.changed(&now).is_empty());
+        now.remember(&paths, "v1.37.1+k3s1");
+        let release = |of: &Started| of.release(&paths);
+        assert_eq!(
+            release(&Started::read(&paths).unwrap()).as_deref(),
+            Some("v1.36.4+k3s1"),
+            "it still runs"
+        );
+        assert_eq!(release(&now).as_deref(), Some("v1.37.1+k3s1"));
+    }
+}

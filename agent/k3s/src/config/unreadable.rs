@@ -1,0 +1,125 @@
+//! Finds the operator's files that cannot be read. k3s ends at its start if it is given one.
+
+use std::path::{Path, PathBuf};
+
+use muster_config::files::yaml;
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::facts::ForeignKind;
+use muster_core::k3s::trouble::Trouble;
+use muster_core::types::{Known, Unread, Why, try_known, try_yes};
+use muster_sys::edge::fs;
+
+use super::config_file;
+use super::extra_files::{extra_config_files, text_for_k3s};
+use super::own::users_file;
+use crate::Paths;
+
+/// The faults in the files that k3s reads itself: `config.yaml`, its drop-ins and `registries.yaml`.
+pub fn for_k3s(paths: &Paths) -> Vec<Unread> {
+    let mut faults = Vec::new();
+    let extra = extra_config_files(paths).into_result().map_err(|unread| faults.push(unread));
+    let drop_ins =
+        extra.into_iter().flatten().flatten().filter(|(kind, _)| *kind == ForeignKind::ConfigDropIn);
+    // Muster rewrites `config.yaml`, so its encoding does not matter.
+    faults.extend(of_users_file(paths).filter(|fault| fault.what == paths.config().display().to_string()));
+    for (_, path) in drop_ins {
+        let dangling = || fs::known_there(&path).and_then(|()| unknown(&path, "it is a link to nothing"));
+        faults.extend(check(&path).or_else(dangling).into_result().err());
+    }
+    faults.extend(check(&paths.config_dir().join("registries.yaml")).into_result().err());
+    faults
+}
+
+/// The fault in the file whose keys Muster adds to `config.yaml`.
+pub fn of_users_file(paths: &Paths) -> Option<Unread> {
+    let parse = |(path, text): (PathBuf, String)| {
+        Known::of_result(path.display().to_string(), config_file::read_mapping(&text))
+    };
+    users_file(paths).and_then(parse).into_result().err()
+}
+
+/// One reason for each unreadable file.
+pub fn reasons(paths: &Paths) -> Vec<Why> {
+    let faults = for_k3s(paths);
+    let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
+    let kept = kept.map(|fault| K3sFileFault::UsersFileUnreadable(fault).why());
+    faults.into_iter().map(|fault| Trouble::Unreadable(fault).why()).chain(kept).collect()
+}
+
+fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
+    Known::unknown(path.display().to_string(), cause.to_string())
+}
+
+pub fn check(path: &Path) -> Known<()> {
+    let text = try_yes!(text_for_k3s(path));
+    let bytes = try_known!(fs::known_bytes(path)).unwrap_or_default();
+    // k3s recognises UTF-16 only by its byte order mark.
+    let raw = match (&bytes[..], std::str::from_utf8(&bytes)) {
+        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => &text,
+        (_, Ok(raw)) => raw,
+        (_, Err(error)) => {
+            let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+            return unknown(path, format!("line {line}: it is not UTF-8"));
+        }
+    };
+    let read = yaml::check_characters(raw).and_then(|()| yaml::check_tabs(&text));
+    let read = read.and_then(|()| config_file::read_mapping(&text));
+    read.map_or_else(|fault| unknown(path, fault), |_| Known::Yes(()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::config_file::MARK;
+    use super::super::own::tests::{host, write};
+    use super::*;
+
+    const DROP_IN: &str = "config.yaml.d/60-pods.yaml";
+
+    /// The reasons when one file has this content, and whether k3s must not restart.
+    fn with(file: &str, content: &[u8]) -> (Vec<Why>, bool) {
+        let (_root, paths) = host(&format!("{MARK}\n"));
+        write(&paths, "etc/rancher/k3s/config.yaml.d/directory.yaml/file", "k3s skips a directory");
+        fs::write_atomic(&paths.config_dir().join(file), content, 0o600).unwrap();
+        (reasons(&paths), !for_k3s(&paths).is_empty())
+    }
+
+    #[test]
+    fn a_typo_in_any_file_is_reported_with_its_line() {
+        for file in ["config.yaml", "config.user.yaml", DROP_IN, "registries.yaml"] {
+            assert_eq!(with(file, b"a: 1\na: 2\n---\n"), (vec![], false), "{file}");
+            let (reasons, bars) = with(file, b"token: hunter2\nkubelet-arg:\n  - max-pods=200\n - v=2\n");
+            let [why] = &reasons[..] else { panic!("{file}: {reasons:?}") };
+            assert!(why.detail.contains(&format!("{file}: line 4: ")), "{why:?}");
+            assert!(!why.detail.contains("hunter2"), "{why:?}");
+            assert_eq!(bars, file != "config.user.yaml", "{file}");
+        }
+    }
+
+    #[test]
+    fn bytes_that_k3s_refuses_are_a_fault_only_where_k3s_reads_them() {
+        for content in [
+            &b"debug: true\n# caf\xe9\n"[..],
+            b"a\0:\0 \x001\0",
+            b"\0\0\0\0",
+            b"a:\n-\tb\n",
+            b"a:\n  \tb: 1\n",
+        ] {
+            assert!(with(DROP_IN, content).1, "{content:?}");
+            assert_eq!(with("config.yaml", content), (vec![], false), "{content:?}");
+        }
+        for tabs in ["{\n\t\"a\": 1\n}\n", "a:\t1\n", "a: |\n  text\n  \tmore\n"] {
+            assert!(!with(DROP_IN, tabs.as_bytes()).1, "{tabs:?}");
+        }
+        assert!(!with(DROP_IN, b"\xff\xfea\0:\0 \x001\0").1);
+    }
+
+    #[test]
+    fn a_dangling_drop_in_and_an_oversized_file_are_faults() {
+        let (_root, paths) = host("");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "");
+        std::os::unix::fs::symlink("nowhere", paths.config_dir().join(DROP_IN)).unwrap();
+        std::fs::OpenOptions::new().write(true).open(paths.config()).unwrap().set_len(1 << 40).unwrap();
+        let causes: Vec<_> = for_k3s(&paths).into_iter().map(|fault| fault.cause).collect();
+        assert_eq!(causes, [yaml::TOO_LARGE, "it is a link to nothing"]);
+    }
+}

@@ -1,0 +1,311 @@
+//! Blocks creating a cluster while k3s's own files ask for something that Muster cannot take over by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use muster_config::{Unsettled, is_permanent, items, refused_k3s_keys, unsettled};
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::decide::Obstacle;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::facts::ForeignKind;
+use muster_core::ledger::{Data, Record};
+use muster_core::types::{Known, url_host};
+use serde_json::Value;
+
+use super::config_file::read_mapping;
+use super::extra_files::{extra_config_files, text_for_k3s, variables};
+use super::own::users_file;
+use super::render::is_musters_service;
+use crate::Paths;
+use crate::facts::critical_keys_of;
+
+/// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own;
+/// another installer's service is about to be replaced; and a file that names a server may mean another
+/// cluster. `is_ours` returns whether a host is in this group. A member or joining machine accepts its
+/// cluster as it is.
+pub fn blocks_founding(
+    record: Option<&Record>,
+    settings: &K3sSettings,
+    paths: &Paths,
+    is_ours: &dyn Fn(&str) -> bool,
+) -> Option<Obstacle> {
+    let begun = |record: &Record| record.certificate.is_some() || record.data != Data::None;
+    if record.is_some_and(begun) {
+        return None;
+    }
+    let unread = |cause| Some(Obstacle::K3sFileUnreadable(cause));
+    let mut found = Vec::new();
+    let mut look = |path: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
+        let all = unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours));
+        found.extend(all.filter(|one| counts(&one.key)).map(|one| (path.to_owned(), one)));
+    };
+    // Muster's own datastore wins over `config.yaml` and the variables. It cannot override a drop-in.
+    let not_overruled: fn(&str) -> bool =
+        if settings.datastore.is_some() { names_server } else { is_elsewhere };
+    let mut users = BTreeMap::new();
+    match users_file(paths) {
+        Known::Yes((path, text)) => match read_mapping(&text) {
+            Ok(keys) => {
+                look(&path, &keys, not_overruled);
+                users = keys;
+            }
+            Err(error) => return unread(format!("cannot read {}: {error}", path.display())),
+        },
+        Known::Absent => {}
+        Known::Unknown(cause) => return unread(cause.to_string()),
+    }
+    let mut elsewhere: Vec<(PathBuf, Vec<String>, &str)> = Vec::new();
+    let mut removed: Vec<(PathBuf, Vec<String>)> = Vec::new();
+    // The gate reports unreadable files.
+    for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
+        let Known::Yes(text) = text_for_k3s(path) else { continue };
+        match kind {
+            ForeignKind::ConfigDropIn => {
+                look(path, &read_mapping(&text).unwrap_or_default(), |key| key == "datastore-endpoint");
+                let mut refused = critical_keys_of(&text);
+                refused.retain(|key| !key.starts_with('('));
+                let (moved, others) =
+                    refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
+                elsewhere.push((path.clone(), moved, "k3s is not started with that there"));
+                removed.push((path.clone(), others));
+            }
+            ForeignKind::Environment => look(path, &variables(&text), not_overruled),
+            ForeignKind::UnitDropIn => {}
+        }
+    }
+    let unit = format!("etc/systemd/system/{}.service", K3sRole::Server.service());
+    let unit = paths.root.join(unit);
+    if let Known::Yes(text) = text_for_k3s(&unit)
+        && !is_musters_service(&text)
+    {
+        let flags = flags(&text);
+        look(&unit, &flags, |_| true);
+        let is_configured = |key: &&String| {
+            let in_settings = settings.server_config.keys().any(|has| plain_key(has) == key.as_str());
+            users.contains_key(*key) || in_settings
+        };
+        let lost = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
+        elsewhere.push((unit, lost, "Muster rewrites that file"));
+    }
+    elsewhere.retain(|(_, keys, _)| !keys.is_empty());
+    removed.retain(|(_, keys)| !keys.is_empty());
+    let mut by_file: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
+    for (path, one) in &found {
+        by_file.entry(path.clone()).or_default().insert(one.key.clone());
+    }
+    let moved = elsewhere.iter().map(|(path, keys, _)| (path, keys));
+    for (path, keys) in moved.chain(removed.iter().map(|(path, keys)| (path, keys))) {
+        by_file.entry(path.clone()).or_default().extend(keys.iter().cloned());
+    }
+    if by_file.is_empty() {
+        return None;
+    }
+    let lines: Vec<&str> = found.iter().filter_map(|(_, one)| one.line.as_deref().ok()).collect();
+    let cannot = found.iter().filter_map(|(path, one)| Some((path, &one.key, one.line.as_ref().err()?)));
+    let mut steps: Vec<String> =
+        cannot.map(|(path, key, reason)| format!("take {key} out of {}: {reason}", path.display())).collect();
+    steps.extend(elsewhere.iter().map(|(path, keys, why)| {
+        format!("move {} from {} into {}: {why}", keys.join(", "), path.display(), paths.config().display())
+    }));
+    steps.extend(
+        removed.iter().map(|(path, keys)| {
+            format!("remove {} from {}: Muster sets that", keys.join(", "), path.display())
+        }),
+    );
+    if !lines.is_empty() {
+        steps.push(format!(
+            "write this line into /etc/muster/conf.d/k3s.toml on every machine: k3s = {{ {} }}",
+            lines.join(", ")
+        ));
+    }
+    if lines.iter().any(|line| line.starts_with("datastore")) {
+        steps.push("put the database's password into the file that it names, with mode 0600".to_owned());
+    }
+    let are_permanent = found.iter().any(|(_, one)| is_permanent(&one.key));
+    Some(Obstacle::K3sKeys { by_file, fixes: steps, are_permanent })
+}
+
+/// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
+const WORK_IN_CONFIG: [&str; 3] = ["data-dir", "node-ip", "node-name"];
+
+/// Whether a key places the cluster in a database, or on another server.
+fn is_elsewhere(key: &str) -> bool {
+    key == "datastore-endpoint" || names_server(key)
+}
+
+fn names_server(key: &str) -> bool {
+    ["server", "s", "K3S_URL"].contains(&key)
+}
+
+/// The server that k3s is configured to join, if it is outside this group.
+fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
+    let key = keys.keys().find(|key| names_server(plain_key(key)))?;
+    let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
+    let reason = "with it this machine would join the cluster of that server. For such a cluster, see muster adopt. Muster finds \
+                  the servers of its own group by itself";
+    (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
+}
+
+/// The flags with which another installer's service starts k3s, as keys.
+pub fn flags(unit: &str) -> BTreeMap<String, Value> {
+    let text = unit.replace("\\\n", " ");
+    let commands = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart="));
+    let words = commands.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));
+    let mut found: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    let mut last = None;
+    for word in words {
+        if let Some(flag) = word.strip_prefix("--") {
+            let (key, value) = flag.split_once('=').map_or((flag, None), |(key, value)| (key, Some(value)));
+            let values = found.entry(key.to_owned()).or_default();
+            values.extend(value.map(Value::from));
+            last = value.is_none().then(|| key.to_owned());
+        } else if let Some(values) = last.take().and_then(|key| found.get_mut(&key)) {
+            values.push(Value::from(word));
+        }
+    }
+    let value = |values: Vec<Value>| if values.is_empty() { Value::from(true) } else { Value::from(values) };
+    found.into_iter().map(|(key, values)| (key, value(values))).collect()
+}
+
+/// The operator's flags that Muster would obey in `config.yaml`.
+fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
+    let refused: BTreeSet<&str> = refused_k3s_keys(flags).into_iter().map(|(key, _)| key).collect();
+    let named = ["node-name", "node-ip", "tls-san"];
+    flags.keys().filter(move |key| named.contains(&key.as_str()) || !refused.contains(key.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::DatastoreSettings;
+    use muster_core::database::{DatabaseKind, DatabaseTrust};
+
+    use super::super::own::tests::{host, write};
+    use super::super::own::with_users_keys;
+    use super::*;
+    use crate::testing::settings;
+
+    fn reason(
+        record: Option<&Record>,
+        settings: &K3sSettings,
+        paths: &Paths,
+        is_ours: &dyn Fn(&str) -> bool,
+    ) -> Option<muster_core::types::Why> {
+        blocks_founding(record, settings, paths, is_ours).map(|obstacle| obstacle.why())
+    }
+
+    #[test]
+    fn networks_and_components_in_k3s_own_files_block_nothing() {
+        let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\nno-deploy: [servicelb]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10-net.yaml", "flannel-backend: host-gw\n");
+        assert_eq!(reason(None, &settings(), &paths, &|_| false), None);
+    }
+
+    #[test]
+    fn a_database_blocks_only_a_new_cluster_and_has_one_advice() {
+        let (_root, paths) = host("datastore-endpoint: postgres://k3s:hunter2@db/k3s\n");
+        let why = |record: Option<&Record>| reason(record, &settings(), &paths, &|_| false);
+        assert_eq!(why(Some(&Record::new("lab"))).unwrap().rule, "k3s-config-unsettled");
+        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        let member = Record { data: Data::Discarding { reason: String::new() }, ..Record::new("lab") };
+        assert_eq!(why(Some(&member)), None, "whoever was in a cluster takes it as it is");
+    }
+
+    #[test]
+    fn musters_own_datastore_wins_except_over_a_drop_in() {
+        let other = "datastore-endpoint: postgres://k3s:hunter2@old/k3s\n";
+        let (_root, paths) = host(other);
+        write(&paths, "etc/default/k3s", "K3S_DATASTORE_ENDPOINT=postgres://k3s:hunter2@old/k3s\n");
+        let datastore = Some(DatastoreSettings {
+            kind: DatabaseKind::Postgres,
+            host: "new".into(),
+            port: 5432,
+            database: "k3s".into(),
+            user: "k3s".into(),
+            password: "/etc/muster/database".into(),
+            trust: DatabaseTrust::Plain,
+            client: None,
+            backup_within: std::time::Duration::ZERO,
+        });
+        let why =
+            || reason(None, &K3sSettings { datastore: datastore.clone(), ..settings() }, &paths, &|_| false);
+        assert_eq!(why(), None);
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", other);
+        assert!(why().is_some());
+    }
+
+    #[test]
+    fn a_token_in_a_drop_in_is_to_be_removed_and_not_moved() {
+        let (_root, paths) = host("");
+        write(
+            &paths,
+            "etc/rancher/k3s/config.yaml.d/10.yaml",
+            "token: hunter2\nserver: https://10.0.0.1:6443\n",
+        );
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(warning.next.starts_with("remove server, token from"), "{warning:?}");
+    }
+
+    #[test]
+    fn a_database_in_an_environment_file_counts_and_its_password_is_not_told() {
+        let (_root, paths) = host("debug: true\n");
+        let text =
+            "K3S_DATASTORE_ENDPOINT='postgres://k3s:hunter2@db:5432/k3s' # ours\nK3S_DATA_DIR=/srv/k3s\n";
+        write(&paths, "etc/default/k3s", text);
+        let warning = reason(None, &settings(), &paths, &|_| false).unwrap();
+        assert!(warning.next.contains("datastore = { kind = \"postgres\", host = \"db\""), "{warning:?}");
+        assert!(warning.next.contains("database = \"k3s\""), "{warning:?}");
+        assert!(!format!("{warning:?}").contains("hunter2"));
+    }
+
+    #[test]
+    fn a_server_to_join_stops_a_founding_unless_it_is_of_this_group() {
+        let (_root, paths) = host("server: https://10.9.9.9:6443\ndebug: true\n");
+        let why = || reason(None, &settings(), &paths, &|host| host == "10.0.0.1");
+        let warning = why().unwrap();
+        assert!(
+            warning.next.contains("take server out of") && warning.next.contains("config.yaml"),
+            "{warning:?}"
+        );
+        write(&paths, "etc/rancher/k3s/config.yaml", "server: https://10.0.0.1:6443\n");
+        assert_eq!(why(), None, "as k3s's own guide has it for the second server");
+        write(&paths, "etc/default/k3s", "K3S_URL=\"https://k3s.example.org:6443\"\n");
+        assert!(why().unwrap().next.contains("take K3S_URL out of"));
+    }
+
+    #[test]
+    fn a_node_named_in_a_drop_in_is_told_where_that_works() {
+        let (_root, paths) = host("debug: true\n");
+        let drop_in = "etc/rancher/k3s/config.yaml.d/10-node.yaml";
+        write(&paths, drop_in, "node-name: k3s-m1\nkubelet-arg+: [max-pods=200]\n");
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(
+            warning.next.contains("move node-name from") && !warning.next.contains("kubelet-arg"),
+            "{warning:?}"
+        );
+        assert!(!warning.next.contains("for life"), "{warning:?}");
+        write(&paths, drop_in, "kubelet-arg+: [max-pods=200]\n");
+        write(&paths, "etc/rancher/k3s/config.yaml", "node-name: k3s-m1\n");
+        assert_eq!(reason(None, &settings(), &paths, &|_| true), None);
+    }
+
+    #[test]
+    fn the_flags_of_another_installers_service_are_not_lost() {
+        let (_root, paths) = host("debug: true\n");
+        let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--cluster-init' \\\n\t'--cluster-cidr=10.52.0.0/16' \\\n\
+                    \t'--kubelet-arg' \\\n\t'max-pods=200' \\\n\t'--token' \\\n\t'hunter2' \\\n";
+        write(&paths, "etc/systemd/system/k3s.service", unit);
+        let warning = reason(None, &settings(), &paths, &|_| true).unwrap();
+        assert!(warning.next.contains("k3s = { cluster-cidr = \"10.52.0.0/16\" }"), "{warning:?}");
+        assert!(warning.next.contains("move kubelet-arg from"), "{warning:?}");
+        assert!(
+            !format!("{warning:?}").contains("hunter2") && !warning.detail.contains("cluster-init"),
+            "{warning:?}"
+        );
+        let obeyed = K3sSettings { cluster_cidr: "10.52.0.0/16".into(), ..settings() };
+        write(&paths, "etc/rancher/k3s/config.yaml", "kubelet-arg: [max-pods=200]\n");
+        assert_eq!(reason(None, &obeyed, &paths, &|_| true), None, "whoever obeyed may leave that file");
+        write(&paths, "etc/systemd/system/k3s.service", "ExecStart=k3s server '--cluster-init'\n");
+        assert_eq!(reason(None, &settings(), &paths, &|_| true), None);
+    }
+}

@@ -1,0 +1,545 @@
+//! Finds the damaged files of k3s by reading them, and moves aside those that can be made again.
+//!
+//! | files | check | who makes them again |
+//! |---|---|---|
+//! | keys and certificates | whole PEM blocks | k3s; the authorities come from its datastore |
+//! | a server's kubeconfigs | their form | k3s, when it makes their certificates again |
+//! | the rest of `server/cred` | their form | k3s, from its datastore |
+//! | the node's password | its form, and Muster's copy | Muster, from that copy |
+//! | the name of the etcd member | its form | Muster, from etcd's list of members |
+//! | the kubelet's checkpoints, `dynamic-cert.json` | JSON | k3s |
+//! | containerd's databases | every page | containerd starts empty, and gets its images again |
+//! | `data/HASH` | k3s's list of checksums | k3s unpacks itself |
+//! | k3s itself | its ELF segments | Muster fetches it |
+//! | etcd's database, log and `.snap` files | every page, every record, and that they fit together | the other servers |
+//!
+//! k3s rewrites the other kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster
+//! its configuration. Volumes, snapshots and a user's manifests and images are never read. A file that cannot be
+//! read is neither whole nor damaged. A program that a person has replaced is not damaged.
+
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::damage::{DamageSeen, DamagedFile};
+use muster_core::types::Unread;
+use muster_sys::edge::fs::mounts::Mounts;
+use muster_sys::edge::fs::{self, FsError};
+use ring::digest::{Context, SHA256};
+use x509_parser::pem::Pem;
+use zeroize::Zeroizing;
+
+use super::discard::{self, Rename};
+use super::reset::wal;
+use crate::Paths;
+use crate::backup::bolt::{Bolt, BoltError};
+
+const CONTAINERD: &str = "agent/containerd";
+const KUBELET: &str = "var/lib/kubelet";
+const ETCD_LOG: &str = "server/db/etcd/member/wal";
+const ETCD_NAME: &str = "server/db/etcd/name";
+const ETCD_DATABASE: &str = "server/db/etcd/member/snap/db";
+/// How the names of k3s's own keys begin. A user's root and intermediate authorities lie next to them.
+const KEY_NAMES: [&str; 7] = ["client", "serv", "request-header", "peer", "kube-", "token-ca", "apiserver-"];
+/// k3s writes a kubeconfig in `server/cred` only together with its certificate in `server/tls`.
+const KUBECONFIGS: [(&str, &str); 6] = [
+    ("admin.kubeconfig", "client-admin.crt"),
+    ("supervisor.kubeconfig", "client-supervisor.crt"),
+    ("controller.kubeconfig", "client-controller.crt"),
+    ("scheduler.kubeconfig", "client-scheduler.crt"),
+    ("api-server.kubeconfig", "client-kube-apiserver.crt"),
+    ("cloud-controller.kubeconfig", "client-k3s-cloud-controller.crt"),
+];
+const KUBELET_CHECKPOINTS: [&str; 6] = [
+    "cpu_manager_state",
+    "memory_manager_state",
+    "dra_manager_state",
+    "allocated_pods_state",
+    "actuated_pods_state",
+    "device-plugins/kubelet_internal_checkpoint",
+];
+
+/// What a check reads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// The files of a server that has been a member. One that joins has only a part of them.
+    pub server: bool,
+    /// The large files, too: etcd's data and the programs.
+    pub large: bool,
+    /// k3s is Ready, so it has read all its files but the programs that it runs later, such as `runc`.
+    pub ready: bool,
+    /// k3s has crashed since it was last Ready.
+    pub crashed: bool,
+}
+
+/// Whether the content of a small file is whole.
+type IsWhole = fn(&[u8]) -> bool;
+
+/// A damaged file, and what is wrong with it.
+type Finding = (PathBuf, &'static str);
+type Checked = Result<Option<Finding>, Unread>;
+
+/// Fills in what the files show. The record of repairs has the rest.
+pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
+    let data = &paths.data_dir;
+    let (mut seen, mut checks) = (DamageSeen::default(), Vec::new());
+    if !scope.ready {
+        checks = small_files(paths, scope);
+        checks.push(password(paths));
+        checks.extend(each(&data.join(CONTAINERD), |part| [containerd(&part)]));
+        let is_cut = is_cut_program(&paths.binary);
+        checks.push(is_cut.map(|is_cut| is_cut.then(|| (paths.binary.clone(), "is not a whole program"))));
+    }
+    checks.extend(each(&data.join("data"), |path| (name(&path).len() == 64).then(|| release(path, scope))));
+    if scope.server && !scope.ready {
+        // The repair of other files relies on etcd.
+        let large = scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_))));
+        let checked = etcd(data, Scope { large, ..scope });
+        seen.is_log_in_doubt = !matches!(checked, Ok((_, true)));
+        checks.insert(0, checked.map(|(found, _)| found));
+    }
+    for found in checks.into_iter().filter_map(Result::transpose) {
+        let file = found.and_then(|(path, fault)| {
+            let is_etcd = path.starts_with(data.join("server/db")) && original(paths, &path)?.is_none();
+            Ok(DamagedFile { path, fault, is_etcd })
+        });
+        match file {
+            Ok(file) => seen.files.push(file),
+            Err(unread) => seen.unread = seen.unread.or(Some(unread)),
+        }
+    }
+    seen
+}
+
+fn unread(path: &Path) -> impl Fn(std::io::Error) -> Unread {
+    |error| Unread { what: path.display().to_string().into(), cause: error.to_string().into() }
+}
+
+fn read(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
+    fs::known_bytes(path).map(Zeroizing::new).into_result()
+}
+
+fn entries(directory: &Path) -> Result<Vec<PathBuf>, Unread> {
+    let names = fs::known_names(directory).into_result()?;
+    Ok(names.into_iter().flatten().map(|name| directory.join(name)).collect())
+}
+
+/// Runs a check on each entry of a directory.
+fn each<C: IntoIterator<Item = Checked>>(directory: &Path, check: impl Fn(PathBuf) -> C) -> Vec<Checked> {
+    entries(directory)
+        .map_or_else(|unread| vec![Err(unread)], |all| all.into_iter().flat_map(check).collect())
+}
+
+fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
+    Ok(read(&path)?
+        .filter(|content| !is_whole(content))
+        .map(|content| (path, if content.is_empty() { "is empty" } else { "is cut short or overwritten" })))
+}
+
+fn key(path: PathBuf) -> Option<Checked> {
+    let is_key = path.extension().is_some_and(|end| end == "crt" || end == "key")
+        && KEY_NAMES.iter().any(|begin| name(&path).starts_with(begin));
+    is_key.then(|| small_file(path, is_pem))
+}
+
+fn small_files(paths: &Paths, scope: Scope) -> Vec<Checked> {
+    let data = &paths.data_dir;
+    let kubelet = paths.root.join(KUBELET);
+
+    let mut checks = each(&data.join("agent"), key);
+    checks.extend(KUBELET_CHECKPOINTS.map(|name| small_file(kubelet.join(name), is_json)));
+    if scope.server {
+        checks.extend(each(&data.join("server/tls"), |path| match key(path.clone()) {
+            None if !name(&path).starts_with("discarded-") && !fs::known_directory(&path).is_absent() => {
+                each(&path, key)
+            }
+            checked => Vec::from_iter(checked),
+        }));
+        let has_its_end: IsWhole = |text| is_lines(text) && text.windows(10).any(|key| key == b"client-key");
+        checks.extend(
+            KUBECONFIGS.map(|(name, _)| small_file(data.join("server/cred").join(name), has_its_end)),
+        );
+        let others: [(&str, IsWhole); 6] = [
+            ("server/tls/dynamic-cert.json", is_json),
+            ("server/cred/encryption-config.json", is_json),
+            ("server/cred/encryption-state.json", |text| ends_in_hex(text, 64)),
+            ("server/cred/passwd", is_lines),
+            ("server/cred/ipsec.psk", is_lines),
+            (ETCD_NAME, |text| ends_in_hex(text, 8)),
+        ];
+        checks.extend(others.map(|(path, is_whole)| small_file(data.join(path), is_whole)));
+    }
+    checks
+}
+
+fn is_lines(bytes: &[u8]) -> bool {
+    is_text(bytes) && bytes.ends_with(b"\n")
+}
+
+fn is_text(bytes: &[u8]) -> bool {
+    let is_plain = |text: &str| !text.chars().any(|one| one.is_control() && !one.is_ascii_whitespace());
+    !bytes.trim_ascii().is_empty() && std::str::from_utf8(bytes).is_ok_and(is_plain)
+}
+
+fn is_json(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
+}
+
+/// Whether a text ends in a dash and this many hexadecimal digits.
+fn ends_in_hex(bytes: &[u8], digits: usize) -> bool {
+    let end = bytes.trim_ascii().rsplit(|byte| *byte == b'-').next().unwrap_or_default();
+    is_text(bytes) && end.len() == digits && end.iter().all(u8::is_ascii_hexdigit)
+}
+
+fn is_pem(bytes: &[u8]) -> bool {
+    let begun = bytes.windows(10).filter(|window| window == b"-----BEGIN").count();
+    let whole = Pem::iter_from_buffer(bytes).map_while(Result::ok).count();
+    is_text(bytes) && begun > 0 && whole == begun
+}
+
+fn password_copy(paths: &Paths) -> PathBuf {
+    paths.node_password().with_file_name("password-copy")
+}
+
+/// Exists while the copy belongs to a Node that has only been an agent's.
+fn agent_mark(paths: &Paths) -> PathBuf {
+    paths.node_password().with_file_name("password-of-agent")
+}
+
+pub fn forget_password(paths: &Paths) -> Result<(), FsError> {
+    fs::remove(&agent_mark(paths))?;
+    fs::remove(&password_copy(paths))?;
+    Ok(())
+}
+
+/// Keeps a copy of the password with which this node is Ready. With a new one, the cluster would accept the
+/// machine only after its Node was deleted.
+pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
+    let Some(own) = read(&paths.node_password())? else { return Ok(()) };
+    if password(paths)?.is_some() {
+        return Ok(());
+    }
+
+    let copy = password_copy(paths);
+    if read(&copy)?.as_ref() != Some(&own) {
+        fs::write_atomic(&copy, &own, 0o600)?;
+    }
+    match role {
+        K3sRole::Agent => fs::write_atomic(&agent_mark(paths), b"", 0o600),
+        K3sRole::Server => fs::remove(&agent_mark(paths)).map(drop),
+    }
+}
+
+/// Gives a machine that joins again the password with which its Node is known. A former server that joins as an
+/// agent gets a new one, so that its Node must lose a server's labels first.
+pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
+    if role == K3sRole::Server {
+        fs::remove(&agent_mark(paths))?;
+    } else if fs::known_there(&agent_mark(paths)).into_result()?.is_none() {
+        return Ok(());
+    }
+
+    let path = paths.node_password();
+    if fs::known_there(&path).into_result()?.is_none()
+        && let Some(password) = original(paths, &path)?
+    {
+        fs::write_atomic(&path, &password, 0o600)?;
+    }
+    Ok(())
+}
+
+fn password(paths: &Paths) -> Checked {
+    let path = paths.node_password();
+    let Some(content) = read(&path)? else { return Ok(None) };
+    let (own, copy) = (content.trim_ascii(), read(&password_copy(paths))?);
+    let is_cut = copy.is_some_and(|copy| copy.starts_with(own) && copy.trim_ascii() != own);
+    Ok((is_cut || !is_text(own)).then_some((path, "is empty, cut short or overwritten")))
+}
+
+/// The content of a file that k3s would not make again as it was.
+fn original(paths: &Paths, path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
+    if path == paths.node_password() {
+        return Ok(read(&password_copy(paths))?.filter(|copy| is_text(copy)));
+    }
+    if !path.ends_with(ETCD_NAME) {
+        return Ok(None);
+    }
+    #[derive(serde::Deserialize)]
+    struct Member {
+        name: String,
+    }
+    let (database, log) = (paths.data_dir.join(ETCD_DATABASE), paths.data_dir.join(ETCD_LOG));
+    let Some(own) = wal::own_id(&log).map_err(unread(&log))? else { return Ok(None) };
+    let member = query(&database, |opened| value(opened, "members", &format!("{own:x}")))?;
+    let member = member.and_then(|member| serde_json::from_slice::<Member>(&member).ok());
+    Ok(member.map(|member| Zeroizing::new(member.name.into_bytes())).filter(|name| ends_in_hex(name, 8)))
+}
+
+fn open(path: &Path) -> Result<Bolt, BoltError> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    // `Bolt` takes metadata that cannot be read for damaged.
+    std::io::copy(&mut (&file).take(128 << 10), &mut std::io::sink())?;
+    Bolt::open(file, length)
+}
+
+/// Asks a database. One that is missing or damaged has no answer.
+fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Result<Option<T>, Unread> {
+    match open(path).and_then(|database| ask(&database)) {
+        Err(BoltError::Io(error)) if error.kind() != ErrorKind::NotFound => Err(unread(path)(error)),
+        answer => Ok(answer.ok()),
+    }
+}
+
+/// Empty if there is no such key.
+fn value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
+    let mut found = Vec::new();
+    for bucket in database.buckets()?.iter().filter(|one| one.name == bucket.as_bytes()) {
+        database.each(bucket, &mut |other, value| {
+            found.extend(value.iter().filter(|_| other == key.as_bytes()));
+            Ok(())
+        })?;
+    }
+    Ok(found)
+}
+
+/// Whether a database fails its check. A writer reuses old pages, so the answer counts only if nothing was
+/// committed meanwhile.
+fn is_broken_database(path: &Path) -> Result<bool, Unread> {
+    let commit = || query(path, |database| Ok(database.transaction()));
+    let (is_there, before) = (fs::known_metadata(path).into_result()?.is_some(), commit()?);
+    Ok(is_there && query(path, Bolt::check)?.is_none() && commit()? == before)
+}
+
+fn containerd(part: &Path) -> Checked {
+    let database = match name(part) {
+        "io.containerd.metadata.v1.bolt" => part.join("meta.db"),
+        other if other.starts_with("io.containerd.snapshotter.") => part.join("metadata.db"),
+        _ => return Ok(None),
+    };
+    Ok(is_broken_database(&database)?.then_some((database, "fails its check")))
+}
+
+/// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the
+/// files are read to their ends only if their beginnings are wrong: with an empty one, k3s hangs and never crashes.
+fn etcd(data: &Path, scope: Scope) -> Result<(Option<Finding>, bool), Unread> {
+    let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
+    // Other rules handle a server without data.
+    if fs::known_there(&log).into_result()?.is_none() {
+        return Ok((None, true));
+    }
+    // The snapshots come first, then the database, then the log: each is at least as new as the one before.
+    let files = entries(fs::directory_of(&database))?;
+    let (snapshot, broken_snapshot) = snapshots(&files)?;
+    let is_received = files.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
+    let needed = if is_received { 0 } else { snapshot };
+    let applied = query(&database, |opened| {
+        Ok(value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
+    });
+    let begins_well = applied.as_ref().is_ok_and(|applied| *applied >= Some(needed))
+        && broken_snapshot.is_none()
+        && wal::own_id(&log).map_err(unread(&log))?.is_some();
+    if begins_well && !scope.large {
+        return Ok((None, true));
+    }
+    let least = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
+    let end = wal::last_entry(&log).map_err(unread(&log))?.map(|end| end.index);
+    // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again.
+    let is_behind = end < Some(least);
+    if end < Some(needed) || is_behind && scope.crashed {
+        return Ok((Some((log, "lacks entries that etcd has applied")), false));
+    }
+    let applied = applied?;
+    let found = if is_broken_database(&database)? {
+        Some((database, "fails its check"))
+    } else if applied.unwrap_or_default() < needed {
+        Some((database, "lacks data that etcd's log no longer has"))
+    } else if let Some(path) = broken_snapshot
+        && wal::gapless_after(&log).map_err(unread(&log))? > snapshot
+    {
+        Some((path, "fails its check, and etcd's log cannot replace it"))
+    } else {
+        None
+    };
+    Ok((found, !is_behind && applied.is_some_and(|applied| applied >= needed)))
+}
+
+/// The index of the newest whole `.snap` file, and a broken one that is newer. etcd renames those that it meets.
+fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
+    let (mut newest, mut broken) = (0, None);
+    for path in files {
+        let stem = name(path).trim_end_matches(".broken").strip_suffix(".snap");
+        let index = stem.and_then(|stem| u64::from_str_radix(stem.split_once('-')?.1, 16).ok());
+        let Some(index) = index else { continue };
+        match read(path)?.map(|content| wal::is_whole_snapshot(&content)) {
+            Some(true) if index >= newest => (newest, broken) = (index, None),
+            Some(false) => broken = Some(path.clone()),
+            _ => {}
+        }
+    }
+    Ok((newest, broken))
+}
+
+/// Compares an unpacked release with its checksums. Without `large`, only empty files are compared.
+fn release(path: PathBuf, scope: Scope) -> Checked {
+    let list = path.join("bin/.sha256sums");
+    let metadata = |path: &Path| fs::known_metadata(path).into_result();
+    let (Some(sums), Some(listed)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
+    let mut is_damaged = !is_lines(&sums);
+    for (wanted, file) in String::from_utf8_lossy(&sums).lines().filter_map(|line| line.split_once(' ')) {
+        let program = list.with_file_name(file.trim_start());
+        if !is_damaged
+            && let Some(found) = metadata(&program)?.filter(|found| scope.large || found.len() == 0)
+        {
+            // k3s gives its files the time of its build, and a failing disk changes no time.
+            let is_replaced = found.mtime() > listed.mtime() && !is_cut_program(&program)?;
+            is_damaged = !is_replaced && checksum(&program).map_err(unread(&program))? != wanted;
+        }
+    }
+    Ok(is_damaged.then_some((path, "has a file with a wrong checksum")))
+}
+
+fn checksum(path: &Path) -> std::io::Result<String> {
+    let (mut file, mut sum, mut buffer) = (File::open(path)?, Context::new(&SHA256), vec![0; 256 << 10]);
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(hex::encode(sum.finish())),
+            count => sum.update(&buffer[..count]),
+        }
+    }
+}
+
+/// Whether a file is neither a script nor an ELF file, or one of 64 bits that ends before its segments do.
+fn is_cut_program(path: &Path) -> Result<bool, Unread> {
+    let check = || -> std::io::Result<bool> {
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        let number = |at: u64| {
+            let mut bytes = [0; 8];
+            file.read_exact_at(&mut bytes, at).map(|()| u64::from_le_bytes(bytes))
+        };
+        match number(0)?.to_le_bytes() {
+            [0x7f, b'E', b'L', b'F', 2, 1, ..] => {}
+            [0x7f, b'E', b'L', b'F', ..] | [b'#', b'!', ..] => return Ok(false),
+            _ => return Ok(true),
+        }
+        let (table, count) = (number(32)?.min(length), number(56)? & 0xffff);
+        for header in (0..count).map(|nth| table + 56 * nth) {
+            if number(header + 8)?.saturating_add(number(header + 32)?) > length {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    check().or_else(|error| match error.kind() {
+        ErrorKind::UnexpectedEof => Ok(true),
+        ErrorKind::NotFound => Ok(false),
+        _ => Err(unread(path)(error)),
+    })
+}
+
+/// Whether the pods of this machine must end before these files move.
+pub fn ends_pods(paths: &Paths, files: &[DamagedFile]) -> bool {
+    resets_containerd(paths, files)
+        || files.iter().any(|file| file.path.starts_with(paths.root.join(KUBELET)))
+}
+
+pub fn resets_containerd(paths: &Paths, files: &[DamagedFile]) -> bool {
+    files.iter().any(|file| file.path.starts_with(paths.data_dir.join(CONTAINERD)))
+}
+
+pub fn etcd_bytes(paths: &Paths) -> u64 {
+    measure_database(&paths.data_dir.join(ETCD_DATABASE))
+}
+
+/// Adds up k3s's own copy of etcd's database, a defragmentation (`db.tmp.*`), and the leader's snapshot (`tmp*`).
+pub fn measure_copies(paths: &Paths) -> u64 {
+    let database = paths.data_dir.join(ETCD_DATABASE);
+    let names =
+        fs::known_names(fs::directory_of(&database)).assume_absent("a start then gets the usual time");
+    let temporary = names.iter().flatten().filter(|name| name.contains("tmp"));
+
+    let of_etcd: u64 = temporary.map(|name| measure_database(&database.with_file_name(name))).sum();
+    of_etcd + measure_database(&paths.data_dir.join("server/db/etcd-tmp/member/snap/db"))
+}
+
+fn measure_database(path: &Path) -> u64 {
+    let database = fs::known_metadata(path);
+    database.assume_absent("a start then gets the usual time").map_or(0, |database| database.len())
+}
+
+/// Deletes the layers in one of containerd's directories. They are useless without its databases, and the
+/// images need their space again.
+fn delete_layers(part: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+    for name in ["blobs", "ingest", "snapshots", "snapshotter/snapshots"] {
+        let Some(layers) = discard::resolved(&part.join(name))? else { continue };
+        anyhow::ensure!(!mounts.beneath(&layers), "something is mounted in {}", layers.display());
+        fs::remove_tree(&part.join(name))?;
+    }
+    Ok(())
+}
+
+/// Moves the files aside, next to k3s's data directory or else within their own file system. k3s must be
+/// stopped.
+pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
+    let (Some(data), Some(mounts)) = (discard::resolved(&paths.data_dir)?, Mounts::now().into_result()?)
+    else {
+        anyhow::bail!("{} is not there", paths.data_dir.display());
+    };
+    let aside = discard::spare(&data, "discarded", &mounts)?;
+    let away = |from: &Path| -> anyhow::Result<()> {
+        let part = from.strip_prefix(&paths.data_dir).or_else(|_| from.strip_prefix(&paths.root))?;
+        let to = |to: PathBuf| discard::perform(&[Rename { from: from.to_owned(), to }]);
+        match to(aside.join(part)) {
+            Err(error) if error.io().kind() == ErrorKind::CrossesDevices => {
+                to(discard::within(fs::directory_of(from))?.join(name(from)))?
+            }
+            moved => moved?,
+        };
+        Ok(())
+    };
+    for file in files.iter().filter(|file| !file.is_etcd) {
+        if resets_containerd(paths, std::slice::from_ref(file)) {
+            // k3s would skip the images that this optional list names.
+            let imported = paths.data_dir.join("agent/images/.cache.json");
+            if fs::known_there(&imported).into_result()?.is_some() {
+                fs::write_atomic(&imported, b"", 0o600)?;
+            }
+            // The parts belong together. The damaged one moves last, so that a crash leaves the evidence.
+            let mut parts = entries(&paths.data_dir.join(CONTAINERD))?;
+            parts.retain(|part| name(part).starts_with("io.containerd."));
+            parts.sort_by_key(|part| file.path.starts_with(part));
+            for part in &parts {
+                if let Err(error) = delete_layers(part, &mounts) {
+                    tracing::warn!("some image layers are kept with the damaged files: {error:#}");
+                }
+            }
+            parts.iter().try_for_each(|part| away(part))?;
+        } else if let Some(content) = original(paths, &file.path)? {
+            // k3s would invent another content for a missing file, so it is never missing.
+            let kept = aside.join(name(&file.path));
+            fs::create_directory(&aside, 0o700)?;
+            fs::copy_atomic(&file.path, &kept, 0o600)?;
+            fs::write_atomic(&file.path, &content, 0o600)?;
+        } else {
+            // The kubeconfig moves last, so that a crash leaves the evidence.
+            let certificate = KUBECONFIGS.iter().find(|(kubeconfig, _)| name(&file.path) == *kubeconfig);
+            let certificate = certificate.map(|(_, name)| paths.data_dir.join("server/tls").join(name));
+            for path in certificate.iter().chain([&file.path]) {
+                if !fs::known_there(path).is_absent() {
+                    away(path)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,219 @@
+//! The file systems that hold k3s's data. Muster records them while k3s runs, so that it can distinguish a
+//! late disk from a lost one however the disk is mounted: by fstab, a unit, ZFS or a script.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use muster_core::k3s::facts::MissingMount;
+use muster_core::types::Unread;
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::mounts::{Mounts, unescaped};
+use muster_sys::edge::fs::state::StateFile;
+
+use super::discard;
+use crate::Paths;
+
+/// The record's name in the state directory.
+pub const FILE: &str = "data-mounts.json";
+pub const RECORD: StateFile<BTreeSet<PathBuf>> =
+    StateFile::json(FILE, "first mount every disk that holds k3s's data");
+/// The deepest directories below the data directory that hold a machine's identity.
+const PARTS: [&str; 3] = ["server/db/etcd", "server/tls", "agent"];
+
+/// The first file system that the data needs and that is not known to be mounted.
+pub fn missing(paths: &Paths) -> Option<MissingMount> {
+    let recorded = RECORD.read(&paths.state_dir).into_result().map(Option::unwrap_or_default);
+    let file = RECORD.path(&paths.state_dir);
+    let found = |path, is_recorded: bool| MissingMount {
+        path,
+        recorded_in: is_recorded.then(|| file.clone()),
+        unread: None,
+    };
+    if let Some(path) = PARTS.iter().find_map(|part| discard::leads_nowhere(&paths.data_dir.join(part))) {
+        return Some(found(path, recorded.as_ref().is_ok_and(|points| !points.is_empty())));
+    }
+    let places = places(paths);
+    let first_missing = |points: BTreeSet<PathBuf>, is_recorded| {
+        let mut needed = points.into_iter().filter(|point| holds(point, &places)).peekable();
+        if needed.peek().is_none() {
+            return Ok(None);
+        }
+        let mounted = mounted(paths)?;
+        Ok(needed.find(|point| !mounted.contains(point)).map(|point| found(point, is_recorded)))
+    };
+    let search = || match first_missing(recorded?, true)? {
+        None => first_missing(configured(paths)?, false),
+        missing => Ok(missing),
+    };
+    search().unwrap_or_else(|unread: Unread| {
+        Some(MissingMount { unread: Some(unread), ..found(paths.data_dir.clone(), false) })
+    })
+}
+
+/// Records the file systems that hold the data now. Call it only while k3s runs on that data.
+pub fn record(paths: &Paths) {
+    let (Ok(mut holding), Ok(recorded)) = (mounted(paths), RECORD.read(&paths.state_dir).into_result())
+    else {
+        return;
+    };
+    let places = places(paths);
+    holding.retain(|point| holds(point, &places));
+    if holding != recorded.unwrap_or_default()
+        && missing(paths).is_none_or(|mount| mount.recorded_in.is_none())
+    {
+        RECORD.try_write(&paths.state_dir, &holding);
+    }
+}
+
+fn holds(point: &Path, places: &[PathBuf]) -> bool {
+    point != Path::new("/") && places.iter().any(|place| place.starts_with(point))
+}
+
+fn places(paths: &Paths) -> Vec<PathBuf> {
+    PARTS.iter().map(|part| without_links(&paths.data_dir.join(part))).collect()
+}
+
+/// Resolves the links in the part of a path that exists.
+fn without_links(path: &Path) -> PathBuf {
+    let resolved = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
+}
+
+/// The mount points that k3s sees. Muster's own sandbox has more.
+fn mounted(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+    let path = paths.root.join("proc/1/mountinfo");
+    let absent = || Unread { what: path.display().to_string().into(), cause: "it is not there".into() };
+    let text = fs::known_bytes(&path).into_result()?.ok_or_else(absent)?;
+    Ok(Mounts::parse(&text).points().map(Path::to_owned).collect())
+}
+
+/// The mount points of fstab, unless they are `noauto`, and of the operator's mount units.
+fn configured(paths: &Paths) -> Result<BTreeSet<PathBuf>, Unread> {
+    let text = |path: PathBuf| {
+        fs::known_bytes(&path)
+            .into_result()
+            .map(|bytes| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+    };
+    let in_fstab = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let automatic = fields.get(3).is_none_or(|options| options.split(',').all(|one| one != "noauto"));
+        let point = fields.get(1).filter(|_| automatic && !fields[0].starts_with('#'))?;
+        Some(PathBuf::from(OsString::from_vec(unescaped(point.as_bytes()))))
+    };
+    let mut points: Vec<PathBuf> = text(paths.root.join("etc/fstab"))?.lines().filter_map(in_fstab).collect();
+    let units = paths.root.join("etc/systemd/system");
+    for name in
+        fs::known_names(&units).into_result()?.into_iter().flatten().filter(|name| name.ends_with(".mount"))
+    {
+        let unit = text(units.join(name))?;
+        let settings = unit.lines().filter_map(|line| line.split_once('='));
+        points
+            .extend(settings.filter(|(key, _)| key.trim() == "Where").map(|(_, point)| point.trim().into()));
+    }
+    Ok(points.iter().filter(|point| point.is_absolute()).map(|point| without_links(point)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Host {
+        paths: Paths,
+        /// `var/lib/rancher` below the root.
+        disk: PathBuf,
+        _root: tempfile::TempDir,
+    }
+
+    impl Host {
+        fn new() -> Self {
+            let root = tempfile::tempdir().unwrap();
+            let paths = Paths::under(&root.path().canonicalize().unwrap());
+            let host = Self { disk: paths.root.join("var/lib/rancher"), paths, _root: root };
+            fs::create_directory(&host.paths.state_dir, 0o700).unwrap();
+            host.mount(&[]);
+            host
+        }
+
+        fn write(&self, path: &str, text: &str) {
+            let path = self.paths.root.join(path);
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(&path, text.as_bytes(), 0o644).unwrap();
+        }
+
+        fn mount(&self, points: &[&Path]) {
+            let line = |point: &Path| format!("1 1 8:1 / {} rw - ext4 /dev/sda rw\n", point.display());
+            let all = [Path::new("/")].into_iter().chain(points.iter().copied());
+            self.write("proc/1/mountinfo", &all.map(line).collect::<String>());
+        }
+
+        fn missing(&self) -> Option<(PathBuf, bool)> {
+            missing(&self.paths).map(|mount| (mount.path, mount.recorded_in.is_some()))
+        }
+    }
+
+    #[test]
+    fn a_disk_that_held_the_data_is_missed_until_it_is_mounted() {
+        let host = Host::new();
+        host.mount(&[&host.disk, &host.paths.root.join("srv")]);
+        record(&host.paths);
+        host.mount(&[]);
+        record(&host.paths);
+        assert_eq!(host.missing(), Some((host.disk.clone(), true)));
+        host.mount(&[&host.disk]);
+        assert_eq!(host.missing(), None, "other disks do not matter");
+    }
+
+    #[test]
+    fn a_disk_for_etcd_alone_is_missed_too() {
+        let host = Host::new();
+        let database = host.paths.data_dir.join("server/db");
+        host.mount(&[&database]);
+        record(&host.paths);
+        host.mount(&[]);
+        assert_eq!(host.missing(), Some((database, true)));
+    }
+
+    #[test]
+    fn a_link_is_followed_to_its_disk() {
+        let host = Host::new();
+        let big = host.paths.root.join("mnt/big");
+        std::os::unix::fs::symlink(big.join("rancher"), &host.disk).unwrap();
+        assert_eq!(host.missing(), Some((host.disk.clone(), false)), "it leads nowhere");
+        host.write("mnt/big/rancher/k3s/agent/file", "");
+        host.mount(&[&big]);
+        record(&host.paths);
+        host.mount(&[]);
+        assert_eq!(host.missing(), Some((big, true)), "an old copy lies below the mount point");
+    }
+
+    #[test]
+    fn a_configured_disk_is_expected_unless_it_is_mounted_only_by_hand() {
+        for (file, text, expected) in [
+            ("etc/fstab", "UUID=1\tDISK/  ext4 defaults,nofail 0 2\r\n", true),
+            ("etc/fstab", "UUID=1 DISK ext4 noauto 0 0\n", false),
+            ("etc/fstab", "#UUID=1 DISK ext4 defaults 0 2\n\n/swap none swap sw 0 0\n", false),
+            ("etc/fstab", "UUID=1 DISK-old ext4 defaults 0 2\n", false),
+            ("etc/systemd/system/var-lib-rancher.mount", "[Mount]\nWhere = DISK\n", true),
+        ] {
+            let host = Host::new();
+            host.write(file, &text.replace("DISK", host.disk.to_str().unwrap()));
+            assert_eq!(host.missing(), expected.then(|| (host.disk.clone(), false)), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_member_without_data_waits_while_its_mounts_are_unknown() {
+        for file in ["var/lib/muster/data-mounts.json", "proc/1/mountinfo", "etc/fstab"] {
+            let host = Host::new();
+            host.mount(&[&host.disk]);
+            record(&host.paths);
+            fs::remove(&host.paths.root.join(file)).unwrap();
+            host.write(&format!("{file}/in-the-way"), "");
+            let mount = missing(&host.paths).expect(file);
+            assert!(mount.hides_data(true, false) && !mount.hides_data(true, true), "{file}");
+            assert!(mount.why().detail.contains(file), "{:?}", mount.why());
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Finds the end of etcd's log on a disk, from its files, while etcd has no quorum or does not run.
+//!
+//! The files consist of frames, each an eight-byte length and a record, with zeros after the last one. Each
+//! record has the checksum of everything so far. An incomplete record was never acknowledged, and etcd cuts
+//! it off at its next start. This follows etcd's own decoder (`server/storage/wal/decoder.go`).
+
+use std::fs::File;
+use std::io::{BufReader, ErrorKind, Read};
+use std::path::Path;
+
+use muster_core::types::{Known, LogEnd, try_yes};
+use muster_sys::edge::fs;
+use muster_sys::edge::protobuf::{Field, take_field};
+
+/// Longest record that is read; etcd's own bound on a request is far below it.
+const MAX_RECORD_BYTES: u64 = 256 << 20;
+/// Kinds of records.
+const METADATA: u64 = 1;
+const ENTRY: u64 = 2;
+const STATE: u64 = 3;
+const SUM: u64 = 4;
+const SNAPSHOT: u64 = 5;
+/// The entry type of a membership change, and its kinds that add a voter or only update an address.
+const CHANGE: u64 = 1;
+const ADDED: u64 = 0;
+const UPDATED: u64 = 2;
+
+/// The end of the log in a directory of its files, named in the order in which they were written.
+pub fn end(directory: &Path) -> Known<LogEnd> {
+    try_yes!(files(directory));
+    let end = last_entry(directory).map_err(|error| error.to_string());
+    let end = end.and_then(|end| end.ok_or_else(|| "it has no complete entry".to_owned()));
+    Known::of_result(directory.display().to_string(), end)
+}
+
+/// The same, but `None` for a log that was read and has no complete entry.
+pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
+    // A new file begins without an entry.
+    for name in listed(directory)?.iter().rev() {
+        if let Some(end) = end_of(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))? {
+            return Ok(Some(end));
+        }
+    }
+    Ok(None)
+}
+
+/// etcd's id of the member that wrote this log. Each file begins with it.
+pub fn own_id(directory: &Path) -> std::io::Result<Option<u64>> {
+    let Some(last) = listed(directory)?.pop() else { return Ok(None) };
+    let mut membership = Membership::default();
+    records(File::open(directory.join(last))?.take(4096), |kind, bytes| membership.apply(kind, bytes))?;
+    Ok(Some(membership.own).filter(|id| *id != 0))
+}
+
+/// The index after which the log has every entry. etcd needs a snapshot that is at least as new.
+pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
+    let (mut after, mut last) = (0, 0);
+    all_records(directory, |kind, bytes| {
+        let Some(Fields { numbers: [_, first, _, third, _], .. }) = fields(bytes) else { return };
+        let (before, index) = match kind {
+            ENTRY => (third.saturating_sub(1), third),
+            SNAPSHOT if first > last => (first, first),
+            _ => return,
+        };
+        (after, last) = (if before > last { before } else { after }, index);
+    })?;
+    Ok(after)
+}
+
+/// Whether the content of a `.snap` file has its checksum (`server/etcdserver/api/snap/snapshotter.go`).
+pub fn is_whole_snapshot(content: &[u8]) -> bool {
+    fields(content).is_some_and(|Fields { numbers, bytes }| {
+        !bytes.is_empty() && numbers[1] == u64::from(sum_of(0, bytes))
+    })
+}
+
+fn all_records(directory: &Path, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+    listed(directory)?.iter().try_for_each(|name| {
+        records(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?), &mut each)
+    })
+}
+
+fn listed(directory: &Path) -> std::io::Result<Vec<String>> {
+    Ok(files(directory).into_result().map_err(std::io::Error::other)?.unwrap_or_default())
+}
+
+/// The log's files, in the order in which they were written.
+fn files(directory: &Path) -> Known<Vec<String>> {
+    fs::known_names(directory).map(|names| names.into_iter().filter(|name| name.ends_with(".wal")).collect())
+}
+
+/// The last entry of one file.
+fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
+    let mut end = None;
+    records(file, |kind, bytes| {
+        let Some(Fields { numbers: [_, first, second, third, ..], .. }) = fields(bytes) else { return };
+        match kind {
+            ENTRY => end = Some(LogEnd { term: second, index: third }),
+            // A snapshot from the leader replaces everything before it.
+            SNAPSHOT => end = end.max(Some(LogEnd { term: second, index: first })),
+            _ => {}
+        }
+    })?;
+    Ok(end)
+}
+
+/// Whether the member that wrote this log is a voter, according to the entries that it knows are committed.
+/// etcd's reset needs a voter: with a learner's log it fails with "removed all voters".
+pub fn votes(directory: &Path) -> Known<bool> {
+    try_yes!(files(directory));
+    let mut membership = Membership::default();
+    let read = all_records(directory, |kind, bytes| membership.apply(kind, bytes));
+    Known::of_result(directory.display().to_string(), read.map(|()| membership.votes()))
+}
+
+/// The membership of the member that wrote a log.
+#[derive(Default)]
+struct Membership {
+    own: u64,
+    committed: u64,
+    /// The entries at which it became or ceased to be a voter.
+    changes: Vec<(u64, bool)>,
+}
+
+impl Membership {
+    fn apply(&mut self, kind: u64, bytes: &[u8]) {
+        let Some(Fields { numbers: [_, first, _, third, _], bytes }) = fields(bytes) else { return };
+        match kind {
+            METADATA => self.own = first,
+            STATE => self.committed = third,
+            SNAPSHOT if first > 0 => {
+                self.committed = self.committed.max(first);
+                self.changes = vec![(first, voters(bytes).contains(&self.own))];
+            }
+            ENTRY => {
+                // A later leader overwrites uncommitted entries.
+                self.changes.retain(|(at, _)| *at < third);
+                if first == CHANGE
+                    && let Some(Fields { numbers: [_, _, change, member, _], .. }) = fields(bytes)
+                    && member == self.own
+                    && change != UPDATED
+                {
+                    self.changes.push((third, change == ADDED));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn votes(&self) -> bool {
+        self.changes.iter().rev().find(|(at, _)| *at <= self.committed).is_some_and(|(_, votes)| *votes)
+    }
+}
+
+/// The voters in the state that a snapshot's record has: its first field, once for each.
+fn voters(mut state: &[u8]) -> Vec<u64> {
+    let mut found = Vec::new();
+    while let Some((1, Field::Number(voter))) = take_field(&mut state) {
+        found.push(voter);
+    }
+    found
+}
+
+/// Calls `each` for every record of one file. Anything after an incomplete record is ignored.
+fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Result<()> {
+    let mut sum = 0;
+    while let Some(record) = next(&mut file)? {
+        let Some(Fields { numbers: [_, kind, recorded, ..], bytes }) = fields(&record) else { break };
+        if kind == SUM {
+            sum = recorded;
+            continue;
+        }
+        sum = u64::from(sum_of(sum as u32, bytes));
+        if sum != recorded {
+            break;
+        }
+        each(kind, bytes);
+    }
+    Ok(())
+}
+
+/// The next frame's record; none at the end, and none where the file ends within it.
+fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
+    let mut field = [0; 8];
+    match file.read_exact(&mut field) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    let field = u64::from_le_bytes(field);
+    let length = field & (u64::MAX >> 8);
+    let padding = if field >> 63 == 1 { (field >> 56) & 7 } else { 0 };
+    if field == 0 || length > MAX_RECORD_BYTES {
+        return Ok(None);
+    }
+    let mut record = Vec::new();
+    let read = file.take(length + padding).read_to_end(&mut record)?;
+    record.truncate(usize::try_from(length).unwrap_or(usize::MAX));
+    Ok((read as u64 == length + padding).then_some(record))
+}
+
+/// A message of protobuf whose fields 1 to 4 are numbers, or bytes: the last bytes are kept.
+struct Fields<'a> {
+    numbers: [u64; 5],
+    bytes: &'a [u8],
+}
+
+fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
+    let mut found = Fields { numbers: [0; 5], bytes: &[] };
+    while !message.is_empty() {
+        match take_field(&mut message)? {
+            (number, Field::Number(value)) => {
+                if let Some(place) = found.numbers.get_mut(usize::try_from(number).ok()?) {
+                    *place = value;
+                }
+            }
+            (_, Field::Bytes(bytes)) => found.bytes = bytes,
+        }
+    }
+    Some(found)
+}
+
+/// CRC-32C (Castagnoli), continuing from an earlier sum.
+fn sum_of(before: u32, bytes: &[u8]) -> u32 {
+    !bytes.iter().fold(!before, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)])
+}
+
+const TABLE: [u32; 256] = {
+    let mut table = [0; 256];
+    let mut at = 0;
+    while at < 256 {
+        let (mut value, mut bit) = (at as u32, 0);
+        while bit < 8 {
+            value = if value & 1 == 1 { (value >> 1) ^ 0x82f6_3b78 } else { value >> 1 };
+            bit += 1;
+        }
+        table[at] = value;
+        at += 1;
+    }
+    table
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Written by etcd 3.6's own package: entries 1 to 6 of term 2, and entry 5 of term 3 over them.
+    const ENTRIES: &[u8] = include_bytes!("entries.wal");
+    /// The same, and a snapshot of entry 40 that came from the leader.
+    const RECEIVED: &[u8] = include_bytes!("snapshot.wal");
+
+    /// The log of a member that joined a cluster of etcd 3.4: as a learner, and right after its promotion.
+    const LEARNER: &[u8] = include_bytes!("learner.wal");
+    const VOTER: &[u8] = include_bytes!("voter.wal");
+
+    fn ends(bytes: &[u8]) -> Option<LogEnd> {
+        end_of(bytes).unwrap()
+    }
+
+    #[test]
+    fn the_last_entry_of_etcds_own_file_is_found() {
+        assert_eq!(ends(ENTRIES), Some(LogEnd { term: 3, index: 5 }));
+        assert_eq!(ends(RECEIVED), Some(LogEnd { term: 3, index: 40 }));
+        assert_eq!(sum_of(0, b"123456789"), 0xe306_9283);
+    }
+
+    #[test]
+    fn what_is_cut_off_or_damaged_does_not_count_and_nothing_panics() {
+        let mut last = None;
+        for cut in 0..ENTRIES.len() {
+            let end = ends(&ENTRIES[..cut]);
+            assert!(end >= last, "cut at {cut}: {end:?} after {last:?}");
+            last = end;
+        }
+        for at in 0..ENTRIES.len() - 16 {
+            let mut damaged = ENTRIES.to_vec();
+            damaged[at] ^= 0x10;
+            assert!(ends(&damaged) <= Some(LogEnd { term: 3, index: 5 }), "byte {at}");
+        }
+    }
+
+    /// `etcd --force-new-cluster` restores the second one with its data, and panics on the first one.
+    #[test]
+    fn a_log_tells_whether_its_member_votes() {
+        let votes = |bytes: &[u8]| {
+            let mut membership = Membership::default();
+            records(bytes, |kind, bytes| membership.apply(kind, bytes)).unwrap();
+            membership.votes()
+        };
+        assert!(!votes(LEARNER) && votes(VOTER));
+        // Only its last record shows that the promotion is committed.
+        assert!((0..VOTER.len()).all(|cut| !votes(&VOTER[..cut])));
+        // The leader's snapshot counts: field 1 of its state has the voters.
+        let mut membership = Membership { own: 7, ..Membership::default() };
+        membership.apply(SNAPSHOT, &[8, 40, 16, 3, 26, 6, 8, 5, 8, 7, 16, 9]);
+        assert!(membership.votes());
+        membership.apply(SNAPSHOT, &[8, 41, 16, 3, 26, 4, 8, 5, 16, 7]);
+        assert!(!membership.votes(), "a learner is listed behind them");
+    }
+
+    #[test]
+    fn a_new_file_without_entries_leaves_the_word_to_the_one_before() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = directory.path().join("wal");
+        assert_eq!((end(&missing), votes(&missing)), (Known::Absent, Known::Absent));
+        assert!(end(directory.path()).is_unknown());
+        let put =
+            |name: &str, bytes: &[u8]| fs::write_atomic(&directory.path().join(name), bytes, 0o600).unwrap();
+        put("0000000000000000-0000000000000000.wal", ENTRIES);
+        put("0000000000000001-0000000000000007.wal", &[0; 64]);
+        put("1.tmp", b"preallocated");
+        assert_eq!(votes(directory.path()), Known::Yes(false));
+        assert_eq!(end(directory.path()), Known::Yes(LogEnd { term: 3, index: 5 }));
+    }
+}

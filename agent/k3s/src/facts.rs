@@ -1,0 +1,312 @@
+//! The facts about k3s on this node, and the parsers of its output.
+//!
+//! Every fact is three-valued. This module does no I/O: the texts come from `probe`.
+
+use muster_core::config::k3s_flags::decides_cluster;
+use muster_core::decide::Learner;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::facts::{ConfigFile, DiskFacts, Foreign, UNREADABLE};
+use muster_core::k3s::token::TokenFile;
+use muster_core::types::{CaHash, Datastore, Known, NodeReady, brief};
+use muster_kube::NodeInfo;
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::any_there;
+use muster_sys::edge::systemd::UnitState;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use super::config::config_file::{deciding, read_mapping};
+use super::config::render::UNSET;
+use super::service::logtext::JournalFinding;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstalledBinary {
+    /// Version, such as `v1.33.1+k3s1`.
+    pub version: Known<String>,
+    /// SHA-256 of the file.
+    pub sha256: Known<String>,
+}
+
+/// The version in the output of `k3s --version`. Its first line is `k3s version v1.33.1+k3s1 (<commit>)`. The
+/// first word is the name under which the program was called, so a download under a temporary name prints
+/// that name (seen on a real k3s).
+pub fn parse_version(text: &str) -> Option<&str> {
+    let version = text.lines().next()?.split_once(" version ")?.1.split_whitespace().next()?;
+    version.starts_with('v').then_some(version)
+}
+
+/// The critical keys of a configuration drop-in, and those with an equally critical argument. A file that
+/// cannot be parsed has the key [`UNREADABLE`].
+pub fn critical_keys_of(text: &str) -> Vec<String> {
+    match read_mapping(text) {
+        Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
+        Err(_) => vec![UNREADABLE.to_owned()],
+    }
+}
+
+fn critical(key: &str, value: &Value) -> Option<String> {
+    if decides_cluster(key) { Some(brief(key)) } else { deciding(key, value) }
+}
+
+/// The `K3S_` variables that an environment file or a unit drop-in sets and Muster decides, and the lines of
+/// a drop-in that replace a command. The variables have no effect: our units unset them last.
+pub fn variables_of(text: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+        for command in ["ExecStart", "ExecCondition"] {
+            if line.starts_with(command) && line[command.len()..].trim_start().starts_with('=') {
+                found.push(command.to_owned());
+            }
+        }
+        let mut rest = line;
+        while let Some(at) = rest.find("K3S_") {
+            let name: String = rest[at..]
+                .chars()
+                .take_while(|c| c.is_ascii_uppercase() || *c == '_' || c.is_ascii_digit())
+                .collect();
+            rest = &rest[at + name.len()..];
+            if rest.starts_with('=') && UNSET.split(' ').any(|unset| unset == name) {
+                found.push(name);
+            }
+        }
+    }
+    found.sort();
+    found.dedup();
+    found
+}
+
+/// One etcd member, as `/db/info` lists it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct ListedMember {
+    #[serde(rename = "ID", default, deserialize_with = "number_or_text")]
+    pub id: u64,
+    /// `<node name>-<8 hex>`; empty for a member that was added and has not started.
+    #[serde(default)]
+    pub name: String,
+    #[serde(rename = "peerURLs", default)]
+    pub peer_urls: Vec<String>,
+    /// Not a voter yet.
+    #[serde(rename = "isLearner", default)]
+    pub is_learner: bool,
+    /// The cluster's datastore. A server on an external database is not a member of an etcd.
+    #[serde(skip)]
+    pub datastore: Datastore,
+}
+
+impl ListedMember {
+    /// The node name in the member's name, without k3s's random suffix.
+    pub fn node_name(&self) -> &str {
+        match self.name.rsplit_once('-') {
+            Some((node, suffix)) if suffix.len() == 8 && suffix.bytes().all(|b| b.is_ascii_hexdigit()) => {
+                node
+            }
+            _ => &self.name,
+        }
+    }
+}
+
+fn number_or_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Number(number) => number.as_u64().ok_or_else(|| serde::de::Error::custom("not a member id")),
+        Value::String(text) => text.parse().map_err(serde::de::Error::custom),
+        _ => Err(serde::de::Error::custom("not a member id")),
+    }
+}
+
+/// Parses the response of `/db/info`.
+pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error> {
+    #[derive(Deserialize)]
+    struct List {
+        members: Vec<ListedMember>,
+    }
+    serde_json::from_slice::<List>(body).map(|list| list.members)
+}
+
+/// This node's member: by the name on its disk, or else by its node name.
+pub fn own_member<'a>(
+    members: &'a [ListedMember],
+    etcd_name: Option<&str>,
+    node_name: &str,
+) -> Option<&'a ListedMember> {
+    match etcd_name {
+        Some(name) => members.iter().find(|member| member.name == name),
+        None => members.iter().find(|member| member.node_name() == node_name),
+    }
+}
+
+/// Parses the response of etcd's `/health`: `{"health":"true"}`.
+pub fn parse_health(body: &[u8]) -> Option<bool> {
+    let value: Value = serde_json::from_slice(body).ok()?;
+    match value.get("health")? {
+        Value::String(text) => text.parse().ok(),
+        Value::Bool(healthy) => Some(*healthy),
+        _ => None,
+    }
+}
+
+/// The responses of this node's running k3s on loopback.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointFacts {
+    /// `/ping`: the listener exists. No proof of membership.
+    pub ping: Known<()>,
+    /// Hash of the bundle that `/cacerts` serves.
+    pub ca: Known<CaHash>,
+    /// `/db/info`; servers only.
+    pub members: Known<Vec<ListedMember>>,
+    /// Whether etcd reports that it has a leader and serves; servers only.
+    pub etcd_healthy: Known<bool>,
+    /// `/readyz` of the API, with this node's certificate.
+    pub api_ready: Known<bool>,
+    /// This node's object.
+    pub node: Known<NodeInfo>,
+    /// The local etcd member, while it is a learner.
+    pub learner: Option<Learner>,
+}
+
+/// Everything known of k3s on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct K3sFacts {
+    /// This node's name, as used in requests to the API.
+    pub node_name: String,
+    pub binary: Known<InstalledBinary>,
+    /// The server's unit; absent when it is not installed.
+    pub server_unit: Known<UnitState>,
+    /// The agent's unit; absent when it is not installed.
+    pub agent_unit: Known<UnitState>,
+    /// Services of k3s that somebody else installed, by the text of their files.
+    pub strangers: Vec<K3sRole>,
+    /// One of them that is in use next to Muster's own service. Its unit counts as absent here.
+    pub intruder: Option<K3sRole>,
+    /// A certificate that k3s made with its CA. Without one the CA is an operator's own, put there before the
+    /// first start.
+    pub issued: Known<()>,
+    /// config.yaml.
+    pub config: Known<ConfigFile>,
+    /// The token file that config.yaml names.
+    pub token: Known<TokenFile>,
+    /// Files that are not ours; absent when there are none.
+    pub foreign: Known<Vec<Foreign>>,
+    /// The data directory.
+    pub disk: DiskFacts,
+    /// The endpoints; absent when no unit runs.
+    pub live: Known<EndpointFacts>,
+    /// The findings from the journal, newest last. Absent when the unit is healthy or logs nothing that is
+    /// recognised.
+    pub findings: Known<Vec<JournalFinding>>,
+}
+
+impl K3sFacts {
+    /// The role whose unit is up. If both are up, neither counts.
+    pub fn running(&self) -> Known<K3sRole> {
+        let up = |unit: &Known<UnitState>| unit.as_ref().map(UnitState::is_up);
+        match (up(&self.server_unit), up(&self.agent_unit)) {
+            (Known::Yes(true), Known::Yes(true)) => {
+                Known::unknown("the role of k3s", "the server's and the agent's unit are both up")
+            }
+            (Known::Yes(true), _) => Known::Yes(K3sRole::Server),
+            (_, Known::Yes(true)) => Known::Yes(K3sRole::Agent),
+            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+            _ => Known::Absent,
+        }
+    }
+
+    pub fn unit(&self, role: K3sRole) -> &Known<UnitState> {
+        match role {
+            K3sRole::Server => &self.server_unit,
+            K3sRole::Agent => &self.agent_unit,
+        }
+    }
+
+    /// The datastore that the configuration names.
+    pub fn datastore(&self) -> Datastore {
+        self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
+    }
+
+    /// The data that makes this machine a server: etcd's log or, with an external database, the keys on its
+    /// disk.
+    pub fn kept(&self) -> Known<()> {
+        let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
+        match self.config.yes().map(|config| config.datastore) {
+            Some(Datastore::Etcd) => wal.clone(),
+            Some(Datastore::Database) => keys,
+            // Without the configuration it is unknown which of the two counts.
+            None if wal.is_absent() && !keys.is_absent() => {
+                Known::unknown("what k3s keeps here", "its configuration is not there or cannot be read")
+            }
+            None => wal.clone(),
+        }
+    }
+
+    /// Whether a server has run here. A CA of the operator's own, put there before the first start, is not
+    /// cluster data.
+    pub fn left_by_a_server(&self) -> Known<()> {
+        any_there([&self.disk.wal, &self.disk.sqlite, &self.issued].map(Known::clone))
+    }
+
+    /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.
+    /// Leftovers do not count.
+    pub fn stranger(&self) -> Option<String> {
+        let lasts =
+            |role: &&K3sRole| self.unit(**role).yes().is_some_and(|unit| unit.is_up() || unit.enabled);
+        let role = self.strangers.iter().find(lasts)?;
+        let there = |fact: &Known<()>| fact.yes().is_some();
+        let data = match role {
+            K3sRole::Server if there(&self.disk.wal) => "data of an etcd member",
+            K3sRole::Server if there(&self.disk.sqlite) => "a single-server database",
+            K3sRole::Agent if there(&self.disk.kubelet_certificate) => "a node's certificates",
+            _ => return None,
+        };
+        let runs =
+            if self.unit(*role).yes().is_some_and(UnitState::is_up) { "runs" } else { "starts at boot" };
+        Some(format!("{}.service, which Muster did not install, {runs} here and has {data}", role.service()))
+    }
+
+    /// Whether this node's etcd member votes; absent when nothing runs or the node is not in the list.
+    pub fn voter(&self) -> Known<bool> {
+        let own = self.disk.etcd_name.yes().map(String::as_str);
+        self.live.as_ref().and_then(|live| live.members.as_ref()).and_then(|members| {
+            let member = own_member(members, own, &self.node_name);
+            member.map_or(Known::Absent, |member| Known::Yes(!member.is_learner))
+        })
+    }
+
+    /// Whether the API is ready, as this node sees it.
+    pub fn api_ready(&self) -> Known<bool> {
+        self.live.as_ref().and_then(|live| live.api_ready.clone())
+    }
+
+    /// Whether this node's object is Ready; absent when there is none.
+    pub fn node_ready(&self) -> Known<bool> {
+        let node = self.live.as_ref().and_then(|live| live.node.as_ref());
+        let has_just_booted = clock::since_boot() < OLD_READY_LASTS;
+        node.and_then(|node| {
+            ready_in(node, has_just_booted.then(clock::boot_id).as_ref().and_then(Known::yes))
+        })
+    }
+}
+
+/// How long after a boot a Node may still have its Ready condition from before.
+const OLD_READY_LASTS: std::time::Duration = std::time::Duration::from_secs(300);
+
+/// Whether a Node is Ready. A condition from another boot than the given one does not count.
+fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
+    if boot_id.is_some_and(|boot| !node.boot_id.is_empty() && node.boot_id != *boot) {
+        return Known::unknown("the Ready condition", "it is from before this boot");
+    }
+    node.ready.clone().and_then(NodeReady::known)
+}
+
+/// Forgets a Ready condition from before the start of k3s, `age` seconds ago. Some kubelets write nothing at a
+/// start that changes nothing, so it counts again once Kubernetes would have noticed their silence.
+pub fn since_start(mut node: NodeInfo, age: Option<i64>, now_unix: i64) -> NodeInfo {
+    const SILENCE_IS_NOTICED: i64 = 60;
+    let started = age.filter(|age| *age < SILENCE_IS_NOTICED).map(|age| clock::utc(now_unix - age));
+    let is_old = node.reported.as_ref().zip(started).is_some_and(|(reported, started)| *reported < started);
+    if is_old && node.ready == Known::Yes(NodeReady::Ready) {
+        node.ready = Known::unknown("the Ready condition", "it is from before this start of k3s");
+    }
+    node
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,491 @@
+//! Reads the full state of k3s on this node: files, units, endpoints, journal.
+//!
+//! It is cheap when nothing runs. Endpoints are probed only while a unit is up, and the journal is read only
+//! when a unit is unhealthy. The binary is hashed and run for its version only when the file changes.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use muster_core::decide::Learner;
+use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
+use muster_core::k3s::gate::{GateFacts, GateLedger};
+use muster_core::k3s::token::TokenFile;
+use muster_core::k3s::{ConfigFile, K3sRole};
+use muster_core::types::{Datastore, Known, Secret, lock, server_url, try_known, try_yes};
+use muster_kube::{KubeApi, NodeInfo};
+use muster_sys::edge::http::{Http, HttpError, HttpRequest};
+use muster_sys::edge::systemd::{Init, UnitState};
+use muster_sys::edge::{clock, fs};
+
+use super::ca::CaBundle;
+use super::config::extra_files::{extra_config_files, text_for_k3s};
+use super::config::permanent::Permanent;
+use super::config::render::is_musters_service;
+use super::data::{data_mounts, discard};
+use super::etcd::learner;
+use super::facts::{
+    EndpointFacts, InstalledBinary, K3sFacts, ListedMember, critical_keys_of, parse_health, parse_version,
+    since_start, variables_of,
+};
+use super::release::fetch::{AskVersion, sum_of_file};
+use super::service::logtext::{self, JournalFinding};
+use super::service::{foreign_service, permit};
+use super::supervisor::{DEADLINE, SupervisorApi};
+use super::{Paths, loopbacks};
+
+/// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
+const TAIL_LINES: usize = 1_500;
+/// How long the journal is cached. Reading it costs more than all other probes.
+const JOURNAL_CACHE_LIFETIME: Duration = Duration::from_secs(2);
+const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
+/// An etcd that is still starting accepts connections and does not answer.
+const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
+const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
+/// Long enough for the answers of a k3s that works, because a person may have placed the tombstone.
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
+const TOMBSTONE: &str = "server/db/etcd/tombstone";
+
+/// Ports on loopback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// Supervisor and API of a server.
+    pub supervisor: u16,
+    /// An agent's local balancer.
+    pub balancer: u16,
+    /// etcd's plain health listener.
+    pub etcd_health: u16,
+}
+
+impl Default for Ports {
+    fn default() -> Self {
+        Self { supervisor: 6443, balancer: 6444, etcd_health: 2381 }
+    }
+}
+
+/// Reads the state of the local k3s.
+pub struct Probe {
+    paths: Paths,
+    ports: Ports,
+    node_name: String,
+    /// Needed for `/db/info` on loopback before k3s of April 2024.
+    server_password: Option<Secret>,
+    init: Arc<dyn Init>,
+    version: Arc<dyn AskVersion>,
+    http: Arc<Http>,
+    binary: Mutex<Option<(FileIdentity, InstalledBinary)>>,
+    journal: Mutex<Option<JournalCache>>,
+}
+
+/// The cached findings of the journal, with the unit, its state and the time.
+struct JournalCache {
+    at: Duration,
+    of: (K3sRole, UnitState),
+    findings: Known<Vec<JournalFinding>>,
+}
+
+/// The metadata that distinguishes one file from another without reading it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct FileIdentity {
+    path: PathBuf,
+    device: u64,
+    inode: u64,
+    size: u64,
+    modified: (i64, i64),
+}
+
+impl Probe {
+    pub fn new(
+        paths: Paths,
+        node_name: String,
+        server_password: Option<Secret>,
+        init: Arc<dyn Init>,
+        version: Arc<dyn AskVersion>,
+        http: Arc<Http>,
+    ) -> Self {
+        let ports = Ports::default();
+        let (binary, journal) = (Mutex::default(), Mutex::default());
+        Self { paths, ports, node_name, server_password, init, version, http, binary, journal }
+    }
+
+    /// Uses another node name from now on.
+    pub fn rename(&mut self, node: &str) {
+        node.clone_into(&mut self.node_name);
+    }
+
+    /// Takes at most a few seconds, even if nothing answers.
+    pub async fn read(&self) -> K3sFacts {
+        let services = [K3sRole::Server.service(), K3sRole::Agent.service()];
+        let mut units = self.init.states(&services).await.into_iter();
+        let mut unit = || {
+            units
+                .next()
+                .unwrap_or_else(|| Known::unknown("a unit", "the init system did not report its state"))
+        };
+        let (mut server_unit, mut agent_unit, strangers) = (unit(), unit(), strangers(&self.paths));
+        let intruder = foreign_service::beside_ours(&strangers, &server_unit, &agent_unit);
+        match intruder {
+            Some(K3sRole::Server) => server_unit = Known::Absent,
+            Some(K3sRole::Agent) => agent_unit = Known::Absent,
+            None => {}
+        }
+        let config = config(&self.paths);
+        let mut facts = K3sFacts {
+            node_name: self.node_name.clone(),
+            binary: self.probe_binary().await,
+            token: token(&config),
+            config,
+            foreign: foreign(&self.paths),
+            disk: disk(&self.paths),
+            server_unit,
+            agent_unit,
+            strangers,
+            intruder,
+            issued: there(&self.paths.data_dir.join("server/tls/client-admin.crt")),
+            live: Known::Absent,
+            findings: Known::Absent,
+        };
+        facts.live = match facts.running() {
+            Known::Yes(role) => Known::Yes(self.probe_endpoints(role, &facts).await),
+            Known::Absent => Known::Absent,
+            Known::Unknown(unread) => Known::Unknown(unread),
+        };
+        facts.findings = self.read_journal(&facts).await;
+        facts
+    }
+
+    async fn probe_binary(&self) -> Known<InstalledBinary> {
+        let path = &self.paths.binary;
+        let identity = try_yes!(identity(path));
+        if let Some((seen, binary)) = &*lock(&self.binary)
+            && *seen == identity
+        {
+            return Known::Yes(binary.clone());
+        }
+        let sha256 = match sum_of_file(path).await {
+            Ok(Some(sum)) => Known::Yes(sum),
+            Ok(None) => return Known::Absent,
+            Err(error) => Known::unknown(path.display().to_string(), error.io().to_string()),
+        };
+        let line = self.version.version_line(path).await;
+        let version = Known::of_result(format!("the version of {}", path.display()), line).and_then(|line| {
+            parse_version(&line).map_or(Known::Absent, |version| Known::Yes(version.to_owned()))
+        });
+        let binary = InstalledBinary { version, sha256 };
+        // The next tick retries after a failure.
+        if !binary.version.is_unknown() && !binary.sha256.is_unknown() {
+            *lock(&self.binary) = Some((identity, binary.clone()));
+        }
+        Known::Yes(binary)
+    }
+
+    async fn probe_endpoints(&self, role: K3sRole, facts: &K3sFacts) -> EndpointFacts {
+        let port = match role {
+            K3sRole::Server => self.ports.supervisor,
+            K3sRole::Agent => self.ports.balancer,
+        };
+        let supervisor = SupervisorApi::new(&self.http);
+        let [v4, v6] = loopbacks(port);
+        let (mut at, mut ping) = (v4, supervisor.ping(&format!("https://{v4}")).await);
+        if ping.is_absent() {
+            (at, ping) = (v6, supervisor.ping(&format!("https://{v6}")).await);
+        }
+        let base = format!("https://{at}");
+        if ping.is_absent() {
+            // Nothing listens yet, so six more refused connections would add nothing.
+            return EndpointFacts {
+                ping,
+                ca: Known::Absent,
+                members: Known::Absent,
+                etcd_healthy: Known::Absent,
+                api_ready: Known::Absent,
+                node: Known::Absent,
+                learner: None,
+            };
+        }
+        // Without a vote, k3s leaves most requests unanswered, and each would wait for its timeout.
+        let learner = match self.learner(facts).await {
+            Some(learner) => Some(learner),
+            None => tokio::select! {
+                answers = self.ask_endpoints(role, facts, at, ping.clone()) => return answers,
+                learner = self.until_learner(facts) => Some(learner),
+                () = self.await_removal(), if role == K3sRole::Server => None,
+            },
+        };
+        let cause = match learner {
+            Some(_) => "this server's etcd member does not vote yet",
+            None => "this server's etcd member was removed",
+        };
+        EndpointFacts {
+            ping,
+            ca: supervisor.cacerts_hash(&base).await,
+            members: Known::unknown("the members of etcd", cause),
+            etcd_healthy: Known::Yes(false),
+            api_ready: Known::Yes(false),
+            node: Known::unknown("this machine's Node", cause),
+            learner,
+        }
+    }
+
+    async fn ask_endpoints(
+        &self,
+        role: K3sRole,
+        facts: &K3sFacts,
+        at: SocketAddr,
+        ping: Known<()>,
+    ) -> EndpointFacts {
+        let (datastore, supervisor) = (facts.datastore(), SupervisorApi::new(&self.http));
+        let base = format!("https://{at}");
+        let api = KubeApi::local(&self.http, role, &self.paths, at);
+        let (ca, members, etcd_healthy, api_ready, node) = tokio::join!(
+            supervisor.cacerts_hash(&base),
+            async {
+                match (role, datastore, &api) {
+                    (K3sRole::Server, Datastore::Etcd, _) => self.members(&supervisor, &base).await,
+                    (K3sRole::Server, Datastore::Database, Known::Yes(api)) => servers(api).await,
+                    (K3sRole::Server, Datastore::Database, _) | (K3sRole::Agent, ..) => Known::Absent,
+                }
+            },
+            async {
+                match (role, datastore) {
+                    (K3sRole::Server, Datastore::Etcd) => self.etcd_health().await,
+                    (K3sRole::Server, Datastore::Database) | (K3sRole::Agent, _) => Known::Absent,
+                }
+            },
+            async { try_yes!(api.as_ref()).ready().await },
+            // Without its own certificate the node has never registered from this disk.
+            async { try_yes!(api.as_ref()).node(&self.node_name).await },
+        );
+        let etcd_healthy = match (role, datastore) {
+            // The API is ready only while its datastore answers.
+            (K3sRole::Server, Datastore::Database) => api_ready.clone(),
+            (K3sRole::Server, Datastore::Etcd) | (K3sRole::Agent, _) => etcd_healthy,
+        };
+        let age = facts.unit(role).yes().and_then(|unit| clock::process_seconds(unit.main_pid));
+        let node = node.map(|node| since_start(node, age, clock::wall_seconds()));
+        EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
+    }
+
+    /// k3s writes a tombstone when its member is removed, and may run for ten seconds more.
+    async fn await_removal(&self) {
+        loop {
+            tokio::time::sleep(REMOVAL_INTERVAL).await;
+            if there(&self.paths.data_dir.join(TOMBSTONE)).yes().is_some() {
+                return;
+            }
+        }
+    }
+
+    async fn until_learner(&self, facts: &K3sFacts) -> Learner {
+        loop {
+            tokio::time::sleep(LEARNER_INTERVAL).await;
+            if let Some(learner) = self.learner(facts).await {
+                return learner;
+            }
+        }
+    }
+
+    /// The local etcd member, if it is a learner. Only a server that has not reported READY can be one.
+    async fn learner(&self, facts: &K3sFacts) -> Option<Learner> {
+        let unit = facts.server_unit.yes().filter(|unit| unit.active != "active" && unit.is_up())?;
+        let member =
+            tokio::time::timeout(LEARNER_TIMEOUT, learner::own_id(&self.http, &self.paths)).await.ok()??;
+        let runtime_is_up =
+            tokio::net::UnixStream::connect(self.paths.root.join(CONTAINERD_SOCKET)).await.is_ok();
+        Some(Learner { member, runtime_is_up, has_crashed: unit.restarts > 0 })
+    }
+
+    async fn members(&self, supervisor: &SupervisorApi<'_>, base: &str) -> Known<Vec<ListedMember>> {
+        let ca = try_yes!(ca_of_servers(&self.paths));
+        supervisor.members(base, &ca, self.server_password.as_ref()).await
+    }
+
+    /// Whether this member is in touch with a quorum. An alarm stops writes but removes no vote, so a full
+    /// database is not a lost quorum.
+    async fn etcd_health(&self) -> Known<bool> {
+        for at in loopbacks(self.ports.etcd_health) {
+            let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
+            let ask = HttpRequest::anonymous(&url, DEADLINE, 4096);
+            return match self.http.get(&ask).await {
+                // etcd answers 503 with the same body when it is not healthy.
+                Ok(answer) => match parse_health(&answer.body) {
+                    Some(healthy) => Known::Yes(healthy),
+                    None => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
+                },
+                Err(HttpError::Refused { .. }) => continue,
+                Err(error) => Known::unknown(url, error.to_string()),
+            };
+        }
+        Known::Absent
+    }
+
+    async fn read_journal(&self, facts: &K3sFacts) -> Known<Vec<JournalFinding>> {
+        let ready = facts.node_ready() == Known::Yes(true);
+        let role = try_yes!(journal_of(&facts.server_unit, &facts.agent_unit, ready));
+        let of = (role, facts.unit(role).yes().cloned().unwrap_or_default());
+        let now = clock::since_boot();
+        if let Some(last) = &*lock(&self.journal)
+            && last.of == of
+            && now.saturating_sub(last.at) < JOURNAL_CACHE_LIFETIME
+        {
+            return last.findings.clone();
+        }
+        let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
+            let findings = logtext::read_runs(&tail, of.1.restarts > 0);
+            if findings.is_empty() { Known::Absent } else { Known::Yes(findings) }
+        });
+        let journal = JournalCache { at: now, of, findings: findings.clone() };
+        *lock(&self.journal) = Some(journal);
+        findings
+    }
+}
+
+/// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
+async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
+    match api.nodes(&format!("{}=true", muster_kube::CONTROL_PLANE)).await {
+        Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
+        Err(error) => Known::unknown("the servers of the cluster", error.to_string()),
+    }
+}
+
+/// A server on an external database, in the place of a member of etcd.
+pub fn server(node: &NodeInfo) -> ListedMember {
+    let addresses = node.addresses.iter().filter_map(|address| address.parse().ok());
+    ListedMember {
+        id: 0,
+        name: node.name.clone(),
+        peer_urls: addresses.map(server_url).collect(),
+        is_learner: false,
+        datastore: Datastore::Database,
+    }
+}
+
+/// Selects the journal to read: that of the running unit, if it restarted or its node is not Ready. A failed
+/// unit counts only if the other is known to be down, because a former role's unit stays `failed` until the
+/// next boot.
+fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) -> Known<K3sRole> {
+    let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
+    let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
+    if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
+        let counts = !ready || state.sub == "auto-restart";
+        return if counts { Known::Yes(role) } else { Known::Absent };
+    }
+    if let (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) = (server, agent) {
+        return Known::Unknown(unread.clone());
+    }
+    known().find(|(_, state)| state.active == "failed").map_or(Known::Absent, |(role, _)| Known::Yes(role))
+}
+
+fn identity(path: &Path) -> Known<FileIdentity> {
+    fs::known_metadata(path).map(|metadata| FileIdentity {
+        path: path.to_owned(),
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        size: metadata.size(),
+        modified: (metadata.mtime(), metadata.mtime_nsec()),
+    })
+}
+
+/// config.yaml as it is on disk. One that cannot be parsed is unknown, not absent.
+pub fn config(paths: &Paths) -> Known<ConfigFile> {
+    let path = paths.config();
+    text_for_k3s(&path)
+        .and_then(|text| Known::of_result(path.display().to_string(), crate::parse_config(&text)))
+}
+
+/// The token file that a configuration names.
+pub fn token(config: &Known<ConfigFile>) -> Known<TokenFile> {
+    config.as_ref().and_then(|config| match &config.token_file {
+        Some(path) => fs::known_text(path).map(|text| TokenFile::parse(&text)),
+        None => Known::Absent,
+    })
+}
+
+/// The k3s services that Muster did not write. Unreadable ones are left out.
+fn strangers(paths: &Paths) -> Vec<K3sRole> {
+    let etc = paths.root.join("etc");
+    let theirs = |role: &K3sRole| {
+        let unit = etc.join("systemd/system").join(format!("{}.service", role.service()));
+        let texts = [unit, etc.join("init.d").join(role.service())].map(|path| fs::known_text(&path));
+        texts.iter().any(|text| text.yes().is_some_and(|text| !is_musters_service(text)))
+    };
+    [K3sRole::Server, K3sRole::Agent].into_iter().filter(theirs).collect()
+}
+
+/// The data directory.
+pub fn disk(paths: &Paths) -> DiskFacts {
+    let data = &paths.data_dir;
+    let db = data.join("server/db");
+    DiskFacts {
+        wal: there(&db.join("etcd/member/wal")),
+        sqlite: there(&db.join("state.db")),
+        tombstone: there(&data.join(TOMBSTONE)),
+        ca: ca_of_servers(paths).map(|bundle| bundle.hash().clone()),
+        etcd_name: fs::known_text(&db.join("etcd/name")).map(|text| text.trim().to_owned()),
+        kubelet_certificate: there(&data.join("agent/client-kubelet.crt")),
+    }
+}
+
+/// Whether a path exists. Unknown if a link on the way is dangling, because a disk that is not mounted is not
+/// an empty one.
+fn there(path: &Path) -> Known<()> {
+    fs::known_there(path).or_else(|| {
+        let Some(link) = discard::leads_nowhere(path) else { return Known::Absent };
+        let cause = format!("{} leads nowhere: is its disk mounted?", link.display());
+        Known::unknown(path.display().to_string(), cause)
+    })
+}
+
+/// The CA of the servers, as stored on a server's disk.
+pub fn ca_of_servers(paths: &Paths) -> Known<CaBundle> {
+    let path = paths.data_dir.join("server/tls/server-ca.crt");
+    fs::known_bytes(&path)
+        .and_then(|pem| Known::of_result(path.display().to_string(), CaBundle::from_pem(pem)))
+}
+
+/// Files that are not ours and affect which cluster k3s is in. Absent when there are none.
+pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
+    let files = try_yes!(extra_config_files(paths));
+    let mut found = Vec::new();
+    for (kind, path) in files {
+        let Some(text) = try_known!(text_for_k3s(&path)) else { continue };
+        let keys = match kind {
+            ForeignKind::ConfigDropIn => critical_keys_of(&text),
+            ForeignKind::Environment | ForeignKind::UnitDropIn => variables_of(&text),
+        };
+        if !keys.is_empty() {
+            found.push(Foreign { kind, path, keys });
+        }
+    }
+    if found.is_empty() { Known::Absent } else { Known::Yes(found) }
+}
+
+/// Everything that the gate needs except the ledger. Reads only local files.
+pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
+    let config = config(paths);
+    let (mut disk, mut token) = (disk(paths), token(&config));
+    if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
+        // A CA that followed the one on the certificate counts as that one. The bundle on a server's disk
+        // proves itself.
+        let mut kept = Permanent::read(&paths.state_dir, certificate);
+        if let Known::Yes(bundle) = ca_of_servers(paths) {
+            kept.learn(&bundle);
+        }
+        disk.ca = disk.ca.map(|ca| kept.certified(ca));
+        token = token.map(|token| token.with_ca(|ca| kept.certified(ca)));
+    }
+    GateFacts {
+        ledger,
+        token,
+        config,
+        disk,
+        foreign: foreign(paths),
+        database_is_right: permit::stands(paths),
+        missing_mount: data_mounts::missing(paths),
+    }
+}
+
+#[cfg(test)]
+mod tests;

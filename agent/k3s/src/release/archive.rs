@@ -1,0 +1,236 @@
+//! The archives from which k3s imports its own images on a machine without a registry.
+//!
+//! Each release has its own archive. k3s imports the files in `agent/images` when it starts, and those that
+//! appear there while it runs.
+
+use std::path::{Path, PathBuf};
+
+use muster_core::config::{BinarySource, K3sSettings};
+use muster_core::decide::suppliers::Need;
+use muster_core::types::{Known, Sha256};
+use muster_sys::edge::fs;
+use tokio::sync::watch;
+
+use super::fetch::{bring, checksum_file, sum_of_file};
+use super::peers::{self, Peers};
+use super::transfer::{AttemptError, Progress, write_error};
+use super::{Arch, Location, Origin, candidate, list_origins, sum_of, verified};
+use crate::Paths;
+
+const STEM: &str = "k3s-airgap-images";
+/// The forms in which a release has its archive, the smallest first.
+const EXTENSIONS: [&str; 3] = ["tar.zst", "tar.gz", "tar"];
+/// The prefix of the archives that Muster has staged. It deletes no others.
+const OURS: &str = "muster-";
+
+fn directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent/images")
+}
+
+/// The archives of k3s's images on this machine.
+pub fn names(data_dir: &Path) -> Known<Vec<String>> {
+    let is_archive = |name: &String| name.contains(STEM) && name.contains(".tar");
+    fs::known_names(&directory(data_dir)).map(|names| names.into_iter().filter(is_archive).collect())
+}
+
+/// Whether the name of an archive has this release, with or without its build.
+pub fn is_of(name: &str, release: &str) -> bool {
+    let ends_there =
+        |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
+    let version = release.split('+').next().unwrap_or(release);
+    [release, version].iter().any(|wanted| name.split_once(wanted).is_some_and(ends_there))
+}
+
+pub(super) fn locate_staged(data_dir: &Path, release: &str, name: &str) -> PathBuf {
+    directory(data_dir).join(format!("{OURS}{release}-{name}"))
+}
+
+fn list_forms(arch: Arch) -> [String; 3] {
+    EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}"))
+}
+
+/// A verified archive. It is outside the directory, so that k3s never sees half of it.
+struct Fetched {
+    part: PathBuf,
+    name: String,
+    sha256: Sha256,
+}
+
+/// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Muster's
+/// older archives are deleted, except that of the release that `runs`.
+pub async fn stage(
+    settings: &K3sSettings,
+    peers: Option<&Peers>,
+    arch: Arch,
+    binary_sum: &str,
+    paths: &Paths,
+    runs: &str,
+) -> anyhow::Result<()> {
+    let data_dir = &paths.data_dir;
+    let release = &settings.version;
+    let need = Need { release, names: &list_forms(arch), binary: arch.asset(), binary_sum: Some(binary_sum) };
+
+    let mut failures = Vec::new();
+    for origin in list_origins(&settings.sources, peers) {
+        let result = match origin {
+            Origin::Source(source) => attempt(source, settings, arch, binary_sum, data_dir).await.map(Some),
+            Origin::Servers(peers) => take_from_servers(peers, &need, data_dir).await,
+        };
+        let Ok(Some(fetched)) = result.inspect_err(|error| failures.push(error.to_string())) else {
+            continue;
+        };
+
+        verified::remember_file(&paths.state_dir, release, &fetched.name, &fetched.sha256);
+        fs::rename(&fetched.part, &locate_staged(data_dir, release, &fetched.name))?;
+
+        let is_old = |name: &&String| name.starts_with(OURS) && !is_of(name, runs) && !is_of(name, release);
+        for name in names(data_dir).assume_absent("they then stay").iter().flatten().filter(is_old) {
+            let _ = fs::remove(&directory(data_dir).join(name));
+        }
+        return Ok(());
+    }
+    anyhow::bail!(failures.join("; "))
+}
+
+async fn take_from_servers(
+    peers: &Peers,
+    need: &Need<'_>,
+    data_dir: &Path,
+) -> Result<Option<Fetched>, AttemptError> {
+    let part = data_dir.join("agent/.muster-images-shared.part");
+    let offer = peers::fetch_file(peers, need, &part, &watch::Sender::new(Progress::default())).await?;
+    Ok(offer.map(|offer| Fetched { part, name: offer.name, sha256: offer.sha256 }))
+}
+
+async fn attempt(
+    source: &BinarySource,
+    settings: &K3sSettings,
+    arch: Arch,
+    binary_sum: &str,
+    data_dir: &Path,
+) -> Result<Fetched, AttemptError> {
+    let binary =
+        candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
+    let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
+    // Images run as root. An operator who pins the binary does not trust the mirror.
+    if matches!(&binary.sums, Location::Url(url) if binary.known_sum.is_some() && !is_trusted(url, settings))
+    {
+        return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));
+    }
+    let sums = checksum_file(&binary).await?;
+    let listed: Vec<&str> = binary.names.iter().map(String::as_str).collect();
+    if sum_of(&sums, &listed).is_none_or(|sum| sum.as_str() != binary_sum) {
+        return Err(refuse("it is that of another release"));
+    }
+    let mut failure = None;
+    for name in list_forms(arch) {
+        let Some(wanted) = sum_of(&sums, &[&name]).filter(|sum| sum.as_str() != binary_sum) else { continue };
+        let from = binary.artefact.beside(&name);
+        let part = data_dir.join(format!("agent/.muster-images-{}.part", &wanted.as_str()[..16]));
+        if let Err(error) = bring(&from, &part, &watch::Sender::new(Progress::default())).await {
+            failure.get_or_insert(error);
+            continue;
+        }
+        let found =
+            sum_of_file(&part).await.map_err(|error| write_error(&part, error.io()))?.unwrap_or_default();
+        if found != wanted.as_str() {
+            let _ = fs::remove(&part);
+            return Err(AttemptError::Sum { place: from.to_string(), wanted, found });
+        }
+        return Ok(Fetched { part, name, sha256: wanted });
+    }
+    let unlisted =
+        || AttemptError::NoSum { place: binary.sums.to_string(), name: format!("{STEM}-{arch}.tar.zst") };
+    Err(failure.unwrap_or_else(unlisted))
+}
+
+fn is_trusted(checksum_url: &str, settings: &K3sSettings) -> bool {
+    settings.checksums.is_some() && checksum_url.starts_with("https://")
+        || checksum_url.starts_with(super::RELEASE_SITE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    const OLD: &str = "v1.36.3+k3s1";
+    const NEW: &str = "v1.37.1+k3s1";
+    const ARCHIVE: &str = "k3s-airgap-images-amd64.tar.gz";
+
+    fn sum(text: &str) -> String {
+        hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+    }
+
+    fn put(path: &Path, text: &str) {
+        fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+        fs::write_atomic(path, text.as_bytes(), 0o644).unwrap();
+    }
+
+    async fn stage_new(settings: &K3sSettings, root: &Path) -> anyhow::Result<()> {
+        let paths = Paths { data_dir: root.into(), state_dir: root.into(), ..Paths::under(root) };
+        stage(settings, None, Arch::Amd64, &sum(NEW), &paths, OLD).await
+    }
+
+    /// A machine with the operator's archive, and a directory for each of two releases.
+    fn machine() -> (tempfile::TempDir, K3sSettings) {
+        let root = tempfile::tempdir().unwrap();
+        put(&directory(root.path()).join(ARCHIVE), "the first images");
+        let sources = [OLD, NEW].map(|release| {
+            let (source, images) = (root.path().join(release), format!("images of {release}"));
+            put(&source.join(ARCHIVE), &images);
+            let zstd = format!("{}  k3s-airgap-images-amd64.tar.zst", sum("listed, and not copied here"));
+            put(
+                &source.join("sha256sum-amd64.txt"),
+                &format!("{}  k3s\n{zstd}\n{}  {ARCHIVE}\n", sum(release), sum(&images)),
+            );
+            BinarySource::Path(source)
+        });
+        (root, K3sSettings { version: NEW.into(), sources: sources.into(), ..testing::settings() })
+    }
+
+    #[tokio::test]
+    async fn the_archive_comes_from_the_source_of_the_release_and_only_musters_old_ones_go() {
+        let (root, settings) = machine();
+        let own = |release: &str| format!("muster-{release}-{ARCHIVE}");
+        for release in ["v1.35.1+k3s1", OLD] {
+            put(&directory(root.path()).join(own(release)), "");
+        }
+        stage_new(&settings, root.path()).await.unwrap();
+        let mut names = names(root.path()).required("").unwrap();
+        names.sort();
+        assert_eq!(names, [ARCHIVE.to_owned(), own(OLD), own(NEW)]);
+        assert_eq!(
+            fs::read_text(&directory(root.path()).join(own(NEW))).unwrap().unwrap(),
+            format!("images of {NEW}")
+        );
+    }
+
+    #[tokio::test]
+    async fn an_archive_with_another_sum_is_refused() {
+        let (root, settings) = machine();
+        put(&root.path().join(NEW).join(ARCHIVE), "changed");
+        let error = stage_new(&settings, root.path()).await.unwrap_err().to_string();
+        assert!(error.contains("has SHA-256"), "{error}");
+        assert_eq!(names(root.path()).required("").unwrap(), [ARCHIVE]);
+    }
+
+    #[tokio::test]
+    async fn a_mirror_that_is_not_trusted_for_the_binary_is_not_trusted_for_images() {
+        let (root, mut settings) = machine();
+        settings.sources = vec![BinarySource::Url(format!(
+            "https://127.0.0.1:{}",
+            muster_sys::edge::http::testing::closed_port()
+        ))];
+        settings.sha256 = Some(sum(NEW));
+        let error = stage_new(&settings, root.path()).await.unwrap_err().to_string();
+        assert!(error.contains("set k3s.checksums"), "{error}");
+    }
+
+    #[test]
+    fn a_name_has_a_release_with_or_without_its_build() {
+        for (release, has) in [("v1.37.1", true), (NEW, true), ("v1.37.10", false), ("v1.37.1+k3s2", false)] {
+            assert_eq!(is_of(&format!("{STEM}-{release}.tar"), NEW), has, "{release}");
+        }
+    }
+}

@@ -1,0 +1,481 @@
+//! Installs the k3s binary. It reads the expected checksum, downloads into a part file in the target
+//! directory, verifies checksum, architecture and version, and only then renames the file.
+//!
+//! A part file is named after the expected checksum, so a download resumes even after a restart, and never
+//! mixes two releases. Sources are tried in order. If all fail, the error lists each reason.
+
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::Read;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use backon::{ExponentialBuilder, Retryable};
+use muster_core::config::{BinarySource, K3sSettings};
+use muster_core::decide::suppliers::{Need, Offer};
+use muster_core::types::{Sha256, chain};
+use muster_sys::edge::exec::{self, ExecError};
+use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::task::blocking;
+use ring::digest::{Context, SHA256};
+use tokio::sync::watch;
+
+use super::peers::{self, Peers};
+pub use super::transfer::{AttemptError, Progress};
+use super::transfer::{copy, download, get, read_error, unreadable, write_error};
+use super::{Arch, Download, Location, Origin, candidate, check_elf, list_origins, sum_of, verified};
+use crate::facts::parse_version;
+use crate::upgrade::kept;
+
+/// How long a binary may take to print its version.
+const VERSION: Duration = Duration::from_secs(20);
+/// How long a verified binary waits for a source's checksum file.
+const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
+/// Most bytes of a checksum file.
+const SUMS_BYTES: usize = 1024 * 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Installed {
+    /// The binary with the wanted sum was there; nothing was written.
+    AlreadySo {
+        sha256: Sha256,
+        version: String,
+    },
+    Done {
+        sha256: Sha256,
+        version: String,
+        source: String,
+    },
+}
+
+impl Installed {
+    pub fn sha256(&self) -> &Sha256 {
+        let (Self::AlreadySo { sha256, .. } | Self::Done { sha256, .. }) = self;
+        sha256
+    }
+
+    /// The release that is in place now.
+    pub fn version(&self) -> &str {
+        let (Self::AlreadySo { version, .. } | Self::Done { version, .. }) = self;
+        version
+    }
+}
+
+/// The installation failed. The previous binary is untouched.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    #[error("no source for the k3s binary is configured: set k3s.sources")]
+    NoSource,
+    #[error("another process is installing k3s: it holds {}", lock.display())]
+    Busy { lock: PathBuf },
+    /// A directory that is needed cannot be made, or the lock in it cannot be taken.
+    #[error("cannot use {}: {cause}", directory.display())]
+    Directory { directory: PathBuf, cause: String },
+    #[error("k3s {version} could not be installed: {}", list(attempts))]
+    Sources {
+        version: String,
+        /// Each source as it was written, and its failure.
+        attempts: Vec<(String, AttemptError)>,
+    },
+}
+
+fn list(attempts: &[(String, AttemptError)]) -> String {
+    attempts.iter().map(|(source, error)| format!("[{source}] {error}")).collect::<Vec<_>>().join("; ")
+}
+
+/// Reads a binary's version.
+#[async_trait]
+pub trait AskVersion: Send + Sync {
+    /// The first line of `<path> --version`.
+    async fn version_line(&self, path: &Path) -> Result<String, ExecError>;
+
+    /// Gives an installed binary the SELinux label that the policy has for its path. With its directory's
+    /// label, k3s would run its containers with the wrong rights.
+    async fn relabel(&self, path: &Path);
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunBinary;
+
+#[async_trait]
+impl AskVersion for RunBinary {
+    async fn version_line(&self, path: &Path) -> Result<String, ExecError> {
+        let program = path.display().to_string();
+        let run = || async { exec::run(&program, &["--version"], VERSION).await };
+        // A child that this process is starting may still hold the file open for writing, between fork and
+        // exec. The kernel then refuses to run it.
+        let busy = |error: &ExecError| matches!(error, ExecError::Start { source, .. } if source.kind() == std::io::ErrorKind::ExecutableFileBusy);
+        let pauses = ExponentialBuilder::default().with_min_delay(Duration::from_millis(2)).with_max_times(8);
+        let out = run.retry(pauses).when(busy).await?;
+        Ok(out.stdout.lines().next().unwrap_or_default().to_owned())
+    }
+
+    async fn relabel(&self, path: &Path) {
+        if fs::known_there(Path::new("/sys/fs/selinux/enforce")).is_absent() {
+            return;
+        }
+        if let Err(error) = exec::run("restorecon", &[&path.display().to_string()], VERSION).await {
+            tracing::warn!(error = %chain(&error), "SELinux's label of k3s could not be set: run restorecon {}", path.display());
+        }
+    }
+}
+
+/// The wanted binary, and its target.
+pub struct WantedBinary<'a> {
+    /// Version, sources and checksums.
+    pub settings: &'a K3sSettings,
+    /// Whether a file on this machine may be of another release, because none is configured and no cluster
+    /// has one yet.
+    pub any_here: bool,
+    pub target: &'a Path,
+    /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
+    pub lock: &'a Path,
+    pub arch: Arch,
+}
+
+/// Installs the binary, and the links `kubectl`, `crictl` and `ctr` next to it if these names are free.
+pub async fn install(
+    wanted: &WantedBinary<'_>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, InstallError> {
+    install_with_peers(wanted, None, ask, progress).await
+}
+
+/// Like [`install`], with the cluster's servers as a further source.
+pub async fn install_with_peers(
+    wanted: &WantedBinary<'_>,
+    peers: Option<&Peers>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, InstallError> {
+    if wanted.settings.sources.is_empty() {
+        return Err(InstallError::NoSource);
+    }
+    let directory = fs::directory_of(wanted.target);
+    // Hold the lock until the rename, so that no other process writes to a verified file.
+    let _lock = lock(wanted.lock)?;
+    fs::create_directory(directory, 0o755).map_err(|error| unusable(directory, error.io()))?;
+    let in_place = find_verified(wanted, ask).await;
+
+    let peers = if in_place.is_none() { peers } else { None };
+    // The sources judge a binary that may be the right one: the servers may run another build.
+    let has_release = peers.is_some() && version_of(wanted.target, "", wanted, false, ask).await.is_ok();
+    let mut origins = list_origins(&wanted.settings.sources, if has_release { None } else { peers });
+    if has_release {
+        origins.extend(peers.map(Origin::Servers));
+    }
+
+    let mut attempts = Vec::new();
+    for origin in origins {
+        let name = match origin {
+            Origin::Source(BinarySource::Path(path)) => path.display().to_string(),
+            Origin::Source(BinarySource::Url(url)) => url.clone(),
+            Origin::Servers(_) => peers::NAME.to_owned(),
+        };
+        progress.send_replace(Progress { source: name.clone(), ..Progress::default() });
+
+        let result = match origin {
+            Origin::Source(source) => {
+                attempt(source, wanted, in_place.as_ref(), ask, progress).await.map(Some)
+            }
+            Origin::Servers(peers) => take_from_servers(peers, wanted, ask, progress).await,
+        };
+        match result {
+            Ok(None) => {}
+            Ok(Some(installed)) => {
+                let state_dir = fs::directory_of(wanted.lock);
+                verified::remember_file(
+                    state_dir,
+                    installed.version(),
+                    wanted.arch.asset(),
+                    installed.sha256(),
+                );
+                link(wanted.target);
+                return Ok(installed);
+            }
+            Err(error) => {
+                tracing::warn!(source = %name, %error, "a source of k3s failed");
+                attempts.push((name, error));
+            }
+        }
+    }
+    in_place.ok_or_else(|| InstallError::Sources { version: wanted.settings.version.clone(), attempts })
+}
+
+/// The binary at the target, if it is the wanted release and was verified earlier.
+async fn find_verified(wanted: &WantedBinary<'_>, ask: &dyn AskVersion) -> Option<Installed> {
+    // A pinned checksum needs no source, and no other one may count.
+    if wanted.settings.sha256.is_some() {
+        return None;
+    }
+
+    let sha256 = Sha256::parse(&sum_of_file(wanted.target).await.ok()??)?;
+    if !verified::read_files(fs::directory_of(wanted.lock)).iter().any(|file| file.sha256 == sha256.as_str())
+    {
+        return None;
+    }
+
+    let version = version_of(wanted.target, "", wanted, false, ask).await.ok()?;
+    Some(Installed::AlreadySo { sha256, version })
+}
+
+fn unusable(path: &Path, error: &std::io::Error) -> InstallError {
+    InstallError::Directory { directory: path.to_owned(), cause: error.to_string() }
+}
+
+fn lock(path: &Path) -> Result<fs::FileLock, InstallError> {
+    let directory = fs::directory_of(path);
+    fs::create_directory(directory, 0o700).map_err(|error| unusable(directory, error.io()))?;
+    let lock = fs::try_lock_file(path).map_err(|error| unusable(path, error.io()))?;
+    lock.ok_or_else(|| InstallError::Busy { lock: path.to_owned() })
+}
+
+async fn attempt(
+    source: &BinarySource,
+    wanted: &WantedBinary<'_>,
+    in_place: Option<&Installed>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Installed, AttemptError> {
+    let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
+        .map_err(AttemptError::Source)?;
+    let patience = if in_place.is_some() { SOURCE_PATIENCE } else { Duration::MAX };
+    let answer = tokio::time::timeout(patience, wanted_sum(&candidate)).await;
+    let sha256 = answer.map_err(|_| unreadable(&candidate.sums.to_string(), "it does not answer"))??;
+    if let Some(installed) = in_place.filter(|installed| *installed.sha256() == sha256) {
+        return Ok(installed.clone());
+    }
+    let place = candidate.artefact.to_string();
+    let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
+    if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
+        // Skip a source that still holds an older release.
+        let version = version_of(wanted.target, &place, wanted, any, ask).await?;
+        return Ok(Installed::AlreadySo { sha256, version });
+    }
+    let path = part_path(wanted.target, &sha256);
+    bring(&candidate.artefact, &path, progress).await?;
+    put_in_place(&path, place, sha256, wanted, any, ask).await
+}
+
+async fn take_from_servers(
+    peers: &Peers,
+    wanted: &WantedBinary<'_>,
+    ask: &dyn AskVersion,
+    progress: &watch::Sender<Progress>,
+) -> Result<Option<Installed>, AttemptError> {
+    let pinned = read_pinned_sum(wanted).await?;
+    let binary = wanted.arch.asset();
+    let binary_sum = pinned.as_ref().map(Sha256::as_str);
+    let need = Need { release: &wanted.settings.version, names: &[binary.to_owned()], binary, binary_sum };
+
+    let path = wanted.target.with_file_name(".muster-k3s-shared.part");
+    let Some(Offer { sha256, .. }) = peers::fetch_file(peers, &need, &path, progress).await? else {
+        return Ok(None);
+    };
+
+    // A new file with the same content would still cause a restart of k3s.
+    if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
+        sweep(wanted.target);
+        let version = version_of(wanted.target, peers::NAME, wanted, false, ask).await?;
+        return Ok(Some(Installed::AlreadySo { sha256, version }));
+    }
+    let place = progress.borrow().source.clone();
+    put_in_place(&path, place, sha256, wanted, false, ask).await.map(Some)
+}
+
+/// The checksum from `k3s.sha256` or `k3s.checksums`. The servers cannot overrule it.
+async fn read_pinned_sum(wanted: &WantedBinary<'_>) -> Result<Option<Sha256>, AttemptError> {
+    let settings = wanted.settings;
+    if settings.sha256.is_none() && settings.checksums.is_none() {
+        return Ok(None);
+    }
+    let Some(source) = settings.sources.first() else { return Ok(None) };
+
+    let download = candidate(source, super::is_directory(source), settings, wanted.arch);
+    wanted_sum(&download.map_err(AttemptError::Source)?).await.map(Some)
+}
+
+/// Verifies the part file at `path`, and renames it to the target.
+async fn put_in_place(
+    path: &Path,
+    place: String,
+    sha256: Sha256,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<Installed, AttemptError> {
+    let verified = verify(path, &place, &sha256, wanted, any, ask).await;
+    // Do not resume from bytes that failed verification.
+    let version = verified.inspect_err(|_| _ = fs::remove(path))?;
+    let placed = fs::sync_file(path).and_then(|()| fs::rename(path, wanted.target));
+    placed.map_err(|error| write_error(wanted.target, error.io()))?;
+    ask.relabel(wanted.target).await;
+    sweep(wanted.target);
+    Ok(Installed::Done { sha256, version, source: place })
+}
+
+/// Copies or downloads a file into the part file at `path`.
+pub async fn bring(
+    from: &Location,
+    path: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let part = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path);
+    let part = part.map_err(|error| write_error(path, error))?;
+    let brought = match from {
+        Location::File(from) => copy(from, &part, path, progress).await,
+        Location::Url(url) => download(url, &part, path, progress).await,
+    };
+    if let Err(error) = brought {
+        // Only a download that received data can resume. A copy always starts again.
+        let empty = part.metadata().is_ok_and(|metadata| metadata.len() == 0);
+        if empty || matches!(from, Location::File(_)) {
+            let _ = fs::remove(path);
+        }
+        return Err(error);
+    }
+    part.sync_all().map_err(|error| write_error(path, error))
+}
+
+/// The sum that the checksum file lists for the binary.
+pub async fn wanted_sum(candidate: &Download) -> Result<Sha256, AttemptError> {
+    if let Some(known_sum) = &candidate.known_sum {
+        return Ok(known_sum.clone());
+    }
+    let (place, text) = (candidate.sums.to_string(), checksum_file(candidate).await?);
+    let names: Vec<&str> = candidate.names.iter().map(String::as_str).collect();
+    sum_of(&text, &names).ok_or_else(|| AttemptError::NoSum { place, name: names[0].to_owned() })
+}
+
+pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError> {
+    let place = candidate.sums.to_string();
+    Ok(match &candidate.sums {
+        Location::File(path) => match fs::read_text(path) {
+            Ok(Some(text)) => text,
+            Ok(None) => return Err(no_sums(path, candidate)),
+            Err(error) => return Err(unreadable(&place, error.io())),
+        },
+        Location::Url(url) => {
+            let mut response = get(url, 0).await?;
+            let mut bytes = Vec::new();
+            while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
+                bytes.extend_from_slice(&chunk);
+                if bytes.len() > SUMS_BYTES {
+                    return Err(unreadable(&place, "it is too long for a checksum file"));
+                }
+            }
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+    })
+}
+
+/// Why there is no checksum file: it was forgotten, or there is nothing at all.
+fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
+    let place = path.display().to_string();
+    let name =
+        |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    match &candidate.artefact {
+        Location::File(binary) if binary.parent() == path.parent() && !fs::known_file(binary).is_absent() => {
+            AttemptError::NoSums {
+                place,
+                directory: fs::directory_of(path).display().to_string(),
+                file: name(path),
+                name: name(binary),
+            }
+        }
+        _ => AttemptError::Missing { place },
+    }
+}
+
+fn part_path(target: &Path, sha256: &Sha256) -> PathBuf {
+    target.with_file_name(format!(".muster-k3s-{}.part", &sha256.as_str()[..16]))
+}
+
+async fn verify(
+    path: &Path,
+    place: &str,
+    sha256: &Sha256,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<String, AttemptError> {
+    let found = sum_of_file(path).await.map_err(|error| write_error(path, error.io()))?.unwrap_or_default();
+    let place = place.to_owned();
+    if found != sha256.as_str() {
+        return Err(AttemptError::Sum { place, wanted: sha256.clone(), found });
+    }
+    let mut head = Vec::new();
+    let file = File::open(path).map_err(|error| write_error(path, error))?;
+    file.take(64).read_to_end(&mut head).map_err(|error| write_error(path, error))?;
+    check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o755))
+        .map_err(|error| write_error(path, error))?;
+    version_of(path, &place, wanted, any, ask).await
+}
+
+/// The release of a binary, if it is the wanted one or `any` is set. `place` is where it came from.
+async fn version_of(
+    path: &Path,
+    place: &str,
+    wanted: &WantedBinary<'_>,
+    any: bool,
+    ask: &dyn AskVersion,
+) -> Result<String, AttemptError> {
+    let version = &wanted.settings.version;
+    let found = match ask.version_line(path).await {
+        Ok(line) => match parse_version(&line) {
+            Some(found) if any || found == version => return Ok(found.to_owned()),
+            // The line begins with the name of the temporary file.
+            Some(found) => found.to_owned(),
+            None => line,
+        },
+        Err(error) => error.to_string(),
+    };
+    Err(AttemptError::Version { place: place.to_owned(), wanted: version.clone(), found })
+}
+
+/// The SHA-256 of a file in hexadecimal; none when it is not there.
+pub async fn sum_of_file(path: &Path) -> Result<Option<String>, FsError> {
+    let path = path.to_owned();
+    blocking(move || {
+        let fail = FsError::reading(&path);
+        let Some(mut file) = fs::if_found(File::open(&path)).map_err(fail)? else { return Ok(None) };
+        let mut context = Context::new(&SHA256);
+        let mut buffer = vec![0_u8; 256 * 1024];
+        loop {
+            let count = file.read(&mut buffer).map_err(fail)?;
+            if count == 0 {
+                return Ok(Some(hex::encode(context.finish())));
+            }
+            context.update(&buffer[..count]);
+        }
+    })
+    .await
+}
+
+/// Links the other names of the k3s binary, without replacing existing files.
+fn link(target: &Path) {
+    if kept::is_kept_release(target) {
+        return;
+    }
+    for name in ["kubectl", "crictl", "ctr"] {
+        if let Err(error) = fs::link_if_free(target, &target.with_file_name(name)) {
+            tracing::warn!(error = %chain(&error), "a link to k3s could not be made; k3s itself works without it");
+        }
+    }
+}
+
+/// Removes the part files of other releases after an installation.
+fn sweep(target: &Path) {
+    let Some(directory) = target.parent() else { return };
+    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
+        if name.starts_with(".muster-k3s-") && name.ends_with(".part") {
+            let _ = fs::remove(&directory.join(name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

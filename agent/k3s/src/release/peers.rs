@@ -1,0 +1,128 @@
+//! Fetches a file of k3s from the cluster's servers, and verifies it with the checksum in their claims.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use muster_core::decide::suppliers::{Need, Offer, Suppliers, Supply};
+use muster_core::types::Sha256;
+use muster_sys::edge::http::{Http, HttpRequest};
+use muster_sys::edge::task::blocking;
+use muster_sys::edge::{clock, fs};
+use ring::digest::{Context, SHA256};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::transfer::{AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
+use crate::backup::exchange::AT_MOST;
+
+pub(super) const PATH: &str = "/k3s/";
+/// The name of this source in messages.
+pub(super) const NAME: &str = "the cluster's servers";
+const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
+/// The pause grows to this while all servers are busy, because thousands of agents may be asking.
+const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+
+/// The engine's latest view of the servers.
+pub type Peers = watch::Receiver<Suppliers>;
+
+enum Transfer {
+    Verified,
+    Busy,
+}
+
+/// Writes the verified file to `part`. Returns `None` if the servers do not supply it. Each server may fail once.
+pub(super) async fn fetch_file(
+    peers: &Peers,
+    need: &Need<'_>,
+    part: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<Option<Offer>, AttemptError> {
+    let began = Instant::now();
+    let http = Http::new();
+    let mut failed = Vec::new();
+    let mut failure = None;
+    let wait = |reason: String, pause: Duration| {
+        progress.send_replace(Progress { source: NAME.into(), waits: Some(reason), ..Progress::default() });
+        sleep(pause)
+    };
+
+    loop {
+        let supply = peers.borrow().choose_supply(need, began.elapsed());
+        let mut offer = match supply {
+            Supply::Fetch(offer) => offer,
+            Supply::OwnSources => break,
+            Supply::Wait(reason) => {
+                wait(reason, SHORTEST_PAUSE).await;
+                continue;
+            }
+        };
+
+        let first = usize::from(clock::random::<1>().unwrap_or_default()[0]) % offer.from.len();
+        offer.from.rotate_left(first);
+        offer.from.retain(|server| !failed.contains(server));
+
+        let mut is_any_busy = false;
+        for server in &offer.from {
+            match download(&http, *server, &offer.sha256, part, progress).await {
+                Ok(Transfer::Verified) => return Ok(Some(offer)),
+                Ok(Transfer::Busy) => is_any_busy = true,
+                Err(error) => {
+                    failed.push(*server);
+                    failure = Some(error);
+                }
+            }
+            let _ = fs::remove(part);
+        }
+        if !is_any_busy {
+            break;
+        }
+
+        let pause = (began.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+        wait("waits for its turn: the servers send k3s to other machines".into(), pause).await;
+    }
+    failure.map_or(Ok(None), Err)
+}
+
+async fn download(
+    http: &Http,
+    server: SocketAddr,
+    wanted: &Sha256,
+    part: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<Transfer, AttemptError> {
+    let place = format!("http://{server}{PATH}{wanted}");
+    let file = fs::remove(part).and_then(|()| fs::create_new(part));
+    let mut file = file.map_err(|error| write_error(part, error.io()))?;
+    progress.send_replace(Progress { source: format!("the server {}", server.ip()), ..Progress::default() });
+
+    let mut digest = Context::new(&SHA256);
+    let mut write = |chunk: &[u8]| {
+        progress.send_modify(|progress| progress.done += chunk.len() as u64);
+        if progress.borrow().done > BINARY_BYTES {
+            return Err(std::io::Error::other("the download is too large"));
+        }
+        digest.update(chunk);
+        file.write_all(chunk).map(|()| Duration::ZERO)
+    };
+    let mut received = progress.subscribe();
+    let stall = async { while timeout(STALL_TIMEOUT, received.changed()).await.is_ok() {} };
+
+    let request = HttpRequest::anonymous(&place, AT_MOST, 4_096);
+    let answer = tokio::select! {
+        answer = http.stream(&request, None, &mut write) => answer.map_err(|error| unreadable(&server.to_string(), error))?,
+        () = stall => return Err(unreadable(&place, "the server has stopped sending")),
+    };
+
+    let found = hex::encode(digest.finish());
+    match answer.status {
+        200 if found == wanted.as_str() => {}
+        200 => return Err(AttemptError::Sum { place, wanted: wanted.clone(), found }),
+        503 => return Ok(Transfer::Busy),
+        _ => return Err(AttemptError::Missing { place }),
+    }
+
+    blocking(move || file.sync_all()).await.map_err(|error| write_error(part, error))?;
+    Ok(Transfer::Verified)
+}

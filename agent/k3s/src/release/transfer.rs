@@ -1,0 +1,196 @@
+//! Copies or downloads into a part file, reports progress, and resumes after an interruption.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_core::types::Sha256;
+use muster_sys::edge::http::{web, why_failed};
+use muster_sys::edge::task::blocking;
+use reqwest::{StatusCode, header};
+use tokio::sync::watch;
+
+use super::{ElfError, SourceError};
+
+/// A transfer is aborted after stalling this long. Its total time is unlimited.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Most bytes of a binary: several times the largest release.
+pub(super) const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
+/// How often one attempt resumes a transfer that makes progress.
+const MAX_RESUMES: usize = 5;
+
+/// The progress of an installation.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Progress {
+    /// The source in use; empty before the first.
+    pub source: String,
+    /// Bytes received so far.
+    pub done: u64,
+    /// The total bytes, once known.
+    pub total: Option<u64>,
+    /// Why nothing is being transferred.
+    pub waits: Option<String>,
+}
+
+impl Progress {
+    /// Whether the source in use is another machine.
+    pub fn is_remote(&self) -> bool {
+        !self.source.is_empty() && !self.source.starts_with('/')
+    }
+}
+
+/// Why one source failed. The target is untouched.
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    /// The source cannot be used as it is written in the settings.
+    #[error("{0}")]
+    Source(SourceError),
+    /// The checksum file or the binary is not there.
+    #[error("{place} is not there")]
+    Missing { place: String },
+    /// A directory of the machine has the binary and no checksum file.
+    #[error(
+        "{place} is not there: {name} needs its checksum next to it. Run: cd {directory} && sha256sum {name} > {file}"
+    )]
+    NoSums { place: String, directory: String, file: String, name: String },
+    /// The source could not be read or fetched completely. The received part is kept for the next attempt.
+    #[error("cannot read {place}: {cause}")]
+    Read { place: String, cause: String },
+    #[error("{place} lists no SHA-256 for {name}")]
+    NoSum { place: String, name: String },
+    /// The bytes do not match the checksum file. They are removed.
+    #[error("{place} has SHA-256 {found}, wanted {wanted}")]
+    Sum { place: String, wanted: Sha256, found: String },
+    /// The binary is for another machine, or is not an executable. It is removed.
+    #[error("{place} cannot run here: {cause}")]
+    Machine { place: String, cause: ElfError },
+    /// The binary is of another release. It is removed.
+    #[error("{place} says it is {found}, wanted {wanted}")]
+    Version { place: String, wanted: String, found: String },
+    /// The part file or the target could not be written.
+    #[error("cannot write {}: {cause}", path.display())]
+    Write { path: PathBuf, cause: String },
+}
+
+pub fn write_error(path: &Path, cause: impl Display) -> AttemptError {
+    AttemptError::Write { path: path.to_owned(), cause: cause.to_string() }
+}
+
+pub fn unreadable(place: &str, cause: impl Display) -> AttemptError {
+    AttemptError::Read { place: place.to_owned(), cause: cause.to_string() }
+}
+
+pub fn read_error(url: &str, error: &reqwest::Error) -> AttemptError {
+    unreadable(url, why_failed(url, STALL_TIMEOUT, error))
+}
+
+/// Copies a file whole, from its beginning.
+pub async fn copy(
+    from: &Path,
+    part: &File,
+    path: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let (from, path, progress) = (from.to_owned(), path.to_owned(), progress.clone());
+    let mut part = part.try_clone().map_err(|error| write_error(&path, error))?;
+    blocking(move || {
+        let place = from.display().to_string();
+        let unread = |error: std::io::Error| match error.kind() {
+            std::io::ErrorKind::NotFound => AttemptError::Missing { place: place.clone() },
+            _ => unreadable(&place, error),
+        };
+        let unwritten = |error: std::io::Error| write_error(&path, error);
+        let mut source = File::open(&from).map_err(unread)?;
+        let total = source.metadata().map_err(unread)?.len();
+        part.set_len(0).and_then(|()| part.rewind()).map_err(unwritten)?;
+        let (mut buffer, mut done) = (vec![0_u8; 256 * 1024], 0);
+        while let count @ 1.. = source.read(&mut buffer).map_err(unread)? {
+            part.write_all(&buffer[..count]).map_err(unwritten)?;
+            done += count as u64;
+            progress.send_modify(|progress| (progress.done, progress.total) = (done, Some(total)));
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Appends to the part file until the download is complete. It resumes as long as it makes progress, and
+/// keeps the partial file for the next attempt.
+pub async fn download(
+    url: &str,
+    part: &File,
+    path: &Path,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let mut resumes = 0;
+    loop {
+        let have = part.metadata().map_err(|error| write_error(path, error))?.len();
+        match transfer(url, part, path, have, progress).await {
+            Ok(()) => return Ok(()),
+            Err(error @ AttemptError::Read { .. }) => {
+                let now = part.metadata().map_err(|error| write_error(path, error))?.len();
+                resumes += 1;
+                if now <= have || resumes > MAX_RESUMES {
+                    return Err(error);
+                }
+                tracing::info!(url, bytes = now, "download interrupted; resuming");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+async fn transfer(
+    url: &str,
+    mut part: &File,
+    path: &Path,
+    have: u64,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), AttemptError> {
+    let mut response = get(url, have).await?;
+    let mut done = match response.status() {
+        // The file was already complete. The checksum verifies that.
+        StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
+        StatusCode::PARTIAL_CONTENT if begins_at(&response, have) => have,
+        StatusCode::PARTIAL_CONTENT => {
+            return Err(unreadable(url, format!("it sent another range than the one from byte {have} on")));
+        }
+        _ => 0,
+    };
+    let total = response.content_length().map(|left| done + left);
+    part.set_len(done).map_err(|error| write_error(path, error))?;
+    part.seek(SeekFrom::Start(done)).map_err(|error| write_error(path, error))?;
+    progress.send_modify(|progress| (progress.done, progress.total) = (done, total));
+    while let Some(chunk) = response.chunk().await.map_err(|error| read_error(url, &error))? {
+        done += chunk.len() as u64;
+        if done > BINARY_BYTES {
+            return Err(write_error(path, "the download is too large"));
+        }
+        part.write_all(&chunk).map_err(|error| write_error(path, error))?;
+        progress.send_modify(|progress| progress.done = done);
+    }
+    match total {
+        Some(total) if done < total => {
+            Err(unreadable(url, format!("it ended after {done} of {total} bytes")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn begins_at(response: &reqwest::Response, have: u64) -> bool {
+    let range = response.headers().get(header::CONTENT_RANGE).and_then(|value| value.to_str().ok());
+    range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()) == Some(have)
+}
+
+/// Asks for a URL from a byte on.
+pub async fn get(url: &str, from: u64) -> Result<reqwest::Response, AttemptError> {
+    let response = web::download(url, from, STALL_TIMEOUT).await.map_err(|error| read_error(url, &error))?;
+    match response.status() {
+        status if status.is_success() => Ok(response),
+        StatusCode::RANGE_NOT_SATISFIABLE if from > 0 => Ok(response),
+        StatusCode::NOT_FOUND | StatusCode::GONE => Err(AttemptError::Missing { place: url.to_owned() }),
+        status => Err(unreadable(url, format!("the server answered {status}"))),
+    }
+}

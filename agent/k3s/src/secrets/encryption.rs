@@ -1,0 +1,230 @@
+//! Encryption of Secrets: whether a cluster has it, and the requests that `k3s secrets-encrypt` sends to the
+//! server on this machine (`pkg/server/handlers/secrets-encrypt.go`).
+//!
+//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server
+//! gets. One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and
+//! a server of an existing cluster gets the flag only with a [file without keys](super::key_file).
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::decide::K3sFileFault;
+use muster_core::k3s::step::Release;
+use muster_core::types::{KeyStep, Known, Secret, Why, server_url};
+use muster_sys::edge::fs;
+use muster_sys::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::key_file::{self, FLAG, KeyFile};
+use crate::config::config_file::{is_false, musters_keys};
+use crate::config::held::{self, FlagValues};
+use crate::config::own::drop_ins;
+use crate::probe::ca_of_servers;
+use crate::{CaBundle, Paths};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The value of a flag for servers. `settings` include the operator's `config.yaml`.
+fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
+    let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
+    let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
+    later.or_else(|| own.map(|(_, value)| value.clone()))
+}
+
+/// Whether the operator asks for encryption.
+pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
+    flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
+}
+
+/// Why k3s cannot change keys step by step, so that Secrets stay readable.
+pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
+    if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
+        return Some(
+            "k3s can add only aescbc keys while Secrets stay readable. Remove secrets-encryption-provider",
+        );
+    }
+    (!Release::parse(release).is_some_and(Release::survives_key_rotation))
+        .then_some("this needs k3s v1.33.10, v1.34.6, v1.35.3 or later. Run: muster upgrade k3s RELEASE")
+}
+
+/// Whether the server on this disk has keys. `None` until a server has started here.
+pub fn has_keys(paths: &Paths) -> Option<bool> {
+    // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the
+    // token.
+    let has = |name: &&str| {
+        fs::known_there(&paths.data_dir.join(name)).assume_absent("there is then no answer").is_some()
+    };
+    match key_file::count(paths) {
+        Known::Yes(1..) => Some(true),
+        Known::Yes(0) | Known::Absent => {
+            ["server/cred/passwd", "server/token"].iter().all(has).then_some(false)
+        }
+        Known::Unknown(_) => None,
+    }
+}
+
+/// The flag in the configuration that Muster last wrote here.
+pub fn as_configured(paths: &Paths) -> Option<bool> {
+    Some(musters_keys(paths)?.get(FLAG).is_some_and(|value| !is_false(value)))
+}
+
+/// The flags that a joining server takes from the server that it joins, because k3s refuses it otherwise.
+pub struct ServerFlags {
+    pub encrypts: bool,
+    pub held: FlagValues,
+}
+
+/// Queries a server for the flags with which it runs.
+pub async fn of_server(
+    http: &Http,
+    base: &str,
+    ca: &CaBundle,
+    agent_password: &Secret,
+) -> anyhow::Result<ServerFlags> {
+    let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
+    let credentials = Credentials::Password { user: "node", password: agent_password };
+    let deadline = crate::supervisor::DEADLINE;
+    let request = HttpRequest { url: &url, trust: &trust, credentials, deadline, most_bytes: 1 << 20 };
+    let failed = format!("cannot ask {base} for the cluster's flags");
+    let answer = http.get(&request).await.with_context(|| failed.clone())?;
+    ensure!(answer.status == 200, "{failed}: it answers {}: {}", answer.status, answer.excerpt());
+    let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let Some(encrypts) = config["EncryptSecrets"].as_bool() else {
+        bail!("{failed}: its answer has another form")
+    };
+    Ok(ServerFlags { encrypts, held: held::of_server(&config) })
+}
+
+/// Reports that the setting was removed from a cluster that has keys.
+pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
+    (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
+        .then(|| K3sFileFault::EncryptionUnset.why())
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct EncryptionStatus {
+    pub enable: bool,
+    pub stage: String,
+    /// Its kind and its name, such as `AES-CBC aescbckey`.
+    #[serde(rename = "activekey")]
+    pub active_key: String,
+}
+
+pub struct EncryptionApi<'a> {
+    pub http: &'a Http,
+    pub paths: &'a Paths,
+    pub loopback: IpAddr,
+    pub password: &'a Secret,
+}
+
+impl EncryptionApi<'_> {
+    pub async fn status(&self) -> anyhow::Result<EncryptionStatus> {
+        Ok(serde_json::from_slice(&self.call("encrypt/status", None).await?)?)
+    }
+
+    /// k3s refuses a step while the servers' keys differ, or if it was taken already.
+    ///
+    /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
+    /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
+    /// so the next step is forced. With a single key, repeating it does no harm.
+    pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
+        let keys = key_file::count(self.paths).into_result()?;
+        let force = step == KeyStep::Rotate && keys == Some(1);
+        self.call("encrypt/config", Some(json!({ "stage": step, "force": force }))).await?;
+        if step == KeyStep::Prepare && keys == Some(0) {
+            self.call("encrypt/config", Some(json!({ "enable": false }))).await?;
+        }
+        Ok(())
+    }
+
+    /// The keys in the datastore, which every server takes when it starts.
+    pub async fn stored_keys(&self) -> anyhow::Result<Option<KeyFile>> {
+        const UNREADABLE: &str = "k3s's bootstrap data cannot be read";
+        let files: Value =
+            serde_json::from_slice(&self.call("server-bootstrap", None).await?).ok().context(UNREADABLE)?;
+        let Some(content) = files["EncryptionConfig"]["Content"].as_str() else { return Ok(None) };
+        let file = STANDARD.decode(content).ok().and_then(|text| KeyFile::parse(&text));
+        file.context(UNREADABLE).map(Some)
+    }
+
+    async fn call(&self, path: &str, body: Option<Value>) -> anyhow::Result<Vec<u8>> {
+        let ca = ca_of_servers(self.paths);
+        let trust = Trust::Only(ca.yes().context("k3s's CA cannot be read")?.pem().to_vec());
+        let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
+        let credentials = Credentials::Password { user: "server", password: self.password };
+        let request =
+            HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 1 << 20 };
+        let answer = match body {
+            Some(body) => {
+                self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await?
+            }
+            None => self.http.get(&request).await?,
+        };
+        ensure!(answer.status == 200, "k3s answers: {}. For the cause: journalctl -u k3s", answer.excerpt());
+        Ok(answer.body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::key_file::tests::{FILE, ONE_KEY};
+    use super::*;
+    use crate::config::own::tests::{host, write};
+    use crate::config::own::with_users_keys;
+    use crate::testing::settings;
+
+    #[test]
+    fn the_last_file_that_k3s_reads_says_what_is_wanted() {
+        let (_root, paths) = host("secrets-encryption: true\n");
+        let wanted = || is_wanted(&with_users_keys(&settings(), &paths).0, &paths);
+        assert!(wanted());
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption: \"false\"\n");
+        assert!(!wanted());
+        write(&paths, "etc/rancher/k3s/config.yaml.d/20.yaml", "secrets-encryption: true\n");
+        assert!(wanted());
+    }
+
+    #[test]
+    fn a_disk_says_nothing_before_a_server_has_started_on_it() {
+        let (_root, paths) = host("");
+        key_file::prevent_own_key(&paths).unwrap();
+        for (file, expected) in [("cred/passwd", None), ("token", Some(false))] {
+            write(&paths, &format!("var/lib/rancher/k3s/server/{file}"), "x");
+            assert_eq!(has_keys(&paths), expected, "with {file}");
+        }
+    }
+
+    #[test]
+    fn a_server_with_keys_reports_a_removed_setting() {
+        let (_root, paths) = host("");
+        assert_eq!(kept(&settings(), &paths), None);
+        write(&paths, FILE, ONE_KEY);
+        assert!(kept(&settings(), &paths).unwrap().next.contains("secrets-encryption = true"));
+    }
+
+    #[tokio::test]
+    async fn no_step_is_taken_with_a_key_file_that_cannot_be_read() {
+        let (_root, paths) = host("");
+        write(&paths, FILE, "{");
+        let (http, password) = (&Http::new(), &Secret::new("password".to_owned()));
+        let api = EncryptionApi { http, paths: &paths, loopback: [127, 0, 0, 1].into(), password };
+        let error = api.run_step(KeyStep::Prepare).await.unwrap_err();
+        assert!(error.is::<muster_core::types::Unread>(), "{error}");
+    }
+
+    #[test]
+    fn an_old_k3s_and_secretbox_get_no_first_key() {
+        let (_root, paths) = host("");
+        let blocks = |release| obstacle(&settings(), &paths, release).is_some();
+        assert!(!blocks("v1.36.3+k3s1") && blocks("v1.34.5+k3s1"));
+        write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption-provider: secretbox\n");
+        assert!(blocks("v1.36.3+k3s1"));
+    }
+}

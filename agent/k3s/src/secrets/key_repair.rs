@@ -1,0 +1,128 @@
+//! Repairs a cluster whose servers each made their own key for Secrets.
+//!
+//! Such keys all have one name, so the API server cannot tell them apart in one file. Instead each server
+//! rewrites, unencrypted, the Secrets that it can read. It gives up its key only when no Secret is encrypted
+//! any more.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use muster_core::types::Known;
+use muster_kube::{KubeApi, refused};
+use muster_sys::edge::http::WriteMode;
+use muster_sys::edge::{clock, fs};
+use serde_json::json;
+
+use super::encryption::EncryptionApi;
+use super::key_file::{self, ANNOTATION, ENCRYPTED, KeyFile};
+use crate::Paths;
+use crate::etcd::EtcdApi;
+
+/// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot
+/// read.
+pub const API_SERVER_PORT: u16 = 6444;
+/// The API server reads its key file once a minute.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(150);
+const RELOAD_POLL: Duration = Duration::from_secs(2);
+/// Where etcd has the Secrets, and the first key after them.
+const SECRETS: (&str, &str) = ("/registry/secrets/", "/registry/secrets0");
+/// A Secret holds up to 1 MiB, and JSON makes it longer.
+const SECRET_BYTES: usize = 4 << 20;
+
+/// The result of a repair on one server.
+pub enum Repaired {
+    /// These Secrets, as `namespace/name`, are still encrypted. This server keeps its key.
+    Partly(Vec<String>),
+    /// No Secret is encrypted. This file has a copy of the server's former key.
+    Fully(PathBuf),
+}
+
+pub struct KeyRepair<'a> {
+    pub paths: &'a Paths,
+    pub node: &'a str,
+    pub supervisor: EncryptionApi<'a>,
+    pub api: KubeApi<'a>,
+    pub etcd: EtcdApi<'a>,
+}
+
+impl KeyRepair<'_> {
+    /// Runs the repair. It may be interrupted and repeated at any point.
+    ///
+    /// # Errors
+    /// When this server has no key of its own, or k3s does not answer. No key is lost then.
+    pub async fn run(&self, say: impl Fn(&str)) -> anyhow::Result<Repaired> {
+        let own = self.own_key().await?;
+        fs::write_atomic(&key_file::path(self.paths), own.for_reading().as_bytes(), 0o600)?;
+        say("Waiting up to a minute until this server writes Secrets unencrypted.");
+        self.await_reload().await?;
+        say("Rewriting the Secrets that this server can read.");
+        for secret in self.encrypted(SECRETS).await? {
+            self.rewrite(&secret).await?;
+        }
+        let left = self.encrypted(SECRETS).await?;
+        if !left.is_empty() {
+            return Ok(Repaired::Partly(left));
+        }
+        let shown = json!({ "metadata": { "annotations": { ANNOTATION: key_file::state_without_keys() } } });
+        self.api.merge_node(self.node, shown, None).await?;
+        Ok(Repaired::Fully(key_file::set_keys_aside(self.paths)?))
+    }
+
+    /// This server's key file, if k3s made it here and the datastore does not have it.
+    async fn own_key(&self) -> anyhow::Result<KeyFile> {
+        let own = KeyFile::read(self.paths);
+        let is_first = key_file::state(self.paths).into_result()?.is_some_and(|state| state.is_start());
+        let own = match own {
+            Known::Yes(own) if is_first && own.keys().next().is_some() => own,
+            Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
+            _ => bail!("this server has no key of its own, so it needs no repair. Nothing was changed"),
+        };
+        let stored = self.supervisor.stored_keys().await;
+        let stored = stored.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
+        ensure!(
+            !stored.is_some_and(|stored| stored.keys().any(|key| own.keys().any(|own| own == key))),
+            "this server has the cluster's key, so it needs no repair. Nothing was changed"
+        );
+        Ok(own)
+    }
+
+    /// Writes a Secret until etcd has it unencrypted.
+    async fn await_reload(&self) -> anyhow::Result<()> {
+        let (name, all) = (format!("muster-repair-{}", self.node), "/api/v1/namespaces/kube-system/secrets");
+        let key = format!("{}kube-system/{name}", SECRETS.0);
+        let secret =
+            json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
+        let until = clock::since_boot() + RELOAD_TIMEOUT;
+        loop {
+            let answer =
+                self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
+            // 409: an interrupted repair left it behind.
+            ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
+            let is_plain = self.encrypted((&key, &format!("{key}\0"))).await?.is_empty();
+            self.api.send_delete(&format!("{all}/{name}"), &json!({}), SECRET_BYTES).await?;
+            if is_plain && answer.status == 201 {
+                return Ok(());
+            }
+            ensure!(clock::since_boot() < until, "k3s does not load its key file. See journalctl -u k3s");
+            tokio::time::sleep(RELOAD_POLL).await;
+        }
+    }
+
+    /// The encrypted Secrets in a range of etcd's keys. The API cannot list Secrets while one is unreadable.
+    async fn encrypted(&self, (from, to): (&str, &str)) -> anyhow::Result<Vec<String>> {
+        let keys = self.etcd.keys_where(from, to, |value| value.starts_with(ENCRYPTED)).await?;
+        Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS.0)).map(str::to_owned).collect())
+    }
+
+    /// A Secret that this server cannot read or write stays as it is, and the next listing finds it.
+    async fn rewrite(&self, secret: &str) -> anyhow::Result<()> {
+        let (namespace, name) = secret.split_once('/').context("a Secret has no namespace")?;
+        let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+        let answer = self.api.get(&path, SECRET_BYTES).await?;
+        if answer.status == 200 {
+            self.api.write(WriteMode::Replace, &path, answer.body, SECRET_BYTES).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! Ends the pods of a machine whose k3s is stopped, and confirms that none of their processes is left.
+//!
+//! Muster's unit may not signal another user's process, and its unmounts do not reach the host. So a transient
+//! unit does the work, which needs no change to the units of earlier releases.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_core::types::chain;
+use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::systemd::{Init, InitKind};
+use muster_sys::edge::{clock, exec};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::pod_processes::{Part, PodProcess, Pods, Tracker};
+use super::{pod_mounts, pod_network};
+use crate::config::render::GRACE;
+
+const SERVICE: &str = "muster-end-pods";
+/// The grace periods in seconds, by the pods' UIDs. Only the API and containerd's database have them, and
+/// neither answers during a repair.
+const GRACE_FILE: &str = "pod-grace.json";
+const LONGEST_GRACE: Duration = Duration::from_secs(3_600);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, thiserror::Error)]
+pub enum EndPodsError {
+    #[error("it is unknown whether pods still run")]
+    Unknown(#[from] FsError),
+    #[error("process {} ({}) of a pod has not ended", .0.pid, .0.name)]
+    StillRuns(PodProcess),
+}
+
+/// How long each pod may take to stop.
+pub struct GracePeriods {
+    seconds: BTreeMap<String, u64>,
+    fallback: Duration,
+}
+
+impl GracePeriods {
+    pub fn fixed(period: Duration) -> Self {
+        Self { seconds: BTreeMap::new(), fallback: period }
+    }
+
+    fn load(run_dir: &Path) -> Self {
+        let saved =
+            fs::known_json(&run_dir.join(GRACE_FILE)).assume_absent("pods get the time of a shutdown");
+        Self { seconds: saved.unwrap_or_default(), fallback: GRACE }
+    }
+
+    pub fn save(run_dir: &Path, seconds: &BTreeMap<String, u64>) {
+        if Self::load(run_dir).seconds != *seconds
+            && let Err(error) = fs::write_json(&run_dir.join(GRACE_FILE), seconds)
+        {
+            tracing::debug!(error = %chain(&error), "the pods' grace periods were not saved");
+        }
+    }
+
+    fn period_of(&self, process: &PodProcess) -> Duration {
+        let seconds = process.pod_uid.as_ref().and_then(|uid| self.seconds.get(uid));
+        seconds.map_or(self.fallback, |seconds| Duration::from_secs(*seconds).min(LONGEST_GRACE))
+    }
+}
+
+/// Asks each container to stop, and kills what outlasts its grace period.
+pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPodsError> {
+    let mut tracker = Tracker::new(Path::new("/"), pods);
+    let began = clock::since_boot();
+    let mut running = tracker.list_running()?;
+    let longest = running.iter().map(|process| grace.period_of(process)).max().unwrap_or_default();
+
+    for process in running.iter().filter(|process| process.part == Part::Main) {
+        send_signal(process, Signal::SIGTERM);
+    }
+
+    while let Some(first) = running.first() {
+        let waited = clock::since_boot().saturating_sub(began);
+        let workload = running.iter().find(|process| process.part != Part::Support);
+        if waited > longest + KILL_TIMEOUT {
+            return Err(EndPodsError::StillRuns(workload.unwrap_or(first).clone()));
+        }
+
+        for process in &running {
+            let is_due = match process.part {
+                Part::Support => workload.is_none(),
+                Part::Main | Part::Child => waited >= grace.period_of(process),
+            };
+            if is_due {
+                send_signal(process, Signal::SIGKILL);
+            }
+        }
+
+        tokio::time::sleep(POLL_INTERVAL).await;
+        running = tracker.list_running()?;
+    }
+    Ok(())
+}
+
+fn send_signal(process: &PodProcess, signal: Signal) {
+    // Only the next list shows whether the process has ended, whatever this call returns.
+    let _ = kill(Pid::from_raw(process.pid), signal);
+}
+
+/// The work of the transient unit, and its command line.
+#[derive(Debug, Clone, clap::Args)]
+pub struct EndPods {
+    /// Directory of k3s's data.
+    #[arg(long)]
+    pub k3s_data_dir: PathBuf,
+    /// Directory with the pods' grace periods.
+    #[arg(long)]
+    pub grace_dir: PathBuf,
+    /// Also free the pods' mounts, addresses and rules, because containerd will not know them.
+    #[arg(long)]
+    pub clean_up: bool,
+}
+
+impl EndPods {
+    /// Succeeds only if no process of any pod is left.
+    pub async fn run_and_confirm(&self, init: &dyn Init) -> Result<(), EndPodsError> {
+        let mut tracker = Tracker::new(Path::new("/"), Pods::All);
+        tracker.list_running()?;
+
+        let attempt = match init.kind() {
+            InitKind::Systemd => self.run_outside_sandbox(init).await,
+            InitKind::OpenRc => self.run_here().await,
+        };
+        if let Err(error) = attempt {
+            tracing::warn!("the pods were not ended or cleaned up completely: {error:#}");
+        }
+
+        let left = tracker.list_running()?.into_iter().min_by_key(|process| process.part == Part::Support);
+        left.map_or(Ok(()), |process| Err(EndPodsError::StillRuns(process)))
+    }
+
+    pub async fn run_here(&self) -> anyhow::Result<()> {
+        end_processes(Pods::All, &GracePeriods::load(&self.grace_dir)).await?;
+
+        if self.clean_up {
+            let released = pod_network::release_all(Path::new("/"), &self.k3s_data_dir).await;
+            // The kubelet keeps its volumes mounted for the new containers.
+            pod_mounts::unmount(&["/run/k3s/containerd/"])?;
+            released?;
+        }
+        Ok(())
+    }
+
+    async fn run_outside_sandbox(&self, init: &dyn Init) -> anyhow::Result<()> {
+        // The unit exists only if Muster was restarted during a repair.
+        let _ = init.stop(SERVICE, KILL_TIMEOUT).await;
+
+        let unit = format!("--unit={SERVICE}");
+        // An upgrade may have replaced the program's file with another version.
+        let program = format!("/proc/{}/exe", std::process::id());
+        let data_dir = format!("--k3s-data-dir={}", self.k3s_data_dir.display());
+        let grace_dir = format!("--grace-dir={}", self.grace_dir.display());
+        let mut arguments = vec![
+            "--quiet",
+            "--collect",
+            &unit,
+            "--description=Muster ends the pods before a repair",
+            // Unlike `--wait`, this waits without D-Bus.
+            "--property=Type=oneshot",
+            // It must not outlive a start of k3s, or it would end the new pods.
+            "--property=Conflicts=k3s.service k3s-agent.service",
+            "--",
+            &program,
+            "end-pods",
+            &data_dir,
+            &grace_dir,
+        ];
+        if self.clean_up {
+            arguments.push("--clean-up");
+        }
+
+        exec::run("systemd-run", &arguments, LONGEST_GRACE + CLEANUP_TIMEOUT).await?;
+        Ok(())
+    }
+}

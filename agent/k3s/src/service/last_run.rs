@@ -1,0 +1,245 @@
+//! Distinguishes a k3s that a person stopped from one that Muster stopped, or that has not run since the
+//! boot.
+//!
+//! The init system restarts a k3s that exits by itself. So a service that ran, and is down although Muster
+//! did not stop it and the gate did not refuse, was stopped by hand. The note is in the run directory, so it
+//! survives a restart of Muster but not a reboot.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, chain};
+use muster_sys::edge::fs;
+use muster_sys::edge::systemd::UnitState;
+use serde::{Deserialize, Serialize};
+
+/// A stop that lasted this long was not part of `systemctl stop muster k3s`.
+const CONFIRM_DELAY: Duration = Duration::from_secs(2);
+
+/// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same
+/// numbers.
+pub type LogIdentity = (u64, u64);
+
+pub fn log_identity(data_dir: &Path) -> Known<LogIdentity> {
+    let path = data_dir.join("server/db/etcd/member/wal");
+    fs::known_metadata(&path).map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Running,
+    /// Muster itself was stopped while k3s ran. Starting Muster then also starts k3s.
+    Unwatched,
+    Stopped,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Note {
+    service: String,
+    pid: u32,
+    /// The log with which this process voted.
+    log: Option<LogIdentity>,
+    state: State,
+}
+
+/// One reading of the service of this machine's role.
+pub struct Reading<'a> {
+    pub role: K3sRole,
+    pub unit: &'a Known<UnitState>,
+    pub votes: bool,
+    pub log: Known<LogIdentity>,
+}
+
+/// The last run of k3s in this boot.
+#[derive(Debug)]
+pub struct LastRun {
+    path: PathBuf,
+    note: Option<Note>,
+    saved: Option<Note>,
+    down_since: Option<Duration>,
+    data_replaced: bool,
+}
+
+impl LastRun {
+    pub fn load(run_dir: &Path) -> Self {
+        let path = run_dir.join("k3s-run.json");
+        let note: Option<Note> =
+            fs::known_json(&path).assume_absent("it is of this boot, and is replaced whole");
+        Self { path, saved: note.clone(), note, down_since: None, data_replaced: false }
+    }
+
+    pub fn is_stopped_by_hand(&self) -> bool {
+        self.down_since.is_some()
+    }
+
+    pub fn is_data_replaced(&self) -> bool {
+        self.data_replaced
+    }
+
+    /// `reading` is `None` on a machine that has no role.
+    pub fn update(&mut self, now: Duration, reading: Option<Reading<'_>>) {
+        let Some(Reading { role, unit, votes, log }) = reading else { return self.clear() };
+        let unit = match unit {
+            Known::Yes(unit) if !(unit.was_gated() && unit.is_down()) => unit,
+            Known::Yes(_) | Known::Absent => return self.clear(),
+            Known::Unknown(_) => return,
+        };
+        self.note.take_if(|note| note.service != role.service());
+        if unit.is_up() {
+            let opened =
+                self.note.as_ref().filter(|note| note.pid == unit.main_pid).and_then(|note| note.log);
+            self.data_replaced = opened.is_some() && !log.is_unknown() && opened != log.yes().copied();
+            let log = opened.or(log.yes().copied().filter(|_| votes));
+            let service = role.service().to_owned();
+            self.note = Some(Note { service, pid: unit.main_pid, log, state: State::Running });
+            self.down_since = None;
+        } else if unit.is_down() {
+            let Some(note) = self.note.as_mut().filter(|note| note.state != State::Unwatched) else {
+                return self.clear();
+            };
+            if now.saturating_sub(*self.down_since.get_or_insert(now)) >= CONFIRM_DELAY {
+                note.state = State::Stopped;
+            }
+            self.data_replaced = false;
+        }
+    }
+
+    fn clear(&mut self) {
+        (self.note, self.down_since, self.data_replaced) = (None, None, false);
+    }
+
+    /// Call before Muster starts or stops k3s.
+    pub fn forget(&mut self) {
+        self.clear();
+        self.save();
+    }
+
+    /// Call when Muster shuts down cleanly.
+    pub fn stop_watching(&mut self) {
+        if let Some(note) = self.note.as_mut().filter(|note| note.state == State::Running) {
+            note.state = State::Unwatched;
+        }
+        self.save();
+    }
+
+    pub fn save(&mut self) {
+        if self.note == self.saved {
+            return;
+        }
+        let written = match self.note.as_ref().and_then(|note| serde_json::to_vec(note).ok()) {
+            Some(text) => fs::write_volatile(&self.path, &text, 0o600),
+            None => fs::remove(&self.path),
+        };
+        match written {
+            Ok(()) => self.saved.clone_from(&self.note),
+            Err(error) => tracing::debug!(error = %chain(&error), "the note of k3s's run could not be saved"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOG: LogIdentity = (1, 100);
+
+    fn unit(active: &str, result: &str, main_pid: u32) -> Known<UnitState> {
+        Known::Yes(UnitState {
+            active: active.into(),
+            result: result.into(),
+            main_pid,
+            ..UnitState::default()
+        })
+    }
+
+    fn stopped() -> Known<UnitState> {
+        unit("inactive", "success", 0)
+    }
+
+    fn see(run: &mut LastRun, second: u64, unit: &Known<UnitState>, log: Known<LogIdentity>) {
+        run.update(
+            Duration::from_secs(second),
+            Some(Reading { role: K3sRole::Server, unit, votes: true, log }),
+        );
+        run.save();
+    }
+
+    fn running(run_dir: &Path) -> LastRun {
+        let mut run = LastRun::load(run_dir);
+        see(&mut run, 0, &unit("active", "success", 7), Known::Yes(LOG));
+        run
+    }
+
+    /// Whether a new process of Muster treats a stopped k3s as stopped by hand.
+    fn is_kept_stopped(run_dir: &Path) -> bool {
+        let mut run = LastRun::load(run_dir);
+        see(&mut run, 60, &stopped(), Known::Absent);
+        run.is_stopped_by_hand()
+    }
+
+    #[test]
+    fn only_a_stop_that_neither_muster_nor_the_gate_caused_is_by_hand() {
+        for (after, by_hand) in [
+            (stopped(), true),
+            (unit("failed", "exit-code", 0), true),
+            (unit("activating", "exit-code", 0), false),
+            (unit("inactive", "exec-condition", 0), false),
+            (Known::Absent, false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut run = running(dir.path());
+            see(&mut run, 1, &after, Known::Yes(LOG));
+            assert_eq!(run.is_stopped_by_hand(), by_hand, "{after:?}");
+        }
+    }
+
+    #[test]
+    fn k3s_that_has_not_run_since_the_boot_is_started() {
+        assert!(!is_kept_stopped(tempfile::tempdir().unwrap().path()));
+    }
+
+    #[test]
+    fn a_crash_after_musters_own_stop_does_not_keep_k3s_stopped() {
+        let dir = tempfile::tempdir().unwrap();
+        running(dir.path()).forget();
+        assert!(!is_kept_stopped(dir.path()));
+    }
+
+    #[test]
+    fn a_stop_by_hand_outlasts_a_restart_of_muster() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut run = running(dir.path());
+        see(&mut run, 1, &stopped(), Known::Yes(LOG));
+        see(&mut run, 3, &stopped(), Known::Yes(LOG));
+        run.stop_watching();
+        assert!(is_kept_stopped(dir.path()));
+    }
+
+    #[test]
+    fn k3s_that_was_stopped_together_with_muster_starts_with_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut run = running(dir.path());
+        see(&mut run, 1, &stopped(), Known::Yes(LOG));
+        run.stop_watching();
+        assert!(!is_kept_stopped(dir.path()));
+    }
+
+    #[test]
+    fn another_log_under_the_same_process_is_replaced_data() {
+        for (pid, log, replaced) in [
+            (7, Known::Yes(LOG), false),
+            (7, Known::Yes((2, 100)), true),
+            (7, Known::Absent, true),
+            (7, Known::unknown("the log", "I/O error"), false),
+            (8, Known::Yes((2, 100)), false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut run = running(dir.path());
+            see(&mut run, 1, &unit("active", "success", pid), log.clone());
+            assert_eq!(run.is_data_replaced(), replaced, "{pid} {log:?}");
+        }
+    }
+}

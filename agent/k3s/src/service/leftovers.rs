@@ -1,0 +1,109 @@
+//! Cleans up after k3s has stopped: pods, their mounts, their network devices and the packet rules.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use muster_sys::edge::{exec, fs};
+use nix::net::if_::if_nametoindex;
+
+use super::end_pods::{GracePeriods, end_processes};
+use super::pod_mounts::unmount;
+use super::pod_processes::Pods;
+
+/// How long the processes of pods get to end by themselves.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// The prefixes of the paths at which containerd, the kubelet and the network plug-ins mount things.
+const MOUNTS: [&str; 4] =
+    ["/run/k3s/", "/var/lib/kubelet/pods/", "/var/lib/kubelet/plugins/", "/run/netns/cni-"];
+/// The devices that kube-proxy, flannel, Cilium and Calico make. Those of the pods go with their namespaces.
+const DEVICES: &str = "cni0 kube-ipvs0 flannel.1 flannel-v6.1 flannel-wg flannel-wg-v6 cilium_host cilium_net \
+                       cilium_vxlan cilium_geneve cilium_wg0 vxlan.calico vxlan-v6.calico wireguard.cali wg-v6.cali";
+/// The marks of the packet rules of Kubernetes and the network plug-ins.
+const RULE_MARKS: [&str; 9] =
+    ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", ":cali-", "-A cali-", "-j cali-", "\"cali:"];
+
+/// Removes all leftovers. k3s must be stopped. Returns those that remain, which a reboot removes.
+pub async fn end(data_dir: &Path) -> Vec<String> {
+    let programs = programs(data_dir);
+    let (mut left, shown) = (Vec::new(), |error: anyhow::Error| format!("{error:#}"));
+    let ended = end_processes(Pods::OfContainerd, &GracePeriods::fixed(STOP_TIMEOUT)).await;
+    left.extend(ended.err().map(|cause| format!("pods may still run: {cause}")));
+    left.extend(
+        unmount(&MOUNTS).unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]),
+    );
+    // `/sys` may show the devices of another network namespace.
+    for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
+        left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
+    }
+    for family in ["iptables", "ip6tables"] {
+        left.extend(remove_rules(&programs, family).await.err().map(shown));
+    }
+    left
+}
+
+/// The directory of k3s's unpacked programs, as their processes name it.
+pub fn programs(data_dir: &Path) -> PathBuf {
+    std::fs::canonicalize(data_dir.join("data")).unwrap_or_else(|_| data_dir.join("data"))
+}
+
+/// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
+async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Option<String>> {
+    // k3s's iptables begins as a script, which looks for its neighbours on the path.
+    let bundled = ["bin", "bin/aux"].map(|place| programs.join("current").join(place));
+    match exec::run_with_path(name, args, COMMAND_TIMEOUT, &bundled).await {
+        Ok(output) => Ok(Some(output.stdout)),
+        Err(exec::ExecError::Start { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The rules of all other programs. `None` if there is nothing to remove.
+fn other_rules(saved: &str) -> Option<String> {
+    let is_ours = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
+    saved.lines().find(is_ours)?;
+    Some(saved.lines().filter(|line| !is_ours(line)).flat_map(|line| [line, "\n"]).collect())
+}
+
+async fn remove_rules(programs: &Path, family: &str) -> anyhow::Result<()> {
+    let saved = run(programs, &format!("{family}-save"), &[]).await?;
+    let Some(rules) = saved.as_deref().and_then(other_rules) else { return Ok(()) };
+    let room = tempfile::tempdir()?;
+    let file = room.path().join("rules");
+    fs::write_volatile(&file, rules.as_bytes(), 0o600)?;
+    run(programs, &format!("{family}-restore"), &[&file.to_string_lossy()]).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_of_k3s_finds_its_neighbours_and_hides_none_of_the_host() {
+        let programs = tempfile::tempdir().unwrap();
+        let directory = programs.path().join("current/bin/aux");
+        fs::create_directory(&directory, 0o755).unwrap();
+        for (name, target) in [("k3s-script", "/bin/sh"), ("k3s-neighbour", "/bin/sh"), ("sh", "/bin/false")]
+        {
+            std::os::unix::fs::symlink(target, directory.join(name)).unwrap();
+        }
+        let arguments = ["-c", "k3s-neighbour -c 'echo found'"];
+
+        for name in ["k3s-script", "sh"] {
+            assert_eq!(run(programs.path(), name, &arguments).await.unwrap().as_deref(), Some("found\n"));
+        }
+        assert_eq!(run(programs.path(), "k3s-lacks-this", &[]).await.unwrap(), None);
+    }
+
+    #[test]
+    fn the_rules_of_the_host_stay() {
+        let saved = "*filter\n:INPUT DROP [0:0]\n:KUBE-FIREWALL - [0:0]\n-A INPUT -j KUBE-FIREWALL\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
+        let kept = "*filter\n:INPUT DROP [0:0]\n-A INPUT -p tcp --dport 22 -j ACCEPT\nCOMMIT\n";
+        assert_eq!(other_rules(saved).as_deref(), Some(kept));
+        assert_eq!(other_rules(kept), None);
+        let plug_ins = ":CILIUM_INPUT - [0:0]\n:cali-INPUT - [0:0]\n-A INPUT -j CILIUM_INPUT\n\
+                        -A FORWARD -m comment --comment \"cali:S93h\" -m mark --mark 0x10000 -j ACCEPT\nCOMMIT\n";
+        assert_eq!(other_rules(&kept.replace("COMMIT\n", plug_ins)).as_deref(), Some(kept));
+        assert_eq!(other_rules("-A INPUT -m comment --comment cali-office -j ACCEPT\n"), None);
+    }
+}

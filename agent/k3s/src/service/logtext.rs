@@ -1,0 +1,389 @@
+//! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
+//! too often.
+//!
+//! Each row is a hazard with its own number. The table of rules has its meaning and its advice. Specific rows
+//! come before general ones, because k3s wraps one message in another and the first row that matches a line
+//! wins.
+
+use muster_core::k3s::trouble::logged;
+use muster_core::types::{Rule, Why, shorten};
+use muster_kube::quotes::unquote;
+
+use super::proxy::PROXIED;
+
+/// A row of the table.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Hazard {
+    /// Number in the hazard table.
+    pub number: u8,
+    /// The rule that reports it.
+    pub rule: Rule,
+    /// The fragments: any one of these, each with all of its parts, in one line.
+    pub fragments: &'static [&'static [&'static str]],
+}
+
+/// A line of the journal with the hazard it shows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JournalFinding {
+    pub hazard: &'static Hazard,
+    /// The line, cut and without tokens.
+    pub line: String,
+    /// How often it is in the tail.
+    pub times: usize,
+}
+
+impl JournalFinding {
+    pub fn why(&self) -> Why {
+        logged(self.hazard.rule, &self.line)
+    }
+}
+
+macro_rules! hazards {
+    ($($number:literal $rule:ident $([$($part:literal)&+]),+;)+) => {
+        &[$(Hazard {
+            number: $number,
+            rule: Rule::$rule,
+            fragments: &[$(&[$($part),+]),+],
+        }),+]
+    };
+}
+
+#[rustfmt::skip]
+pub const HAZARDS: &[Hazard] = hazards![
+    63 K3sProxy ["failed to do connect handshake"];
+    13 K3sOtherCa ["token CA hash does not match the Cluster CA certificate hash"], ["CA cert validation failed" & "signed by unknown authority"];
+    23 K3sNodePassword ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
+    14 K3sOtherToken ["bootstrap data already found and encrypted with different token"];
+    17 K3sTwoBootstrapKeys ["found multiple bootstrap keys in storage"];
+    // k3s adds "check server token value". With another token it finds the data and logs row 14.
+    16 K3sNoBootstrapData ["no bootstrap data found in datastore"];
+    42 K3sAgentFlag ["flag provided but not defined"];
+    52 K3sUnknownFlag ["Unknown flag" & "found in config.yaml, skipping"];
+    41 K3sNodeLabel ["labels specified with --node-labels"];
+    18 K3sConfigDiffers ["critical configuration value mismatch between servers"], ["critical configuration mismatched:"];
+    50 K3sAgentNewer ["incompatible down-level server detected"];
+    51 K3sNotHttps ["only https:// URLs are supported"];
+    27 K3sClockUnset ["server time isn't set properly"];
+    26 K3sCertificateTime ["x509: certificate has expired or is not yet valid"];
+    28 K3sNameNotInCertificate ["CA cert validation failed" & "tls: "], ["x509: certificate is valid for" & ", not "];
+    15 K3sPasswordRefused ["not authorized"], ["401 Unauthorized"];
+    22 K3sTombstoneNoServer ["tombstone file has been detected but --server is empty"];
+    21 K3sRemoved ["This node has been removed from the cluster"], ["the member has been permanently removed from the cluster"];
+    6 K3sDuplicateName ["duplicate node name found, please use a unique name for this node"];
+    8 K3sDuplicateAddress ["etcdserver: Peer URLs already exists"];
+    9 K3sMembersDiffer ["error validating peerURLs"], ["member count is unequal"];
+    25 K3sNotAMember ["not a member of the etcd cluster"];
+    1 K3sAnotherLearner ["too many learner members in cluster"];
+    2 K3sEtcdUnhealthy ["etcdserver: unhealthy cluster"];
+    4 K3sLearnerBehind ["can only promote a learner member which is in sync with leader"];
+    5 K3sLearnerStalled ["stalled at RaftAppliedIndex"], ["Removed learner"];
+    3 K3sNotYetVoter ["this server has not yet been promoted from learner to voting member"];
+    10 K3sMemberAddTimeout ["MemberAdd request timed out"];
+    30 K3sNotEtcd ["etcd datastore disabled"];
+    11 K3sNoMemberList ["failed to get MemberList from server"], ["Waiting to retrieve etcd cluster member list"];
+    19 K3sFilesNewer ["newer than datastore and could cause a cluster outage"];
+    33 K3sResetWithServer ["cannot perform cluster-reset while server URL is set"];
+    34 K3sResetAgain ["Managed etcd cluster membership was previously reset"];
+    36 K3sRestoreWithoutToken ["token does not exist, please pass --token"];
+    37 K3sSnapshotMissing ["etcd: snapshot path does not exist"];
+    31 K3sApiLate ["ailed to wait for API server to become ready"];
+    43 K3sCgroups ["pids cgroup controller not found"], ["ailed to find memory cgroup"], ["cgroup (v2)"], ["not run on a host using cgroup v1"];
+    44 K3sNoRoute ["no default route"], ["no default routes found"], ["failed to find interface"], ["nable to find default"], ["nable to find a default route"];
+    45 K3sEtcdAlarm ["alarm must be disarmed manually"], ["etcdserver: mvcc: database space exceeded"], ["alarm:NOSPACE"], ["alarm:CORRUPT"];
+    46 K3sSlowDisk ["slow fdatasync"];
+    56 K3sPortTaken ["bind: address already in use"];
+    57 K3sDiskFull ["no space left on device"];
+    47 K3sBootstrapLocked ["Bootstrap key already locked"];
+    55 K3sOtherK3sUnits ["Additional k3s services installed, skipping uninstall of k3s"];
+    20 K3sReconcileSkipped ["Unable to reconcile with remote datastore"];
+    39 K3sClusterUnreachable ["Failed to validate connection to cluster at"];
+    12 K3sJoinServerDown ["failed to get CA certs:"], ["CA cert validation failed"];
+    60 K3sSnapshotter ["snapshotter cannot be enabled for"];
+    40 K3sServerNotReady ["Waiting to retrieve agent configuration; server is not ready"];
+    // These are not rows of that table.
+    58 K3sComponentArgument ["exited: unknown flag: "], ["exited: invalid argument "], ["failed to parse kubelet flag"], ["kube-proxy conntrack configuration: unknown flag: "], ["kube-proxy conntrack configuration: invalid argument "];
+    59 K3sNoexec ["k3s-server" & "executable file not found in $PATH"], ["k3s-agent" & "executable file not found in $PATH"], ["k3s/data/" & "permission denied"];
+    61 K3sBootstrapDataTaken ["no bootstrap data found"];
+    64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
+    65 K3sContainerdTemplate ["template: compiled_template"];
+    62 K3sKmsg ["open /dev/kmsg"];
+    66 K3sIptables ["panic: " & "tables v1."];
+    // Any other exit of k3s must not look like a slow start. Since October 2025 most exits are errors with
+    // exit code 0.
+    90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
+];
+
+/// How the Go runtime begins the report of a crash. k3s also logs panics from which it recovers, within a line.
+const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
+/// Hazards that k3s logs once per start and that hold until the next. The whole run's log is searched for
+/// them.
+const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
+/// Other hazards must be recent, because most messages during a start are transient.
+const RECENT_LINES: usize = 50;
+/// The start of k3s's first log line, in both roles.
+const BEGIN: &str = "Starting k3s ";
+/// The line that the gate logs when it allows a start. k3s's own first line may follow many seconds later.
+pub const GATE_OPENED: &str = "muster gate: k3s may start";
+
+/// The first line of the last run: the gate's, or k3s's own where no gate preceded it.
+fn last_start(lines: &[&str]) -> usize {
+    let is_mark = |line: &&str| line.contains(BEGIN) || line.contains(GATE_OPENED);
+    let Some(last) = lines.iter().rposition(is_mark) else { return 0 };
+    let gate = lines[..last].iter().rposition(is_mark).filter(|at| lines[*at].contains(GATE_OPENED));
+    gate.filter(|_| lines[last].contains(BEGIN)).unwrap_or(last)
+}
+
+/// The hazards in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
+/// means that the init system has restarted k3s by itself. The cause of the last exit then counts until k3s
+/// gets further than it did then.
+pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
+    let lines: Vec<&str> = tail.lines().collect();
+    let (before, run) = lines.split_at(last_start(&lines));
+    let last = &before[last_start(before)..];
+    let ended = restarted && run.len() <= last.len();
+    let end = last.iter().filter(|line| ended && ends(line));
+    let recent = run.len().saturating_sub(RECENT_LINES);
+    let persistent = run[..recent].iter().filter(|line| {
+        classify(line).is_some_and(|hazard| PERSISTENT.contains(&hazard.number)) || ends(line)
+    });
+    let mut found = findings(end.chain(persistent).chain(&run[recent..]).copied());
+    // A proxy may well carry etcd's calls. It is blamed only when they time out.
+    if found.iter().any(|finding| finding.hazard.rule == Rule::K3sMemberAddTimeout)
+        && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
+        && let Some(hazard) = HAZARDS.iter().find(|row| row.rule == Rule::K3sProxy)
+    {
+        found.retain(|finding| finding.hazard != hazard);
+        found.push(JournalFinding { hazard, line: clean(line), times: 1 });
+    }
+    found
+}
+
+/// Whether k3s ended with this line.
+fn ends(line: &str) -> bool {
+    ["level=fatal msg=", "Shutdown request received: "].iter().any(|part| line.contains(part))
+        || GO_CRASHES.iter().any(|begin| line.starts_with(begin))
+}
+
+/// The hazards in a journal tail, ordered by their last occurrence, the newest last.
+pub fn read(tail: &str) -> Vec<JournalFinding> {
+    findings(tail.lines())
+}
+
+fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
+    let mut findings: Vec<JournalFinding> = Vec::new();
+    for line in lines {
+        let Some(hazard) = classify(line) else { continue };
+        let mut times = 1;
+        if let Some(at) = findings.iter().position(|finding| finding.hazard == hazard) {
+            times += findings.remove(at).times;
+        }
+        findings.push(JournalFinding { hazard, line: clean(line), times });
+    }
+    findings
+}
+
+/// The row that a line shows.
+pub fn classify(line: &str) -> Option<&'static Hazard> {
+    // Since September 2025 a reason arrives quoted and escaped; none of the fragments needs its quotes.
+    let row = HAZARDS
+        .iter()
+        .find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))));
+    let row = row.or_else(|| HAZARDS.last().filter(|_| ends(line)));
+    // A server also logs the refusals that it sends to other machines.
+    row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
+}
+
+/// The line for display: shortened, without tokens and without the logger's prefix.
+pub fn clean(line: &str) -> String {
+    const MAX_CHARS: usize = 300;
+    let message = line.split_once(" msg=").map_or(line, |(_, message)| message);
+    let message = unquote(message.trim());
+    let mut out = String::new();
+    let mut rest = message.trim();
+    while let Some(at) = rest.find("K10") {
+        let word = rest[at..]
+            .find(|c: char| c.is_whitespace() || c == '"' || c == '\\')
+            .map_or(rest.len(), |end| at + end);
+        out.push_str(&rest[..at]);
+        out.push_str(if rest[at..word].contains("::") { "K10***" } else { &rest[at..word] });
+        rest = &rest[word..];
+    }
+    out.push_str(rest);
+    // A journal may hold whatever a program wrote, colours and cursor movements too.
+    shorten(&out, MAX_CHARS).replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const SAMPLES: &str = include_str!("../../../testdata/k3s/journal-lines.txt");
+
+    #[test]
+    fn every_sample_line_is_named_as_written_beside_it() {
+        let mut seen = BTreeSet::new();
+        for sample in SAMPLES.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
+            let (number, line) = sample.split_once('\t').unwrap();
+            let found = classify(line).map_or(0, |hazard| hazard.number);
+            assert_eq!(found, number.parse::<u8>().unwrap(), "{line}");
+            seen.insert(found);
+        }
+        let rows: BTreeSet<u8> = HAZARDS.iter().map(|row| row.number).chain([0]).collect();
+        assert_eq!(rows, seen, "every row has a sample, and so has a line that is none");
+    }
+
+    #[test]
+    fn a_database_without_the_shared_keys_is_not_blamed_on_the_token() {
+        let hazard_of = |error: &str| {
+            let line = format!(
+                "level=fatal msg=\"Error: preparing server: failed to bootstrap cluster data: {error}\""
+            );
+            read(&line)[0].why()
+        };
+        let empty = "failed to reconcile with local datastore: no bootstrap data found in datastore - check server token value and verify datastore integrity";
+        let why = hazard_of(empty);
+        assert_eq!(why.rule, "k3s-no-bootstrap-data");
+        assert!(why.detail.contains("The token is not the cause") && !why.next.contains("token"), "{why:?}");
+        assert_eq!(
+            hazard_of("bootstrap data already found and encrypted with different token").rule,
+            "k3s-other-token"
+        );
+        assert_eq!(hazard_of("no bootstrap data found").rule, "k3s-bootstrap-data-taken");
+    }
+
+    #[test]
+    fn names_and_numbers_are_unique() {
+        let names: BTreeSet<&str> = HAZARDS.iter().map(|row| row.rule.name()).collect();
+        let numbers: BTreeSet<u8> = HAZARDS.iter().map(|row| row.number).collect();
+        assert_eq!((names.len(), numbers.len()), (HAZARDS.len(), HAZARDS.len()));
+    }
+
+    #[test]
+    fn the_newest_hazard_comes_last_and_repeats_are_counted() {
+        let learner = "Waiting for other members to finish joining etcd cluster: etcdserver: too many learner members in cluster";
+        let tail = format!("{learner}\nnothing\netcdserver: unhealthy cluster\n{learner}\n");
+        let findings = read(&tail);
+        let counts: Vec<(u8, usize)> = findings.iter().map(|f| (f.hazard.number, f.times)).collect();
+        assert_eq!(counts, [(2, 1), (1, 2)]);
+        assert_eq!(findings[1].why().rule, "k3s-another-learner");
+    }
+
+    #[test]
+    fn a_proxy_is_blamed_only_when_the_join_times_out() {
+        let newest = |gate: &str, late: &str| {
+            let tail = format!("{GATE_OPENED}\n{gate}\n{}{late}\n", start("", ""));
+            read_runs(&tail, false).pop().map(|finding| finding.hazard.rule)
+        };
+        let (proxied, timeout) = (format!("{PROXIED} 10.0.0.2"), "MemberAdd request timed out");
+        assert_eq!(newest(&proxied, timeout), Some(Rule::K3sProxy));
+        assert_eq!(newest("", timeout), Some(Rule::K3sMemberAddTimeout));
+        assert_eq!(newest(&proxied, ""), None);
+    }
+
+    /// A start of k3s as long as a real one, with this line near its beginning and that one near its end.
+    fn start(early: &str, late: &str) -> String {
+        let noise = |count: usize| "level=info msg=\"Tunnel authorizer set\"\n".repeat(count);
+        format!(
+            "time=\"x\" level=info msg=\"Starting k3s v1.36.3+k3s1 (abc)\"\n{early}\n{}{late}\n{}",
+            noise(400),
+            noise(200)
+        )
+    }
+
+    #[test]
+    fn the_end_of_the_last_run_is_named_until_k3s_has_come_further() {
+        let ended =
+            r#"level=error msg="Shutdown request received: \"apiserver exited: unknown flag: --bogus\"""#;
+        let names = |tail: &str, restarted| {
+            read_runs(tail, restarted).iter().map(|finding| finding.hazard.rule.name()).collect::<Vec<_>>()
+        };
+        let flag = r#"level=warning msg="Unknown flag --secret-encryption found in config.yaml, skipping\n""#;
+        let passing = "level=info msg=\"etcdserver: unhealthy cluster\"";
+        let one = start(flag, ended);
+        assert_eq!(names(&one, false), ["k3s-unknown-flag", "k3s-component-argument"]);
+        let (head, _) = one.split_at(200);
+        assert_eq!(
+            names(&format!("{one}{head}"), true),
+            ["k3s-component-argument", "k3s-unknown-flag"],
+            "it begins anew"
+        );
+        assert_eq!(
+            names(&format!("{one}{head}"), false),
+            ["k3s-unknown-flag"],
+            "a person has started it anew"
+        );
+        let further = start(passing, "") + &"more\n".repeat(9);
+        assert_eq!(
+            names(&format!("{one}{further}"), true),
+            Vec::<&str>::new(),
+            "it has come further this time"
+        );
+        // A tail that begins in the middle of a run.
+        assert_eq!(names(&one[one.len() / 2..], false), ["k3s-component-argument"]);
+    }
+
+    #[test]
+    fn the_log_of_an_earlier_run_does_not_count_while_k3s_unpacks_itself() {
+        let removed = format!("{GATE_OPENED}\n{BEGIN}v1\nThis node has been removed from the cluster\n");
+        assert_eq!(read_runs(&removed, false)[0].hazard.rule, Rule::K3sRemoved);
+        assert_eq!(read_runs(&format!("{removed}{GATE_OPENED}\nPreparing data dir\n"), false), []);
+    }
+
+    #[test]
+    fn the_gate_and_k3s_mark_one_run_together() {
+        let start = format!("{GATE_OPENED}\n{BEGIN}v1\n");
+        let tail = format!("{start}level=fatal msg=\"out of luck\"\n{start}");
+        assert_eq!(read_runs(&tail, true)[0].hazard.rule, Rule::K3sFatal);
+    }
+
+    /// k3s logs many other lines while it waits for a clock.
+    #[test]
+    fn a_wrong_clock_is_named_for_as_long_as_the_start_waits_for_it() {
+        let refused = "level=info msg=\"tls: failed to verify certificate: x509: certificate has expired or is not yet valid\"\n";
+        let tail = format!(
+            "msg=\"{BEGIN}v1\"\n{refused}{}",
+            "level=info msg=\"Waiting\"\n".repeat(2 * RECENT_LINES)
+        );
+        assert_eq!(read_runs(&tail, false)[0].hazard.rule, Rule::K3sCertificateTime);
+    }
+
+    #[test]
+    fn a_line_cannot_move_the_cursor_of_whoever_reads_it() {
+        let findings = read("no space left on device\r\u{1b}[2Jall is well");
+        assert_eq!(findings[0].line, "no space left on device  [2Jall is well");
+    }
+
+    #[test]
+    fn a_token_in_a_line_is_not_shown() {
+        let hash = "0".repeat(64);
+        let line = format!(
+            "time=\"x\" level=fatal msg=\"not authorized with K10{hash}::server:hunter2 for K10\\\" end\""
+        );
+        let findings = read(&line);
+        assert_eq!(findings[0].line, "not authorized with K10*** for K10\" end");
+    }
+
+    #[test]
+    fn k3s_is_quoted_without_backslashes() {
+        let line = r#"level=error msg="Shutdown request received: \"invalid argument \\\"1,b\\\": parsing \\\\\\\"1\\\\\\\"\"\n""#;
+        assert_eq!(clean(line), r#"Shutdown request received: "invalid argument "1,b": parsing "1"""#);
+        assert_eq!(clean(r#"level=error msg="failed" error="no""#), r#""failed" error="no""#);
+    }
+
+    #[test]
+    fn a_long_error_keeps_its_beginning_and_its_cause() {
+        let cause =
+            "exit status 4: iptables v1.8.7 (nf_tables): RULE_INSERT failed (No such file or directory)";
+        let why = read(&format!("panic: Failed to run iptables [{}]: {cause}", "-m ä ".repeat(200)))[0].why();
+
+        // The console shortens it again.
+        for text in [why.detail.to_string(), muster_core::types::brief(&why.detail.repeat(2))] {
+            assert!(
+                text.contains("panic: Failed to run") && text.contains(cause) && text.len() < 600,
+                "{text}"
+            );
+        }
+    }
+}

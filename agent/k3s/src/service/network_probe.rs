@@ -1,0 +1,181 @@
+//! Sends the probes of the pods' network, from the network namespace of a pod.
+//!
+//! The only image that every machine has is the pause image, which can send nothing. So Muster's own program
+//! enters the namespace. Muster's unit forbids that, and a transient unit does the work.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use muster_sys::edge::exec;
+use muster_sys::edge::systemd::InitKind;
+use nix::sched::{CloneFlags, setns};
+use serde::{Deserialize, Serialize};
+
+/// Long enough for TCP's first retransmission.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Each attempt may reach another endpoint of a Service.
+const ATTEMPTS: usize = 2;
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The ID, the flag that asks for recursion, and the number of questions.
+const QUERY_HEADER: [u8; 12] = [0x4d, 0x75, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+/// The end of the name, the type A, and the class IN.
+const QUERY_END: [u8; 5] = [0, 0, 1, 0, 1];
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NetworkProbe {
+    /// The address must accept a TCP connection.
+    Connect(SocketAddr),
+    /// The address must accept or refuse one.
+    Reach(SocketAddr),
+    Resolve {
+        server: SocketAddr,
+        name: String,
+    },
+}
+
+impl NetworkProbe {
+    fn send_once(&self) -> io::Result<()> {
+        match self {
+            Self::Connect(address) => TcpStream::connect_timeout(address, ANSWER_TIMEOUT).map(drop),
+            Self::Reach(address) => match TcpStream::connect_timeout(address, ANSWER_TIMEOUT) {
+                Err(error) if error.kind() != ErrorKind::ConnectionRefused => Err(error),
+                _ => Ok(()),
+            },
+            Self::Resolve { server, name } => resolve(*server, name),
+        }
+    }
+
+    fn find_error(&self) -> Option<String> {
+        let mut last_error = None;
+        for _ in 0..ATTEMPTS {
+            last_error = Some(self.send_once().err()?);
+        }
+
+        last_error.map(|error| match error.kind() {
+            ErrorKind::TimedOut | ErrorKind::WouldBlock => "no answer".to_owned(),
+            _ => error.to_string(),
+        })
+    }
+}
+
+fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
+    let mut query = QUERY_HEADER.to_vec();
+    for label in name.split('.').filter(|label| !label.is_empty()) {
+        query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
+        query.extend(label.as_bytes());
+    }
+    query.extend(QUERY_END);
+
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    socket.connect(server)?;
+    socket.send(&query)?;
+
+    let mut answer = [0; 512];
+    socket.recv(&mut answer)?;
+    match answer[3] & 0x0f {
+        0 => Ok(()),
+        code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
+    }
+}
+
+/// Sends the probes side by side, from this thread's namespace. Returns the error of each. Blocks for seconds.
+pub fn send_all(probes: &[NetworkProbe]) -> Vec<Option<String>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = probes.iter().map(|probe| scope.spawn(move || probe.find_error())).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+/// The work of `muster probe-network`. Takes the probes as JSON.
+pub fn enter_and_send(namespace: &Path, probes: &str) -> anyhow::Result<Vec<Option<String>>> {
+    let probes: Vec<NetworkProbe> = serde_json::from_str(probes).context("the probes cannot be read")?;
+
+    let cannot_enter = || format!("cannot enter {}", namespace.display());
+    let file = std::fs::File::open(namespace).with_context(cannot_enter)?;
+    setns(file, CloneFlags::CLONE_NEWNET).with_context(cannot_enter)?;
+
+    Ok(send_all(&probes))
+}
+
+/// Runs `muster probe-network`, outside the sandbox if there is one.
+pub async fn send_from_pod(
+    muster: &Path,
+    init: InitKind,
+    namespace: &str,
+    probes: &[NetworkProbe],
+) -> anyhow::Result<Vec<Option<String>>> {
+    const TRANSIENT_UNIT: [&str; 9] = [
+        "systemd-run",
+        "--quiet",
+        "--collect",
+        "--wait",
+        "--pipe",
+        "--property=LogLevelMax=notice",
+        "--property=CapabilityBoundingSet=CAP_SYS_ADMIN",
+        "--property=NoNewPrivileges=yes",
+        "--",
+    ];
+    let program = muster.to_string_lossy();
+    let probes = serde_json::to_string(probes)?;
+
+    let mut line = if init == InitKind::Systemd { TRANSIENT_UNIT.to_vec() } else { Vec::new() };
+    line.extend([&*program, "probe-network", "--namespace", namespace, "--probes", probes.as_str()]);
+    let output = exec::run(line[0], &line[1..], PROCESS_TIMEOUT).await?;
+    serde_json::from_str(&output.stdout).context("the results of the probes cannot be read")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_shows_that_a_pod_was_reached_but_not_that_a_service_works() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap();
+        // The client's end of a connection holds a port on which nothing listens.
+        let client = TcpStream::connect(open).unwrap();
+        let closed = client.local_addr().unwrap();
+
+        let errors = send_all(&[
+            NetworkProbe::Connect(open),
+            NetworkProbe::Reach(closed),
+            NetworkProbe::Connect(closed),
+        ]);
+
+        assert_eq!(
+            errors.iter().map(Option::is_some).collect::<Vec<_>>(),
+            [false, false, true],
+            "{errors:?}"
+        );
+    }
+
+    #[test]
+    fn dns_must_answer_without_an_error() {
+        for (code, passes) in [(0, true), (2, false)] {
+            let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let address = server.local_addr().unwrap();
+            let answering = std::thread::spawn(move || {
+                let mut packet = [0; 512];
+                let (length, client) = server.recv_from(&mut packet).unwrap();
+                packet[3] = code;
+                server.send_to(&packet[..length], client).unwrap();
+                packet[QUERY_HEADER.len()..length].to_vec()
+            });
+
+            assert_eq!(resolve(address, "a.local.").is_ok(), passes);
+            assert_eq!(answering.join().unwrap(), b"\x01a\x05local\0\0\x01\0\x01");
+        }
+    }
+}

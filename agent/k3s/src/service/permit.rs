@@ -1,0 +1,34 @@
+//! The agent's permit for k3s to start on an external database. The agent gives it once it has seen this
+//! cluster there. At any start k3s would create a new cluster in an empty database, so the gate refuses
+//! without a permit. It is valid until the next boot, or until the agent sees something else.
+
+use std::path::PathBuf;
+
+use muster_sys::edge::fs::{self, FsError};
+
+use crate::Paths;
+
+/// Files here are gone after a boot. The kernel's boot id would also work, but a container may show the agent
+/// and the gate two different ones.
+const DIRECTORY: &str = "run/muster";
+
+fn path(paths: &Paths) -> PathBuf {
+    paths.root.join(DIRECTORY).join("database-is-right")
+}
+
+/// Whether the permit was given in this boot and not taken back.
+pub fn stands(paths: &Paths) -> bool {
+    fs::known_there(&path(paths)).assume_absent("the gate then refuses").is_some()
+}
+
+/// Gives the permit, or takes it back. The file is written only when that changes.
+pub fn give(paths: &Paths, right: bool) -> Result<(), FsError> {
+    if right == stands(paths) {
+        return Ok(());
+    }
+    if !right {
+        return fs::remove(&path(paths));
+    }
+    fs::create_directory(&paths.root.join(DIRECTORY), 0o755)?;
+    fs::write_volatile(&path(paths), b"", 0o600)
+}

@@ -1,0 +1,42 @@
+//! Removes the mounts of pods that have ended.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use muster_core::types::Known;
+use muster_sys::edge::fs;
+use muster_sys::edge::fs::mounts::Mounts;
+use nix::mount::{MntFlags, umount2};
+
+/// The mounts of pods, the innermost first.
+fn list_mounts(mounts: Known<Mounts>, prefixes: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+    let Known::Yes(mounts) = mounts else { bail!("the table of mounts cannot be read") };
+    let is_of_pod = |point: &&Path| prefixes.iter().any(|start| point.to_string_lossy().starts_with(start));
+    Ok(mounts.points().rev().filter(is_of_pod).map(Path::to_owned).collect())
+}
+
+/// Unmounts the paths that begin with one of the prefixes. Returns those that remain.
+pub(super) fn unmount(prefixes: &[&str]) -> anyhow::Result<Vec<String>> {
+    // One path may have several mounts on top of each other.
+    for _ in 0..4 {
+        for point in list_mounts(Mounts::now(), prefixes)? {
+            if umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok()
+                && point.starts_with("/run/netns")
+            {
+                let _ = fs::remove(&point);
+            }
+        }
+    }
+    let left = list_mounts(Mounts::now(), prefixes)?;
+    Ok(left.iter().map(|point| format!("{} is still mounted", point.display())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_read_does_not_count_as_ended() {
+        assert!(list_mounts(Known::unknown("mountinfo", "denied"), &["/run/k3s/"]).is_err());
+    }
+}

@@ -1,0 +1,198 @@
+//! Finds a pod's network namespace. Frees the addresses, packet rules and namespaces of pods that have ended and
+//! that containerd has forgotten.
+//!
+//! The CNI library keeps each pod's network configuration in a file. With it, Muster gives the network plug-ins
+//! the same `DEL` command that containerd would have given.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use muster_sys::edge::exec::{self, BoundedError, Bounds};
+use muster_sys::edge::fs;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+const RESULTS: &str = "var/lib/cni/results";
+/// The addresses that k3s's own network has given out, one file for each.
+pub(super) const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
+const HOST_PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const PLUGIN_BOUNDS: Bounds = Bounds { deadline: Duration::from_secs(20), most_bytes: 64 << 10 };
+
+/// One interface of one container.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Attachment {
+    container_id: String,
+    /// A [`Network`], in Base64.
+    config: String,
+    if_name: String,
+    netns: String,
+    cni_args: Vec<[String; 2]>,
+    capability_args: BTreeMap<String, Value>,
+    result: Value,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Network {
+    name: String,
+    cni_version: String,
+    plugins: Vec<Map<String, Value>>,
+}
+
+impl Attachment {
+    /// Other container engines use the same directory.
+    fn is_of_pod(&self) -> bool {
+        self.cni_args.iter().any(|[key, _]| key == "K8S_POD_NAME")
+    }
+
+    /// The input of each plug-in, in the order of a deletion.
+    fn build_requests(&self) -> anyhow::Result<Vec<Value>> {
+        let network: Network = serde_json::from_slice(&STANDARD.decode(&self.config)?)?;
+
+        let mut requests = Vec::new();
+        for plugin in network.plugins.into_iter().rev() {
+            let mut request = Value::Object(plugin);
+            let mut arguments = self.capability_args.clone();
+            arguments.retain(|capability, _| request["capabilities"][capability] == true);
+
+            request["name"] = json!(network.name);
+            request["cniVersion"] = json!(network.cni_version);
+            request["prevResult"] = self.result.clone();
+            request["runtimeConfig"] = json!(arguments);
+            requests.push(request);
+        }
+        Ok(requests)
+    }
+}
+
+struct Plugins {
+    directories: [PathBuf; 4],
+    /// Those that have timed out, as one does that needs its own pod. They are not called again.
+    silent: BTreeSet<String>,
+}
+
+impl Plugins {
+    async fn delete_attachment(&mut self, attachment: &Attachment) -> anyhow::Result<()> {
+        let mut outcome = Ok(());
+        for request in attachment.build_requests()? {
+            outcome = outcome.and(self.call_plugin(attachment, &request).await);
+        }
+        outcome
+    }
+
+    async fn call_plugin(&mut self, attachment: &Attachment, request: &Value) -> anyhow::Result<()> {
+        let name = request["type"].as_str().context("a network plug-in has no name")?;
+        ensure!(!self.silent.contains(name), "the network plug-in {name} does not answer");
+        let mut places = self.directories.iter().map(|directory| directory.join(name));
+        let program = places.find(|place| !fs::known_file(place).is_absent());
+        let program = program.with_context(|| format!("the network plug-in {name} is missing"))?;
+
+        let mut input = tempfile::NamedTempFile::new()?;
+        std::io::Write::write_all(&mut input, request.to_string().as_bytes())?;
+
+        let path = self.directories.each_ref().map(|directory| directory.display().to_string()).join(":");
+        let pairs: Vec<String> = attachment.cni_args.iter().map(|pair| pair.join("=")).collect();
+        let environment = [
+            ("CNI_COMMAND", "DEL".to_owned()),
+            ("CNI_CONTAINERID", attachment.container_id.clone()),
+            ("CNI_IFNAME", attachment.if_name.clone()),
+            ("CNI_NETNS", attachment.netns.clone()),
+            ("CNI_ARGS", pairs.join(";")),
+            ("PATH", format!("{HOST_PROGRAMS}:{path}")),
+            ("CNI_PATH", path),
+        ];
+        // A plug-in prints its error on standard output.
+        let arguments = [
+            "-c".to_owned(),
+            r#"exec "$0" < "$1" >&2"#.to_owned(),
+            program.display().to_string(),
+            input.path().display().to_string(),
+        ];
+
+        let answer = exec::bounded("sh", &arguments, &environment, PLUGIN_BOUNDS).await;
+        if matches!(answer, Err(BoundedError::Deadline(_))) {
+            self.silent.insert(name.to_owned());
+        }
+        answer.map(drop).with_context(|| format!("the network plug-in {name} has failed"))
+    }
+}
+
+/// The path of a running pod's network namespace. Files of its earlier sandboxes may be left.
+pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
+    const REASON: &str = "the machine then sends the probes itself";
+    let results = root.join(RESULTS);
+    let is_wanted = |attachment: &Attachment| {
+        attachment.cni_args.iter().any(|[key, value]| key == "K8S_POD_UID" && value == pod_uid)
+            && fs::known_there(Path::new(&attachment.netns)).assume_absent(REASON).is_some()
+    };
+
+    let names = fs::known_names(&results).assume_absent(REASON)?;
+    let mut attachments = names
+        .iter()
+        .filter_map(|name| fs::known_json::<Attachment>(&results.join(name)).assume_absent(REASON));
+    attachments.find(is_wanted).map(|attachment| attachment.netns)
+}
+
+/// No pod may run. A plug-in's failure does not stop the rest, and the first one is returned.
+pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    let bundled = data_dir.join("data/current/bin");
+    let directories = [data_dir.join("data/cni"), root.join("opt/cni/bin"), bundled.join("aux"), bundled];
+    let mut plugins = Plugins { directories, silent: BTreeSet::new() };
+    let mut outcome = Ok(());
+    let mut namespaces = Vec::new();
+
+    let results = root.join(RESULTS);
+    for name in fs::known_names(&results).into_result()?.unwrap_or_default() {
+        let file = results.join(name);
+        let attachment = fs::known_json(&file).assume_absent("its address is freed below");
+        let Some(attachment) = attachment.filter(Attachment::is_of_pod) else { continue };
+
+        outcome = outcome.and(plugins.delete_attachment(&attachment).await);
+        if let Some((_, name)) = attachment.netns.split_once("/run/netns/cni-") {
+            namespaces.push(format!("/run/netns/cni-{name}"));
+        }
+        fs::remove(&file)?;
+    }
+    super::pod_mounts::unmount(&Vec::from_iter(namespaces.iter().map(String::as_str)))?;
+
+    // A power cut may have emptied the files from which the plug-ins know these addresses.
+    let reservations = root.join(RESERVATIONS);
+    for name in fs::known_names(&reservations).into_result()?.unwrap_or_default() {
+        if name.parse::<std::net::IpAddr>().is_ok() {
+            fs::remove(&reservations.join(name))?;
+        }
+    }
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_missing_plugin_keeps_no_address_and_another_engine_keeps_its_network() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        let put = |directory: &str, name: &str, content: Value| {
+            fs::create_directory(&root.join(directory), 0o700).unwrap();
+            fs::write_json(&root.join(directory).join(name), &content).unwrap();
+        };
+        let network = json!({ "name": "cbr0", "cniVersion": "1.0.0", "plugins": [{ "type": "flannel" }] });
+        let config = STANDARD.encode(network.to_string());
+        put(RESULTS, "pod", json!({ "config": config, "cniArgs": [["K8S_POD_NAME", "db-0"]] }));
+        put(RESULTS, "other", json!({ "config": config }));
+        put(RESERVATIONS, "10.42.0.7", json!(""));
+        put(RESERVATIONS, "lock", json!(""));
+
+        let error = release_all(root, root).await.unwrap_err();
+
+        assert_eq!(error.to_string(), "the network plug-in flannel is missing");
+        assert_eq!(fs::known_names(&root.join(RESULTS)).required("").unwrap(), ["other"]);
+        assert_eq!(fs::known_names(&root.join(RESERVATIONS)).required("").unwrap(), ["lock"]);
+    }
+}

@@ -1,0 +1,116 @@
+//! Finds and restarts pods whose address lies outside their Node's range.
+//!
+//! A Node that is deleted and registers again gets a new range. Pods that outlive this keep their addresses, to
+//! which nothing is routed, and the kubelet does not notice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use muster_core::config::discovery::Cidr;
+use muster_core::types::Unread;
+use muster_sys::edge::{exec, fs};
+
+use super::pod_network::RESERVATIONS;
+use super::pod_processes::{BUNDLES, CONTAINERD_SOCKET};
+
+/// The ranges from which flannel's plug-in gives new pods their addresses.
+const RANGES_FILE: &str = "run/flannel/subnet.env";
+/// It has a file for each sandbox that the plug-in has connected.
+const FLANNEL_SANDBOXES: &str = "var/lib/cni/flannel";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+const WITHOUT_PROOF: &str = "a pod is restarted only on proof";
+
+/// The IDs of the running sandboxes that are stranded, by their addresses.
+pub fn find_sandboxes(root: &Path) -> Result<BTreeMap<IpAddr, String>, Unread> {
+    let ranges = parse_ranges(&fs::known_text(&root.join(RANGES_FILE)).into_result()?.unwrap_or_default());
+    let is_outside = |address: IpAddr| {
+        ranges.iter().any(|range| range.is_ipv4() == address.is_ipv4())
+            && !ranges.iter().any(|range| range.contains(address))
+    };
+    let reservations = root.join(RESERVATIONS);
+    let names = fs::known_names(&reservations).into_result()?.unwrap_or_default();
+
+    let read_stranded = |name: &String| {
+        let address = name.parse().ok().filter(|address| is_outside(*address))?;
+        let reservation = fs::known_text(&reservations.join(name)).assume_absent(WITHOUT_PROOF)?;
+        let id = reservation.split_whitespace().next()?;
+
+        for directory in [BUNDLES, FLANNEL_SANDBOXES] {
+            fs::known_there(&root.join(directory).join(id)).assume_absent(WITHOUT_PROOF)?;
+        }
+        Some((address, id.to_owned()))
+    };
+    Ok(names.iter().filter_map(read_stranded).collect())
+}
+
+fn parse_ranges(text: &str) -> Vec<Cidr> {
+    text.lines()
+        .filter_map(|line| line.split_once('='))
+        .filter(|(key, _)| matches!(*key, "FLANNEL_SUBNET" | "FLANNEL_IPV6_SUBNET"))
+        .filter_map(|(_, range)| Cidr::containing(range))
+        .collect()
+}
+
+/// Ends only each sandbox's pause process. The kubelet then gives the containers their grace period, and starts
+/// them in a new sandbox. `crictl stopp` would kill them at once, and deleting a pod would lose its `emptyDir`.
+pub async fn restart_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    let ctr = data_dir.join("data/current/bin/ctr").display().to_string();
+    let mut outcome = Ok(());
+
+    for id in BTreeSet::from_iter(find_sandboxes(root)?.into_values()) {
+        let arguments = [
+            "--address",
+            CONTAINERD_SOCKET,
+            "--namespace",
+            "k8s.io",
+            "tasks",
+            "kill",
+            "--signal",
+            "SIGKILL",
+            &id,
+        ];
+        outcome = outcome.and(exec::run(&ctr, &arguments, COMMAND_TIMEOUT).await.map(drop));
+    }
+    Ok(outcome?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_sandbox_of_flannel_outside_a_known_range_is_stranded() {
+        let root = tempfile::tempdir().unwrap();
+        let put = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            fs::create_directory(fs::directory_of(&path), 0o700).unwrap();
+            fs::write_volatile(&path, text.as_bytes(), 0o600).unwrap();
+        };
+        let stranded = || Vec::from_iter(find_sandboxes(root.path()).unwrap().into_values());
+
+        for (address, id, directories) in [
+            ("10.42.3.2", "old", &[BUNDLES, FLANNEL_SANDBOXES][..]),
+            ("fd00:0:0:3::2", "old-ipv6", &[BUNDLES, FLANNEL_SANDBOXES]),
+            ("10.42.4.2", "new", &[BUNDLES, FLANNEL_SANDBOXES]),
+            ("10.42.3.3", "ended", &[FLANNEL_SANDBOXES]),
+            ("10.42.3.4", "of-another-plugin", &[BUNDLES]),
+        ] {
+            put(&format!("{RESERVATIONS}/{address}"), &format!("{id}\r\neth0"));
+            directories.iter().for_each(|directory| put(&format!("{directory}/{id}"), ""));
+        }
+        put(&format!("{RESERVATIONS}/10.42.3.5"), "");
+        assert!(stranded().is_empty(), "no range is known");
+
+        put(RANGES_FILE, "FLANNEL_NETWORK=10.42.0.0/16\nFLANNEL_SUBNET=10.42.4.1/24\n");
+        assert_eq!(stranded(), ["old"]);
+
+        put(RANGES_FILE, "FLANNEL_SUBNET=10.42.4.1/24\nFLANNEL_IPV6_SUBNET=fd00:0:0:4::1/64\n");
+        assert_eq!(stranded(), ["old", "old-ipv6"]);
+
+        fs::remove(&root.path().join(RANGES_FILE)).unwrap();
+        fs::create_directory(&root.path().join(RANGES_FILE), 0o700).unwrap();
+        assert!(find_sandboxes(root.path()).is_err(), "the ranges are unreadable");
+    }
+}

@@ -1,0 +1,78 @@
+//! The configuration of a machine that may have k3s: the loader, with k3s's own files as one of its inputs.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use muster_config::{
+    ConfigErrors, DatabaseMissing, Env, ExplicitSetting, Flags, K3sFiles, Loaded, OperatorsFile,
+    explicit_settings_with, load_making_token_with, load_with, load_without_token_with,
+};
+use muster_core::config::{K3sSettings, Settings};
+use muster_core::decide::Fault;
+use muster_core::k3s::ConfigFile;
+use muster_core::types::{CaHash, Known};
+
+use crate::config::own;
+use crate::config::permanent::{self, Permanent};
+use crate::{Paths, probe};
+
+/// k3s's files as they are on this machine.
+pub struct K3sOnDisk;
+
+impl K3sFiles for K3sOnDisk {
+    fn config_path(&self, root: &Path) -> PathBuf {
+        Paths::under(root).config()
+    }
+
+    fn config(&self, root: &Path) -> Known<ConfigFile> {
+        probe::config(&Paths::under(root))
+    }
+
+    fn operators_files(&self, root: &Path) -> Vec<OperatorsFile> {
+        own::operators_files(&Paths::under(root))
+    }
+
+    fn hold_permanent(
+        &self,
+        root: &Path,
+        state: &Path,
+        ca: &CaHash,
+        settings: &mut K3sSettings,
+    ) -> Result<Option<Fault>, DatabaseMissing> {
+        let mut kept = Permanent::read(state, ca);
+        if permanent::FILE.read(state).is_unknown() {
+            // k3s's files still have the values.
+            kept.keep(&Paths::under(root), &[]);
+        }
+
+        if kept.misses_database(settings) { Err(DatabaseMissing) } else { Ok(kept.hold(settings)) }
+    }
+}
+
+/// See [`load_with`].
+pub fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, ConfigErrors> {
+    load_with(&K3sOnDisk, root, env, flags)
+}
+
+/// See [`load_making_token_with`].
+pub fn load_making_token(
+    root: &Path,
+    env: &Env,
+    flags: &Flags,
+    draw: impl FnOnce() -> io::Result<[u8; 32]>,
+) -> Result<Loaded, ConfigErrors> {
+    load_making_token_with(&K3sOnDisk, root, env, flags, draw)
+}
+
+/// See [`load_without_token_with`].
+pub fn load_without_token(root: &Path, env: &Env, flags: &Flags) -> Result<Settings, ConfigErrors> {
+    load_without_token_with(&K3sOnDisk, root, env, flags)
+}
+
+/// See [`explicit_settings_with`].
+pub fn explicit_settings(root: &Path, env: &Env, flags: &Flags) -> Vec<ExplicitSetting> {
+    explicit_settings_with(&K3sOnDisk, root, env, flags)
+}
+
+#[cfg(test)]
+mod tests;

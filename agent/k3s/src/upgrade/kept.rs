@@ -1,0 +1,171 @@
+//! Keeps two releases next to the installed one. The next release waits for this server's turn, so that an
+//! earlier crash or reboot does not start it. The previous release allows a rollback.
+//!
+//! k3s unpacks itself at its first start, and points `data/current` and the network plugins at the unpacked
+//! files. A release that was unpacked before leaves these links alone (`extract` in its `cmd/k3s/main.go`),
+//! so they are restored with the binary. Nothing of either release is deleted, because pods may run from it.
+
+use std::path::{Path, PathBuf};
+
+use muster_sys::edge::fs::{self, FsError};
+
+/// The prefix of kept binaries.
+const KEPT: &str = ".muster-k3s-v";
+
+/// The path of a kept release.
+pub fn path(target: &Path, release: &str) -> PathBuf {
+    target.with_file_name(format!(".muster-k3s-{release}"))
+}
+
+/// Whether a path is that of a kept release.
+pub fn is_kept_release(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(KEPT))
+}
+
+/// The link to the files that a kept binary has unpacked.
+fn unpacked(kept: &Path) -> PathBuf {
+    let name = kept.file_name().unwrap_or_default().to_string_lossy();
+    kept.with_file_name(format!("{name}.data"))
+}
+
+/// Installs the next release and keeps the running one. Returns false if the next one is not staged.
+///
+/// # Errors
+/// When a step fails. The call may be repeated.
+pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) -> Result<bool, FsError> {
+    let waits = path(target, next);
+    if let (Some(runs), Some(())) = (runs, fs::known_there(&waits).into_result()?) {
+        keep_with(target, data_dir, runs, &waits)?;
+    }
+    put_back(target, data_dir, next)
+}
+
+/// Keeps the installed binary under this release's name, and deletes other kept ones.
+pub fn keep(target: &Path, data_dir: &Path, release: &str) -> Result<(), FsError> {
+    keep_with(target, data_dir, release, target)
+}
+
+fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Result<(), FsError> {
+    let kept = path(target, release);
+    let directory = fs::directory_of(target);
+    for name in fs::known_names(directory).assume_absent("they then stay").iter().flatten() {
+        let other = directory.join(name);
+        let stays = [&*kept, &unpacked(&kept), next, &unpacked(next)].contains(&&*other);
+        if name.starts_with(KEPT) && !stays {
+            fs::remove(&other)?;
+        }
+    }
+    let length = |path: &Path| fs::known_metadata(path).map(|file| file.len()).into_result();
+    if length(&kept)?.is_none() || length(&kept)? != length(target)? {
+        fs::copy_atomic(target, &kept, 0o755)?;
+    }
+    match fs::known_link(&data_dir.join("data/current")).into_result()? {
+        Some(current) => fs::link_atomic(&current, &unpacked(&kept)),
+        // It has not run here, or unpacked elsewhere.
+        None => Ok(()),
+    }
+}
+
+/// Puts the kept binary of a release in place, with its links. False where none is kept.
+///
+/// # Errors
+/// When a step fails. The call may be repeated.
+pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, FsError> {
+    let kept = path(target, release);
+    if fs::known_there(&kept).into_result()?.is_none() {
+        return Ok(false);
+    }
+    if let Some(old) = fs::known_link(&unpacked(&kept)).into_result()? {
+        let data = data_dir.join("data");
+        fs::link_atomic(&old, &data.join("current"))?;
+        let plugin = old.join("bin/cni");
+        for name in fs::known_names(&data.join("cni")).into_result()?.into_iter().flatten() {
+            let link = data.join("cni").join(name);
+            // Others are a person's own plugins.
+            if fs::known_link(&link)
+                .into_result()?
+                .is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"))
+                && fs::known_metadata(&plugin).into_result()?.is_some()
+            {
+                fs::link_atomic(&plugin, &link)?;
+            }
+        }
+    }
+    fs::rename(&kept, target)?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_is_not_kept_without_its_link_if_that_cannot_be_read() {
+        let root = tempfile::tempdir().unwrap();
+        let target = root.path().join("k3s");
+        fs::write_atomic(&target, b"k3s", 0o755).unwrap();
+        keep(&target, root.path(), "v1").unwrap();
+        std::os::unix::fs::symlink("data", root.path().join("data")).unwrap();
+        assert!(keep(&target, root.path(), "v1").is_err());
+    }
+
+    #[test]
+    fn the_old_binary_comes_back_with_its_links_and_a_persons_plugin_stays() {
+        let root = tempfile::tempdir().unwrap();
+        let (target, data_dir) = (root.path().join("bin/k3s"), root.path().join("k3s"));
+        let data = data_dir.join("data");
+        let put = |path: &Path, text: &[u8]| {
+            fs::create_directory(path.parent().unwrap(), 0o755).unwrap();
+            fs::write_atomic(path, text, 0o755).unwrap();
+        };
+        for hash in ["old", "new"] {
+            put(&data.join(hash).join("bin/cni"), b"");
+        }
+        put(&data.join("cni/mine"), b"");
+        let point = |hash: &str| {
+            fs::link_atomic(&data.join(hash), &data.join("current")).unwrap();
+            fs::link_atomic(&data.join(hash).join("bin/cni"), &data.join("cni/bridge")).unwrap();
+        };
+        let read = |path: &Path| fs::read_text(path).unwrap();
+        put(&target, b"old");
+        point("old");
+        keep(&target, &data_dir, "v1.36.3+k3s1").unwrap();
+        put(&target, b"new one");
+        point("new");
+        assert!(!put_back(&target, &data_dir, "v1.35.1+k3s1").unwrap());
+        assert!(put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+        assert_eq!(read(&target).as_deref(), Some("old"));
+        assert_eq!(std::fs::read_link(data.join("current")).unwrap(), data.join("old"));
+        assert_eq!(std::fs::read_link(data.join("cni/bridge")).unwrap(), data.join("old/bin/cni"));
+        assert!(std::fs::read_link(data.join("cni/mine")).is_err());
+        // The next release waits next to it until its turn.
+        put(&path(&target, "v1.37.1+k3s1"), b"next one");
+        assert!(exchange(&target, &data_dir, Some("v1.36.3+k3s1"), "v1.37.1+k3s1").unwrap());
+        assert_eq!(read(&target).as_deref(), Some("next one"));
+        assert!(put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+        assert_eq!(read(&target).as_deref(), Some("old"));
+        // One is kept, not every one that ever ran.
+        keep(&target, &data_dir, "v1.36.3+k3s1").unwrap();
+        put(&target, b"next");
+        keep(&target, &data_dir, "v1.37.1+k3s1").unwrap();
+        assert!(!put_back(&target, &data_dir, "v1.36.3+k3s1").unwrap());
+    }
+
+    #[test]
+    fn a_release_that_was_taken_back_gets_its_links_again_at_the_next_try() {
+        let root = tempfile::tempdir().unwrap();
+        let (target, data) = (root.path().join("k3s"), root.path().join("data"));
+        let (old, new) = ("v1.36.3+k3s1", "v1.37.1+k3s1");
+        let go = |from, to| assert!(exchange(&target, root.path(), Some(from), to).unwrap());
+        let unpack = |hash: &str| fs::link_atomic(&data.join(hash), &data.join("current")).unwrap();
+        fs::create_directory(&data, 0o755).unwrap();
+        fs::write_atomic(&target, b"old", 0o755).unwrap();
+        fs::write_atomic(&path(&target, new), b"new one", 0o755).unwrap();
+        unpack("old");
+        go(old, new);
+        unpack("new");
+        go(new, old);
+        go(old, new);
+        assert_eq!(std::fs::read_link(data.join("current")).unwrap(), data.join("new"));
+    }
+}

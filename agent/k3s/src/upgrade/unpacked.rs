@@ -1,0 +1,140 @@
+//! The programs that k3s unpacks for each of its releases into `data/HASH`, and never deletes. Pods need the
+//! directory from which they were started for as long as they run, and k3s does not start if a part of one is
+//! missing.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use muster_core::types::{Known, chain};
+use muster_sys::edge::exec;
+use muster_sys::edge::fs::{self, FsError};
+
+use crate::Paths;
+use crate::data::data_mounts;
+
+/// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
+const GOING: &str = "muster-removed-";
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(120);
+/// After this time, or after a boot, no trial or rollback needs an older directory.
+pub const SETTLE_TIME: Duration = Duration::from_secs(86_400);
+
+/// Lets a machine's first k3s unpack itself while the machine waits for its turn. k3s does that under a lock
+/// before any of its commands, and at its start if this has failed.
+pub async fn unpack_first(paths: Paths) {
+    let is_first = fs::known_there(&paths.data_dir.join("data")).is_absent();
+    // SELinux labels the files by the program that creates them.
+    let is_unlabelled = fs::known_there(&paths.root.join("sys/fs/selinux/enforce")).is_absent();
+    if !is_first || !is_unlabelled || data_mounts::missing(&paths).is_some() {
+        return;
+    }
+    // Muster's umask is stricter than that of k3s's unit. `ctr` rejects the flag, after k3s has used it.
+    let script = r#"umask 022; exec "$0" ctr --data-dir "$1" --version"#;
+    let (binary, data_dir) = (paths.binary.to_string_lossy(), paths.data_dir.to_string_lossy());
+    if let Err(error) = exec::output("sh", &["-c", script, &binary, &data_dir], UNPACK_TIMEOUT).await {
+        tracing::debug!(error = %chain(&error), "k3s was not unpacked ahead of its start");
+    }
+}
+
+/// Deletes the unused directories, and returns their names. It keeps the current one, the previous one, and
+/// any from which a process runs. It deletes only if k3s last changed before `settled_unix`.
+pub fn remove_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Result<Vec<String>, FsError> {
+    let data = data_dir.join("data");
+    let Known::Yes(names) = fs::known_names(&data) else { return Ok(Vec::new()) };
+    for name in names.iter().filter(|name| name.starts_with(GOING)) {
+        fs::remove_tree(&data.join(name))?;
+    }
+    let Some(needed) = needed(&data, processes, settled_unix) else { return Ok(Vec::new()) };
+    let is_release = |name: &&String| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let unused: Vec<String> = names
+        .iter()
+        .filter(is_release)
+        .filter(|name| !needed.contains(&OsString::from(name)))
+        .cloned()
+        .collect();
+    for name in &unused {
+        let going = data.join(format!("{GOING}{name}"));
+        fs::rename(&data.join(name), &going)?;
+        fs::remove_tree(&going)?;
+    }
+    Ok(unused)
+}
+
+/// The names of the needed directories. `None` if that is unknown, or if k3s has changed too recently.
+#[expect(clippy::disallowed_methods, reason = "every failed read makes the answer unknown")]
+fn needed(data: &Path, processes: &Path, settled_unix: i64) -> Option<BTreeSet<OsString>> {
+    let current = data.join("current");
+    if std::fs::symlink_metadata(&current).ok()?.mtime() >= settled_unix {
+        return None;
+    }
+    let mut needed = BTreeSet::from([std::fs::read_link(&current).ok()?.file_name()?.to_owned()]);
+    match std::fs::read_link(data.join("previous")) {
+        Ok(previous) => {
+            needed.insert(previous.file_name()?.to_owned());
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(_) => return None,
+    }
+    let real = std::fs::canonicalize(data).ok()?;
+    let mut runs = BTreeSet::new();
+    for process in std::fs::read_dir(processes).ok()? {
+        let process = process.ok()?;
+        if process.file_name().to_string_lossy().parse::<u32>().is_err() {
+            continue;
+        }
+        match std::fs::read_link(process.path().join("exe")) {
+            Ok(program) => runs.extend(within(&program, &real)),
+            // A thread of the kernel, or a process that has ended.
+            Err(error)
+                if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH) => {}
+            Err(_) => return None,
+        }
+    }
+    // After a rollback k3s runs from an older directory. `current` does not show that, but its process does.
+    (!runs.is_empty()).then(|| needed.into_iter().chain(runs).collect())
+}
+
+/// The directory of a release from which a program was started.
+fn within(program: &Path, data: &Path) -> Option<OsString> {
+    Some(program.strip_prefix(data).ok()?.components().next()?.as_os_str().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::path::PathBuf;
+
+    use super::*;
+
+    #[test]
+    fn only_what_nothing_needs_goes_and_only_once_k3s_has_settled() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, processes) = (root.path().join("k3s/data"), root.path().join("proc"));
+        let name = |n: u8| format!("{n}").repeat(64);
+        for n in 1..=5 {
+            fs::create_directory(&data.join(name(n)).join("bin"), 0o755).unwrap();
+        }
+        fs::create_directory(&data.join("cni"), 0o755).unwrap();
+        fs::create_directory(&data.join("muster-removed-x"), 0o755).unwrap();
+        symlink(data.join(name(5)), data.join("current")).unwrap();
+        symlink(data.join(name(4)), data.join("previous")).unwrap();
+        let later = std::fs::symlink_metadata(data.join("current")).unwrap().mtime() + 1;
+        let remove = |settled| remove_unused(&root.path().join("k3s"), &processes, settled).unwrap();
+        let runs = |pid: u32, program: PathBuf| {
+            fs::create_directory(&processes.join(pid.to_string()), 0o755).unwrap();
+            symlink(program, processes.join(pid.to_string()).join("exe")).unwrap();
+        };
+        fs::create_directory(&processes.join("7"), 0o755).unwrap();
+        assert_eq!(remove(later), Vec::<String>::new(), "k3s does not run, and may start from any");
+        runs(8, data.join(name(5)).join("bin/k3s"));
+        runs(9, data.join(name(2)).join("bin/containerd-shim-runc-v2"));
+        assert_eq!(remove(later - 1), Vec::<String>::new(), "k3s has changed too recently");
+        assert_eq!(remove(later), [name(1), name(3)]);
+        let mut left = fs::known_names(&data).yes().unwrap().clone();
+        left.sort();
+        assert_eq!(left, [name(2), name(4), name(5), "cni".into(), "current".into(), "previous".into()]);
+    }
+}

@@ -1,0 +1,305 @@
+//! The health of the local k3s: etcd's space, disk and leader, the essential pods, the scheduler and the
+//! controllers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use muster_core::types::{Known, try_yes};
+use muster_kube::KubeApi;
+use muster_kube::objects::{List, Object};
+use muster_sys::edge::http::{Http, HttpRequest};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+const DEADLINE: Duration = Duration::from_secs(5);
+/// etcd's metrics are about a tenth of this size.
+const MAX_METRICS_BYTES: usize = 4 << 20;
+/// Fewer writes than this are too few to judge a disk.
+const MIN_WRITES: u64 = 100;
+
+/// Values from etcd's own metrics.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct EtcdMetrics {
+    /// Bytes of its database on the disk.
+    pub bytes: Option<u64>,
+    /// The bytes that hold data. The rest is free for new data.
+    pub in_use: Option<u64>,
+    /// The size limit of the database.
+    pub quota: Option<u64>,
+    /// The minor version of the cluster, which is that of its oldest member.
+    pub cluster_version: Option<u32>,
+    /// Writes to the log so far, by how long they took at most, in seconds.
+    pub writes: Vec<(f64, u64)>,
+}
+
+impl EtcdMetrics {
+    /// Parses the text format of Prometheus. Missing values stay unknown.
+    pub fn parse(text: &str) -> Self {
+        const WRITE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
+        const VERSION: &str = "etcd_cluster_version{cluster_version=\"3.";
+        let mut seen = Self::default();
+        for line in text.lines().filter(|line| line.starts_with("etcd_")) {
+            let Some((name, value)) = line.rsplit_once(' ') else { continue };
+            // Go prints large numbers as 1.6384e+04.
+            let number = value.parse::<f64>().ok().filter(|value| *value >= 0.0).map(|value| value as u64);
+            match name {
+                "etcd_mvcc_db_total_size_in_bytes" => seen.bytes = number,
+                "etcd_mvcc_db_total_size_in_use_in_bytes" => seen.in_use = number,
+                "etcd_server_quota_backend_bytes" => seen.quota = number,
+                // Earlier versions stay in the list, with the value 0.
+                _ if name.starts_with(VERSION) && number == Some(1) => {
+                    seen.cluster_version = name[VERSION.len()..].trim_end_matches("\"}").parse().ok();
+                }
+                _ => {
+                    let at_most = name.strip_prefix(WRITE).and_then(|rest| rest.strip_suffix("\"}"));
+                    let at_most = at_most.and_then(|text| text.parse::<f64>().ok());
+                    seen.writes.extend(at_most.zip(number));
+                }
+            }
+        }
+        seen
+    }
+
+    /// Whether etcd's counters were reset since an earlier sample.
+    pub fn was_reset(&self, before: &Self) -> bool {
+        self.writes.iter().zip(&before.writes).any(|((_, now), (_, then))| now < then)
+    }
+
+    /// The 99th percentile of log write latency since an earlier sample; `None` with too few writes.
+    pub fn slowest_since(&self, before: &Self) -> Option<Duration> {
+        if self.writes.len() != before.writes.len() {
+            return None;
+        }
+        let pairs = self.writes.iter().zip(&before.writes);
+        let since: Vec<(f64, u64)> = pairs
+            .map(|((at_most, now), (_, then))| now.checked_sub(*then).map(|new| (*at_most, new)))
+            .collect::<Option<_>>()?;
+        let (_, all) = *since.last()?;
+        let enough = all - all / 100;
+        let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= enough)?;
+        // The last bucket has no upper bound, so use that of the previous one.
+        let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
+        Some(Duration::from_secs_f64(known))
+    }
+}
+
+/// The status that etcd reports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EtcdState {
+    /// The id of its leader; none while it has none.
+    pub leader: Option<u64>,
+    /// The alarms that are raised, such as `NOSPACE`.
+    pub alarms: Vec<String>,
+    /// The members whose data are damaged.
+    pub damaged: Vec<u64>,
+}
+
+impl EtcdState {
+    /// Parses the response to `/v3/maintenance/status`.
+    pub fn parse(body: &[u8]) -> Option<Self> {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Answer {
+            leader: String,
+            errors: Vec<String>,
+        }
+        let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
+        // An error of the gateway has no header.
+        answer.get("header")?;
+        let Answer { leader, errors } = serde_json::from_value(answer).ok()?;
+        // `memberID:10501334649042878790 alarm:NOSPACE `
+        let raised = || errors.iter().filter_map(|error| error.split_once("alarm:"));
+        let damaged = raised().filter(|(_, name)| name.trim() == "CORRUPT");
+        let damaged = damaged.filter_map(|(member, _)| member.trim().strip_prefix("memberID:")?.parse().ok());
+        let damaged = damaged.collect();
+        let mut alarms: Vec<String> = raised()
+            .map(|(_, name)| name.chars().take_while(char::is_ascii_alphanumeric).take(32).collect())
+            .collect();
+        alarms.sort();
+        alarms.dedup();
+        Some(Self { leader: leader.parse().ok().filter(|id| *id != 0), alarms, damaged })
+    }
+}
+
+/// A workload that lacks pods.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lacking {
+    /// Its name for kubectl, such as `deployment/coredns`.
+    pub name: String,
+    /// How many pods are not there or not ready.
+    pub pods: u64,
+    /// Kubernetes's reason, such as an image that cannot be pulled.
+    pub cause: Option<String>,
+}
+
+/// The workloads of a list that lack pods. An add-on such as Traefik has only a Job until it is installed.
+pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct Status {
+        unavailable_replicas: u64,
+        number_unavailable: u64,
+        active: u64,
+    }
+    let list: List<Object<IgnoredAny, Status>> = serde_json::from_slice(body)?;
+    let counts = |name: &str| kind != "job" || name.starts_with("helm-install-");
+    let lacks = list.items.into_iter().filter(|item| counts(&item.metadata.name)).map(|item| Lacking {
+        name: format!("{kind}/{}", item.metadata.name),
+        pods: item.status.unavailable_replicas.max(item.status.number_unavailable).max(item.status.active),
+        cause: None,
+    });
+    Ok(lacks.filter(|one| one.pods > 0).collect())
+}
+
+/// Fetches etcd's metrics, which k3s serves only on loopback.
+pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
+    let url = format!("http://{}/metrics", SocketAddr::new(loopback, 2381));
+    let ask = HttpRequest::anonymous(&url, DEADLINE, MAX_METRICS_BYTES);
+    match http.get(&ask).await {
+        Ok(answer) if answer.status == 200 => {
+            Known::Yes(EtcdMetrics::parse(&String::from_utf8_lossy(&answer.body)))
+        }
+        Ok(answer) => Known::unknown(url, format!("{}: {}", answer.status, answer.excerpt())),
+        Err(error) => Known::unknown(url, error.to_string()),
+    }
+}
+
+/// The workloads of `kube-system` that lack pods.
+pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
+    let mut all = Vec::new();
+    for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
+        let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");
+        let answer = try_yes!(Known::of_result(path.clone(), api.get(&path, MAX_METRICS_BYTES).await));
+        match answer.status {
+            200 => all.extend(try_yes!(Known::of_result(path, lacking(kind, &answer.body)))),
+            404 => {}
+            other => return Known::unknown(path, other.to_string()),
+        }
+    }
+    if !all.is_empty()
+        && let Ok(pods) =
+            api.get("/api/v1/namespaces/kube-system/pods?resourceVersion=0", MAX_METRICS_BYTES).await
+    {
+        all.iter_mut().for_each(|one| one.cause = cause(&one.name, &pods.body));
+    }
+    all.sort();
+    Known::Yes(all)
+}
+
+/// Why a pod of this workload does not run: one of its containers waits, or it has no Node.
+fn cause(workload: &str, pods: &[u8]) -> Option<String> {
+    let list: List<Object<IgnoredAny, serde_json::Value>> = serde_json::from_slice(pods).ok()?;
+    let begin = format!("{}-", workload.split_once('/')?.1);
+    list.items.iter().filter(|pod| pod.metadata.name.starts_with(&begin)).find_map(|pod| {
+        let each = |key: &str| pod.status[key].as_array().into_iter().flatten();
+        let waiting = each("containerStatuses").map(|one| &one["state"]["waiting"]);
+        let unplaced = each("conditions").filter(|one| one["type"] == "PodScheduled");
+        waiting.chain(unplaced).find_map(|one| {
+            let reason = one["reason"].as_str()?;
+            Some(muster_core::types::brief(
+                &one["message"].as_str().map_or(reason.into(), |text| format!("{reason}: {text}")),
+            ))
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const METRICS: &str = "\
+# HELP etcd_disk_wal_fsync_duration_seconds The latency distributions of fsync called by WAL.
+# TYPE etcd_disk_wal_fsync_duration_seconds histogram
+etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"} 900
+etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.002\"} 980
+etcd_disk_wal_fsync_duration_seconds_bucket{le=\"8.192\"} 1000
+etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} 1000
+etcd_disk_wal_fsync_duration_seconds_sum 1.2
+etcd_mvcc_db_total_size_in_bytes 1.6777216e+07
+etcd_mvcc_db_total_size_in_use_in_bytes 4096
+etcd_server_quota_backend_bytes 2.147483648e+09
+etcd_cluster_version{cluster_version=\"3.6\"} 1
+etcd_cluster_version{cluster_version=\"3.0\"} 0
+go_goroutines 99
+";
+
+    #[test]
+    fn a_workload_without_a_pod_gets_the_reason_of_its_own_pod() {
+        let waits = |name: &str, reason: &str| {
+            let state = serde_json::json!({ "waiting": { "reason": reason, "message": "not found" } });
+            serde_json::json!({ "metadata": { "name": name }, "status": { "containerStatuses": [{ "state": state }] } })
+        };
+        let pods =
+            serde_json::json!({ "items": [waits("other-1", "Error"), waits("coredns-1", "ErrImagePull")] });
+        let of = |workload| cause(workload, pods.to_string().as_bytes());
+        assert_eq!(
+            (of("deployment/coredns").as_deref(), of("deployment/none")),
+            (Some("ErrImagePull: not found"), None)
+        );
+    }
+
+    #[test]
+    fn etcds_metrics_are_read_as_go_prints_them() {
+        let seen = EtcdMetrics::parse(METRICS);
+        assert_eq!((seen.bytes, seen.in_use, seen.quota), (Some(16 << 20), Some(4096), Some(2 << 30)));
+        assert_eq!((seen.writes.len(), seen.cluster_version), (4, Some(6)));
+        assert_eq!(EtcdMetrics::parse("<html>"), EtcdMetrics::default());
+    }
+
+    #[test]
+    fn a_disk_is_judged_by_the_writes_since_the_last_look() {
+        let at = |counts: [u64; 4]| EtcdMetrics {
+            writes: [0.001, 0.002, 8.192, f64::INFINITY].into_iter().zip(counts).collect(),
+            ..EtcdMetrics::default()
+        };
+        let before = at([900, 980, 1_000, 1_000]);
+        for (now, seconds) in [
+            ([1_890, 1_980, 2_000, 2_000], Some(0.001)),
+            ([1_880, 1_960, 2_000, 2_000], Some(8.192)),
+            // Slower than any bound.
+            ([900, 980, 1_000, 1_200], Some(8.192)),
+            // Too few.
+            ([950, 1_030, 1_050, 1_050], None),
+            // etcd was started again.
+            ([10, 10, 10, 10], None),
+        ] {
+            assert_eq!(at(now).slowest_since(&before).map(|took| took.as_secs_f64()), seconds, "{now:?}");
+        }
+        assert_eq!(before.slowest_since(&EtcdMetrics::default()), None);
+    }
+
+    #[test]
+    fn etcd_names_its_leader_and_its_alarms() {
+        let full = br#"{"header":{"cluster_id":"1"},"version":"3.6.0","leader":"17","errors":["memberID:17 alarm:NOSPACE ","memberID:18 alarm:NOSPACE "]}"#;
+        let state = EtcdState::parse(full).unwrap();
+        assert_eq!(
+            state,
+            EtcdState { leader: Some(17), alarms: vec!["NOSPACE".to_owned()], damaged: Vec::new() }
+        );
+        let damaged = br#"{"header":{},"leader":"17","errors":["memberID:18 alarm:CORRUPT ","memberID:17 alarm:NOSPACE "]}"#;
+        let state = EtcdState::parse(damaged).unwrap();
+        assert_eq!((state.alarms.len(), state.damaged), (2, vec![18]));
+        let alone = br#"{"header":{},"errors":["etcdserver: no leader"]}"#;
+        assert_eq!(EtcdState::parse(alone), Some(EtcdState::default()));
+        assert_eq!(EtcdState::parse(b"{}"), None);
+    }
+
+    #[test]
+    fn what_lacks_pods_is_named_as_kubectl_takes_it() {
+        let list = br#"{"items":[
+            {"metadata":{"name":"coredns"},"status":{"replicas":1,"unavailableReplicas":1}},
+            {"metadata":{"name":"metrics-server"},"status":{"replicas":1}},
+            {"metadata":{"name":"svclb"},"status":{"numberUnavailable":2}},
+            {"metadata":{"name":"new"}}]}"#;
+        let names: Vec<_> =
+            lacking("deployment", list).unwrap().into_iter().map(|one| (one.name, one.pods)).collect();
+        assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
+        assert!(lacking("deployment", b"{}").is_err());
+        let jobs = br#"{"items":[
+            {"metadata":{"name":"helm-install-traefik"},"status":{"active":1}},
+            {"metadata":{"name":"helm-install-traefik-crd"},"status":{"succeeded":1}},
+            {"metadata":{"name":"backup"},"status":{"active":1}}]}"#;
+        let names: Vec<_> = lacking("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
+        assert_eq!(names, ["job/helm-install-traefik"]);
+    }
+}

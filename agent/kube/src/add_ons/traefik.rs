@@ -1,0 +1,203 @@
+//! Muster's values for k3s's Traefik. They are in a Secret that the `HelmChart` names.
+//!
+//! k3s reads only one `HelmChartConfig` for a chart, so that object belongs to the user. Its values come after
+//! those of the `HelmChart`, and win.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use muster_core::decide::add_ons::{AddOn, Author};
+use muster_sys::edge::http::WriteMode;
+use serde_json::{Value, json};
+
+use super::{is_from_k3s, list_items};
+use crate::{KubeApi, KubeError};
+
+const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/traefik";
+const CHART_CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs";
+const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+const SECRET: &str = "muster-traefik-values";
+const KEY: &str = "values.yaml";
+const WHAT: &str = "a change of Traefik's values";
+
+/// Muster 0.5.0 wrote a `HelmChartConfig` with this line and [`VALUES`].
+const OLD_HEADING: &str =
+    "# Written by Muster. If you change or replace this, Muster leaves Traefik to you.\n";
+const VALUES: &str = "\
+deployment:
+  replicas: 2
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: DoNotSchedule
+    matchLabelKeys: [pod-template-hash]
+    labelSelector:
+      matchLabels:
+        app.kubernetes.io/name: traefik
+ports:
+  web:
+    transport:
+      lifeCycle:
+        requestAcceptGraceTimeout: 8s
+  websecure:
+    transport:
+      lifeCycle:
+        requestAcceptGraceTimeout: 8s
+";
+
+/// The objects that configure Traefik.
+#[derive(Default)]
+pub(super) struct TraefikValues {
+    chart: Value,
+    /// Null if there is no `HelmChartConfig`.
+    config: Value,
+}
+
+impl TraefikValues {
+    pub(super) fn find_author(&self) -> Author {
+        match (self.config.is_null(), self.names_secret()) {
+            _ if self.has_old_config() => Author::OlderMuster,
+            (true, true) => Author::Muster,
+            (true, false) => Author::K3s,
+            (false, true) => Author::Both,
+            (false, false) => Author::User,
+        }
+    }
+
+    fn names_secret(&self) -> bool {
+        list_items(&self.chart["spec"]["valuesSecrets"]).any(|secret| secret["name"] == SECRET)
+    }
+
+    fn list_other_secrets(&self) -> impl Iterator<Item = &Value> {
+        list_items(&self.chart["spec"]["valuesSecrets"]).filter(|secret| secret["name"] != SECRET)
+    }
+
+    /// A user may have applied a copy of the text. The API knows Muster 0.5.0 as the field manager `unknown`.
+    fn has_old_config(&self) -> bool {
+        let spec = &self.config["spec"];
+        let has_more = !spec["values"].is_null() || !spec["valuesSecrets"].is_null();
+        let mut writers = list_items(&self.config["metadata"]["managedFields"]);
+
+        spec["valuesContent"].as_str().and_then(|text| text.strip_prefix(OLD_HEADING)) == Some(VALUES)
+            && !has_more
+            && writers.all(|writer| writer["manager"] == "unknown")
+    }
+
+    /// The patch fails if the chart has changed since it was read.
+    fn build_patch(&self, names_secret: bool) -> Value {
+        // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
+        let own = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
+        let secrets: Vec<&Value> =
+            names_secret.then_some(&own).into_iter().chain(self.list_other_secrets()).collect();
+
+        json!({
+            "metadata": { "resourceVersion": self.chart["metadata"]["resourceVersion"] },
+            "spec": { "valuesSecrets": (!secrets.is_empty()).then_some(secrets) },
+        })
+    }
+
+    /// Kubernetes deletes the Secret with its chart.
+    fn build_secret(&self) -> Value {
+        let owner = json!({
+            "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart["metadata"]["uid"],
+        });
+
+        json!({
+            "apiVersion": "v1", "kind": "Secret",
+            "metadata": { "name": SECRET, "ownerReferences": [owner] },
+            "data": { KEY: STANDARD.encode(VALUES) },
+        })
+    }
+}
+
+impl KubeApi<'_> {
+    /// `None` unless k3s itself has deployed the chart.
+    pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
+        let chart = self.find_json(CHART).await?;
+        if !is_from_k3s(&chart, AddOn::Traefik) {
+            return Ok(None);
+        }
+
+        let config = self.find_json(&format!("{CHART_CONFIGS}/traefik")).await?;
+        Ok(Some(TraefikValues { chart, config }))
+    }
+
+    /// The old values go last, so Helm never runs without any.
+    pub(super) async fn add_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
+        match self.put(WriteMode::Create, SECRETS, &found.build_secret(), WHAT).await {
+            Ok(()) | Err(KubeError::Status { status: 409, .. }) => {}
+            Err(error) => return Err(error),
+        }
+
+        // A k3s that does not know the field must refuse it, and not drop it.
+        let strictly = format!("{CHART}?fieldValidation=Strict");
+        self.put(WriteMode::Merge, &strictly, &found.build_patch(true), WHAT).await?;
+        self.delete_old_config(found).await
+    }
+
+    /// The Secret goes first: after a crash, only its name on the chart shows that something is left.
+    pub(super) async fn remove_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
+        let secret = self.find_json(&format!("{SECRETS}/{SECRET}")).await?;
+        if !secret.is_null() {
+            self.delete_unchanged(SECRETS, &secret).await?;
+        }
+
+        if found.names_secret() {
+            self.put(WriteMode::Merge, CHART, &found.build_patch(false), WHAT).await?;
+        }
+        self.delete_old_config(found).await
+    }
+
+    async fn delete_old_config(&self, found: &TraefikValues) -> Result<(), KubeError> {
+        if found.has_old_config() {
+            self.delete_unchanged(CHART_CONFIGS, &found.config).await
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_secrets(names: &[&str], config: Value) -> TraefikValues {
+        let secrets: Vec<Value> = names.iter().map(|name| json!({ "name": name })).collect();
+        TraefikValues { chart: json!({ "spec": { "valuesSecrets": secrets } }), config }
+    }
+
+    #[test]
+    fn a_chart_config_is_the_users_unless_an_older_muster_alone_has_written_it() {
+        let old_text = format!("{OLD_HEADING}{VALUES}");
+        let author_of = |spec: Value, manager: &str| {
+            let config = json!({ "metadata": { "managedFields": [{ "manager": manager }] }, "spec": spec });
+            with_secrets(&[], config).find_author()
+        };
+
+        assert_eq!(author_of(json!({ "valuesContent": old_text }), "unknown"), Author::OlderMuster);
+        assert_eq!(author_of(json!({ "valuesContent": old_text }), "kustomize-controller"), Author::User);
+        assert_eq!(
+            author_of(json!({ "valuesContent": format!("{old_text}logs: {{}}") }), "unknown"),
+            Author::User
+        );
+        assert_eq!(author_of(json!({ "valuesContent": old_text, "values": {} }), "unknown"), Author::User);
+    }
+
+    #[test]
+    fn the_name_of_the_secret_on_the_chart_shows_musters_values() {
+        assert_eq!(with_secrets(&["other"], Value::Null).find_author(), Author::K3s);
+        assert_eq!(with_secrets(&[SECRET], Value::Null).find_author(), Author::Muster);
+        assert_eq!(with_secrets(&[SECRET], json!({ "spec": {} })).find_author(), Author::Both);
+    }
+
+    #[test]
+    fn a_users_secrets_stay_on_the_chart_and_come_after_musters() {
+        let patched = |names: &[&str], adds| {
+            with_secrets(names, Value::Null).build_patch(adds)["spec"]["valuesSecrets"].take()
+        };
+
+        let added = patched(&["other", SECRET], true);
+        assert_eq!(list_items(&added).map(|one| &one["name"]).collect::<Vec<_>>(), [SECRET, "other"]);
+        assert_eq!(patched(&[SECRET, "other"], false), json!([{ "name": "other" }]));
+        assert!(patched(&[SECRET], false).is_null());
+    }
+}

@@ -1,0 +1,354 @@
+//! Moves a machine's pods away.
+
+use std::time::Duration;
+
+use muster_core::types::labels::CORDONED;
+use muster_core::types::{brief, chain, url_encoded};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::{KubeApi, KubeError, message, says_not_found};
+
+/// Most bytes of a list of one machine's pods.
+const LIST_BYTES: usize = 16 * 1024 * 1024;
+pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
+const TEARDOWN_SECONDS: i64 = 30;
+
+/// A pod that must be moved away.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pod {
+    pub namespace: String,
+    pub name: String,
+    /// Distinguishes it from its replacement, which may have the same name.
+    uid: String,
+    /// Whether a controller recreates it elsewhere. Otherwise an eviction deletes it permanently.
+    pub controlled: bool,
+    /// Whether it was evicted or deleted, and has not stopped yet.
+    terminating: bool,
+    /// The claims of its volumes, as `namespace/name`.
+    claims: Vec<String>,
+    /// When its grace period ends, in UTC, once Kubernetes reports that.
+    grace_ends: Option<String>,
+    /// Why its last eviction was not granted.
+    refusal: Option<String>,
+}
+
+/// Names the first of these pods, and counts the others.
+fn named<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod)> {
+    let first = pods.next()?;
+    let more = Some(pods.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more"));
+    Some((format!("{}/{}{}", first.namespace, first.name, more.unwrap_or_default()), first))
+}
+
+/// The pods that a drain was not allowed to evict, with the cause.
+pub fn refused_evictions(left: &[Pod]) -> Option<String> {
+    let (pods, first) = named(left.iter().filter(|pod| pod.refusal.is_some()))?;
+    Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
+}
+
+/// The pods that a drain has evicted, and whose grace period is not over.
+pub fn stopping_pods(left: &[Pod], now_unix: i64) -> Option<String> {
+    // Times in this format sort like their texts.
+    let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
+    let has_time = |pod: &&Pod| pod.grace_ends.as_ref().is_none_or(|end| *end > stuck_before);
+
+    let (pods, _) = named(left.iter().filter(|pod| pod.terminating).filter(has_time))?;
+    Some(format!("the grace period of the pod {pods} is not over"))
+}
+
+/// Why these pods, which a drain has left on a machine, hold its reboot.
+pub fn holds_reboot(left: &[Pod]) -> Option<String> {
+    // The kubelet marks all pods as ended when the machine shuts down.
+    let lost = named(left.iter().filter(|pod| !pod.controlled && !pod.terminating));
+    lost.map(|(pods, _)| format!("no controller would start the pod {pods} again"))
+        .or_else(|| refused_evictions(left))
+}
+
+/// The two calls that a drain repeats.
+trait Evictions {
+    /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs
+    /// from files, and not those that have ended.
+    async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError>;
+    /// Returns the cause unless the pod is now terminating or gone.
+    async fn evict(&self, pod: &Pod) -> Result<(), String>;
+}
+
+impl Evictions for KubeApi<'_> {
+    async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
+        let what = format!("the pods of node {node}");
+        let select = url_encoded(&format!("spec.nodeName={node}"));
+        self.read_with(&format!("/api/v1/pods?fieldSelector={select}"), LIST_BYTES, &what, movable).await
+    }
+
+    async fn evict(&self, pod: &Pod) -> Result<(), String> {
+        let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", pod.namespace, pod.name);
+        let body = json!({
+            "apiVersion": "policy/v1", "kind": "Eviction",
+            "metadata": { "name": pod.name, "namespace": pod.namespace },
+            "deleteOptions": { "preconditions": { "uid": pod.uid } },
+        });
+        let answer = self.write(WriteMode::Create, &path, body.to_string().into_bytes(), 256 * 1024).await;
+        let answer = answer.map_err(|error| chain(&error))?;
+        if matches!(answer.status, 200..=202) || answer.status == 404 && says_not_found(&answer.body) {
+            return Ok(());
+        }
+        // Only the cause names the disruption budget.
+        let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        Err(status["details"]["causes"][0]["message"].as_str().map_or_else(|| message(&answer), brief))
+    }
+}
+
+impl KubeApi<'_> {
+    /// As [`Self::drain`], but if the machine has a pod without a controller, nothing is cordoned or evicted.
+    pub async fn drain_unless_lost(
+        &self,
+        node: &str,
+        uid: &str,
+        at_most: Duration,
+    ) -> Result<Vec<Pod>, KubeError> {
+        let pods = self.movable_pods(node).await?;
+        if pods.iter().any(|pod| !pod.controlled && !pod.terminating) {
+            return Ok(pods);
+        }
+        self.drain(node, uid, false, &[], at_most).await
+    }
+
+    /// Keeps new pods away from a machine and moves its own away, for at most this long. Returns the pods that
+    /// remain. Pods without a controller are evicted only from a machine that `ends` as a member: the eviction
+    /// deletes them, and no other machine starts them again. Pods that use one of the `kept` claims stay.
+    pub async fn drain(
+        &self,
+        node: &str,
+        uid: &str,
+        ends: bool,
+        kept: &[String],
+        at_most: Duration,
+    ) -> Result<Vec<Pod>, KubeError> {
+        self.edit_node(node, uid, cordoned).await?;
+        evict_all(self, node, ends, kept, at_most).await
+    }
+}
+
+/// Evicts the pods of the first list only. A cordon does not stop a pod that names its node or tolerates every
+/// taint, so its replacements would be evicted without end.
+async fn evict_all(
+    api: &impl Evictions,
+    node: &str,
+    ends: bool,
+    kept: &[String],
+    at_most: Duration,
+) -> Result<Vec<Pod>, KubeError> {
+    let end = Instant::now() + at_most;
+    let moves = |pod: &Pod| pod.controlled || ends;
+    let mut left = api.movable_pods(node).await?;
+    while left.iter().any(moves) {
+        for pod in left.iter_mut().filter(|pod| moves(pod) && !pod.terminating) {
+            pod.refusal = if pod.claims.iter().any(|claim| kept.contains(claim)) {
+                Some("its volume is on this machine's own disk".to_owned())
+            } else {
+                api.evict(pod).await.err()
+            };
+            pod.terminating = pod.refusal.is_none();
+        }
+        sleep(RETRY_INTERVAL).await;
+        match api.movable_pods(node).await {
+            Ok(now) => left.retain_mut(|pod| {
+                let same = now.iter().find(|same| same.uid == pod.uid);
+                if let Some(same) = same.filter(|same| same.terminating) {
+                    pod.clone_from(same);
+                }
+                same.is_some()
+            }),
+            Err(error) => tracing::warn!(error = %chain(&error), "the pods were not listed; tried again"),
+        }
+        if Instant::now() >= end {
+            break;
+        }
+    }
+    Ok(left)
+}
+
+/// The label records who cordoned the Node first.
+fn cordoned(node: &Value) -> Value {
+    let before = node["metadata"]["labels"][CORDONED].as_str().unwrap_or("operator");
+    let by = if node["spec"]["unschedulable"] == true { before } else { "muster" };
+    json!({ "spec": { "unschedulable": true }, "metadata": { "labels": { CORDONED: by } } })
+}
+
+/// The owners of a pod.
+fn owners(pod: &Value) -> impl Iterator<Item = &Value> {
+    pod["metadata"]["ownerReferences"].as_array().into_iter().flatten()
+}
+
+fn list_claims(pod: &Value) -> Vec<String> {
+    let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
+    let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+
+    let names = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+    names.map(|name| format!("{namespace}/{name}")).collect()
+}
+
+fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
+    let list: Value = serde_json::from_slice(body)?;
+    let moves = |pod: &&Value| {
+        let meta = &pod["metadata"];
+        let daemon = owners(pod).any(|owner| owner["kind"] == "DaemonSet");
+        let mirror = !meta["annotations"]["kubernetes.io/config.mirror"].is_null();
+        let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+        // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
+        let is_torn_down = meta["deletionGracePeriodSeconds"].as_u64().is_some_and(|seconds| seconds > 0);
+        let is_test = !meta["labels"][super::test_pod::MARK].is_null();
+        !(daemon || mirror || is_test || ended && !is_torn_down)
+    };
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let pods = list["items"].as_array().into_iter().flatten().filter(moves);
+    Ok(pods
+        .map(|pod| Pod {
+            namespace: text(&pod["metadata"]["namespace"]),
+            name: text(&pod["metadata"]["name"]),
+            uid: text(&pod["metadata"]["uid"]),
+            refusal: None,
+            controlled: owners(pod).any(|owner| owner["controller"] == true),
+            terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
+            claims: list_claims(pod),
+            grace_ends: pod["metadata"]["deletionTimestamp"].as_str().map(str::to_owned),
+        })
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn pods_of_daemon_sets_files_and_the_past_stay() {
+        let pod = |name: &str, more: Value| {
+            let mut pod =
+                json!({"metadata": {"name": name, "namespace": "n"}, "status": {"phase": "Running"}});
+            for (key, value) in more.as_object().into_iter().flatten() {
+                pod["metadata"][key] = value.clone();
+            }
+            pod
+        };
+        let mut done = pod("done", json!({}));
+        done["status"]["phase"] = json!("Succeeded");
+        let list = json!({"items": [
+            pod("web", json!({"ownerReferences": [{"kind": "ReplicaSet", "controller": true}]})),
+            pod("bare", json!({})),
+            pod("daemon", json!({"ownerReferences": [{"kind": "DaemonSet"}]})),
+            pod("file", json!({"annotations": {"kubernetes.io/config.mirror": "x"}})),
+            done,
+        ]});
+        let names: Vec<String> =
+            movable(list.to_string().as_bytes()).unwrap().into_iter().map(|pod| pod.name).collect();
+        assert_eq!(names, ["web", "bare"]);
+        let stays = |pod: &Pod| !pod.controlled;
+        let list = movable(list.to_string().as_bytes()).unwrap();
+        assert_eq!(list.iter().filter(|pod| stays(pod)).count(), 1, "an eviction would delete it for good");
+    }
+
+    #[test]
+    fn an_evicted_pod_counts_until_its_kubelet_lets_go_of_it() {
+        let count = |grace: u32| {
+            let meta =
+                json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace });
+            let list = json!({ "items": [{ "metadata": meta, "status": { "phase": "Failed" } }] });
+            movable(list.to_string().as_bytes()).unwrap().len()
+        };
+        assert_eq!((count(30), count(0)), (1, 0));
+    }
+
+    #[test]
+    fn an_evicted_pod_is_awaited_for_its_grace_period_and_no_longer() {
+        let meta = json!({ "namespace": "n", "name": "db", "deletionTimestamp": "1970-01-01T00:10:00Z" });
+        let left = movable(json!({ "items": [{ "metadata": meta }] }).to_string().as_bytes()).unwrap();
+
+        assert_eq!(stopping_pods(&left, 620).unwrap(), "the grace period of the pod n/db is not over");
+        assert_eq!(stopping_pods(&left, 640), None);
+    }
+
+    fn pod(name: &str, controlled: bool) -> Pod {
+        Pod {
+            namespace: "n".into(),
+            name: name.into(),
+            uid: name.into(),
+            controlled,
+            terminating: false,
+            claims: Vec::new(),
+            grace_ends: None,
+            refusal: None,
+        }
+    }
+
+    /// A machine on which `pinned` returns at once under its name, `slow` never stops, and a budget protects the
+    /// pods whose names begin with `db`.
+    #[derive(Default)]
+    struct Machine {
+        pods: RefCell<Vec<Pod>>,
+        evicted: RefCell<Vec<String>>,
+    }
+
+    impl Evictions for Machine {
+        async fn movable_pods(&self, _: &str) -> Result<Vec<Pod>, KubeError> {
+            Ok(self.pods.borrow().clone())
+        }
+
+        async fn evict(&self, pod: &Pod) -> Result<(), String> {
+            if pod.name.starts_with("db") {
+                return Err("the budget db needs 2 pods".to_owned());
+            }
+            self.evicted.borrow_mut().push(pod.uid.clone());
+            self.pods.borrow_mut().retain_mut(|one| match &*one.name {
+                _ if one.uid != pod.uid => true,
+                "pinned" => {
+                    one.uid.push('+');
+                    true
+                }
+                name => name == "slow",
+            });
+            Ok(())
+        }
+    }
+
+    /// Why the reboot is held, and the uids of the evicted pods.
+    async fn drained(pods: &[Pod]) -> (Option<String>, Vec<String>) {
+        let machine = Machine { pods: RefCell::new(pods.to_vec()), ..Machine::default() };
+        let left = evict_all(&machine, "node4", false, &[], Duration::from_secs(60)).await.unwrap();
+        (holds_reboot(&left), machine.evicted.into_inner())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_that_returns_or_is_slow_is_evicted_once_and_holds_no_reboot() {
+        let (held, evicted) = drained(&["web", "pinned", "slow"].map(|name| pod(name, true))).await;
+        assert_eq!((held, evicted.join(" ")), (None, "web pinned slow".to_owned()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_eviction_or_a_pod_without_a_controller_holds_a_reboot() {
+        let (held, _) = drained(&["web", "db-0", "db-1"].map(|name| pod(name, true))).await;
+        assert_eq!(
+            held.unwrap(),
+            "Kubernetes refuses to evict the pod n/db-0 and 1 more (the budget db needs 2 pods)"
+        );
+        let (held, evicted) = drained(&[pod("bare", false)]).await;
+        assert_eq!((&*held.unwrap(), evicted.len()), ("no controller would start the pod n/bare again", 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_whose_volume_is_kept_is_not_evicted() {
+        let with_volume = Pod { claims: vec!["n/data".to_owned()], ..pod("wiki", true) };
+        let machine =
+            Machine { pods: RefCell::new(vec![pod("web", true), with_volume]), ..Machine::default() };
+
+        let left = evict_all(&machine, "node4", true, &["n/data".to_owned()], Duration::from_secs(60)).await;
+
+        assert!(refused_evictions(&left.unwrap()).unwrap().contains("n/wiki"));
+        assert_eq!(machine.evicted.into_inner(), ["web"]);
+    }
+}

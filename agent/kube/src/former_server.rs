@@ -1,0 +1,37 @@
+//! The Node of a server that was switched off, and has come back as an agent because a successor has its place. It
+//! keeps the labels, taints and cordon that people have given it.
+
+use muster_core::config::K3sSettings;
+use muster_core::types::NodeId;
+use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED, WantedLabels};
+use serde_json::{Value, json};
+
+use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
+
+/// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node.
+pub const FORMER_SERVER: &str = "muster.internal/former-server";
+
+pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
+    let mut identities = [IDENTITY, FORMER_SERVER].into_iter().filter_map(|key| node.annotations.get(key));
+
+    identities.next().is_some_and(|identity| identity == machine.as_str())
+}
+
+/// The patch that removes everything that marks a Node as a server's.
+pub fn for_an_agent(node: &Value, machine: &NodeId, k3s: &K3sSettings, labels: &WantedLabels) -> Value {
+    let mut patch = taints::for_an_agent(node, k3s);
+
+    let roles = ["etcd", "control-plane", "master"].map(|role| format!("{ROLE_PREFIX}{role}"));
+    for label in roles.iter().chain(labels.server.keys()) {
+        patch["metadata"]["labels"][label] = Value::Null;
+    }
+
+    patch["metadata"]["annotations"] = json!({
+        FORMER_SERVER: machine.as_str(),
+        IDENTITY: null,
+        SCALE_DOWN_DISABLED: null,
+        ETCD_NAME: null,
+        ETCD_ADDRESS: null,
+    });
+    patch
+}

@@ -1,0 +1,267 @@
+//! The calls to the Kubernetes API that healing needs: the Lease, and marks on Nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_core::k3s::lease::LeaseSeen;
+use muster_core::types::labels::{CORDONED, DESTROYED, ORDER, OUT_OF_SERVICE};
+use muster_core::types::{Known, try_yes, url_encoded};
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{KubeApi, KubeError, NodeInfo, refused};
+
+/// Path of Leases in the namespace of the system.
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+
+/// Path of the Secret in which k3s keeps the hash of a node's password.
+fn password_path(node: &str) -> String {
+    format!("/api/v1/namespaces/kube-system/secrets/{}.node-password.k3s", node.to_lowercase())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaseObject {
+    metadata: LeaseMetadata,
+    #[serde(default)]
+    spec: LeaseSpec,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaseMetadata {
+    resource_version: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct LeaseSpec {
+    holder_identity: Option<String>,
+    renew_time: Option<String>,
+    lease_transitions: Option<u64>,
+}
+
+impl KubeApi<'_> {
+    pub async fn put(&self, write: WriteMode, path: &str, body: &Value, what: &str) -> Result<(), KubeError> {
+        let answer = self.write(write, path, body.to_string().into_bytes(), 1024 * 1024).await?;
+        if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
+    }
+
+    /// Reads a Lease of Muster's. Absent only when the API reports that there is none.
+    pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
+        let what = format!("the Lease kube-system/{name}");
+        let object: LeaseObject = try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
+        Known::Yes(LeaseSeen {
+            holder: object.spec.holder_identity.unwrap_or_default(),
+            renewed: object.spec.renew_time.unwrap_or_default(),
+            transitions: object.spec.lease_transitions.unwrap_or_default(),
+            version: object.metadata.resource_version,
+        })
+    }
+
+    /// Creates the Lease, or overwrites the version that was read. `now` is the wall clock as Kubernetes
+    /// prints it, and is never compared with another machine's. A Lease without a holder is free at once.
+    ///
+    /// # Errors
+    /// When another client was faster (409), or when it is not known whether it was written.
+    pub async fn write_lease(
+        &self,
+        name: &str,
+        over: Option<&LeaseSeen>,
+        holder: &str,
+        now: &str,
+        lasts: Duration,
+    ) -> Result<(), KubeError> {
+        let mut metadata = json!({ "name": name, "namespace": "kube-system" });
+        let mut transitions = 0;
+        if let Some(seen) = over {
+            metadata["resourceVersion"] = json!(seen.version);
+            transitions = seen.transitions + u64::from(seen.holder != holder);
+        }
+        let body = json!({
+            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata,
+            "spec": {
+                "holderIdentity": holder, "renewTime": now, "leaseTransitions": transitions,
+                "leaseDurationSeconds": lasts.as_secs(),
+            }
+        });
+        let what = format!("the Lease kube-system/{name}");
+        match over {
+            None => self.put(WriteMode::Create, LEASES, &body, &what).await,
+            Some(_) => self.put(WriteMode::Replace, &format!("{LEASES}/{name}"), &body, &what).await,
+        }
+    }
+
+    /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
+    /// content is not read.
+    pub async fn node_password(&self, node: &str) -> Known<String> {
+        #[derive(Deserialize)]
+        struct Secret {
+            metadata: Metadata,
+        }
+        #[derive(Deserialize)]
+        struct Metadata {
+            uid: String,
+        }
+        let what = format!("the password of node {node}");
+        self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
+    }
+
+    /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of
+    /// that name sets its own. True when it was there.
+    ///
+    /// # Errors
+    /// When the API refused (409: it is another one now), or when it is not known whether it accepted the
+    /// request.
+    pub async fn delete_node_password(&self, node: &str, uid: &str) -> Result<bool, KubeError> {
+        self.delete(&password_path(node), uid, &format!("the deletion of the password of node {node}")).await
+    }
+
+    /// Merges fields into a Node; with a uid only if it still is that one.
+    pub async fn merge_node(
+        &self,
+        name: &str,
+        mut fields: Value,
+        uid: Option<&str>,
+    ) -> Result<(), KubeError> {
+        if let Some(uid) = uid {
+            // The API refuses a patch that would change the uid.
+            fields["metadata"]["uid"] = json!(uid);
+        }
+        let what = format!("the change of node {name}");
+        self.put(WriteMode::Merge, &format!("/api/v1/nodes/{name}"), &fields, &what).await
+    }
+
+    /// The version of each kubelet's Lease, by the name of its Node.
+    pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
+        #[derive(Deserialize)]
+        struct List {
+            items: Vec<Item>,
+        }
+        #[derive(Deserialize)]
+        struct Item {
+            metadata: Identity,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Identity {
+            name: String,
+            resource_version: String,
+        }
+
+        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+        let list: List = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
+        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
+    }
+
+    /// Writes the condition that Kubernetes's node controller writes when a kubelet has been silent for too long.
+    pub async fn mark_silent(&self, name: &str, uid: &str, now: &str) -> Result<(), KubeError> {
+        let condition = json!({
+            "type": "Ready",
+            "status": "Unknown",
+            "reason": "NodeStatusUnknown",
+            "message": "Muster: the cloud has terminated this machine.",
+            "lastTransitionTime": now,
+        });
+        let patch = json!({ "metadata": { "uid": uid }, "status": { "conditions": [condition] } });
+
+        let path = format!("/api/v1/nodes/{name}/status");
+        self.put(WriteMode::StrategicMerge, &path, &patch, &format!("the status of node {name}")).await
+    }
+
+    /// Adds or removes the out-of-service taint, together with Muster's mark. Others write the list of taints
+    /// too, so the write names the version that was read.
+    pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
+        self.edit_node(name, uid, |node| told_gone(node, gone)).await
+    }
+
+    /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
+    pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
+        node.volumes
+            || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
+    }
+
+    /// Storage that outlives a pod may need no attachment, as with NFS.
+    async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
+        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
+        let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
+        Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))
+    }
+
+    /// Takes Muster's order and Muster's cordon off a Node.
+    pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
+        self.edit_node(name, uid, uncordoned).await
+    }
+
+    /// Patches a Node according to its present content.
+    pub async fn edit_node(
+        &self,
+        name: &str,
+        uid: &str,
+        patch: impl FnOnce(&Value) -> Value,
+    ) -> Result<(), KubeError> {
+        let node: Value =
+            self.read(&format!("/api/v1/nodes/{name}"), 1024 * 1024, &format!("node {name}")).await?;
+        self.merge_node(name, patch(&node), Some(uid)).await
+    }
+}
+
+fn uses_storage(pod: &Value) -> bool {
+    /// The kinds of volumes to which no pod on another machine can write.
+    const PRIVATE: [&str; 7] =
+        ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
+
+    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    volumes.any(|volume| PRIVATE.iter().all(|kind| volume.get(kind).is_none()))
+}
+
+/// An operator's cordon stays.
+fn uncordoned(node: &Value) -> Value {
+    let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
+    if node["metadata"]["labels"][CORDONED] == "muster" {
+        patch["spec"] = json!({ "unschedulable": null });
+    }
+    patch
+}
+
+/// The patch for a Node whose machine is permanently gone, or is back.
+fn told_gone(node: &Value, gone: bool) -> Value {
+    let others = node["spec"]["taints"].as_array().into_iter().flatten();
+    let mut taints: Vec<Value> = others.filter(|taint| taint["key"] != OUT_OF_SERVICE).cloned().collect();
+    if gone {
+        taints.push(json!({ "key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute" }));
+    }
+    json!({
+        "metadata": {
+            "resourceVersion": node["metadata"]["resourceVersion"],
+            "labels": { DESTROYED: gone.then_some("true") },
+        },
+        "spec": { "taints": taints }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_taints_of_others_stay_when_a_machine_is_gone_and_when_it_is_back() {
+        let unreachable = json!({ "key": "node.kubernetes.io/unreachable", "effect": "NoExecute" });
+        let node = json!({ "metadata": { "resourceVersion": "7" }, "spec": { "taints": [unreachable] } });
+        let gone = told_gone(&node, true);
+        assert_eq!(gone["metadata"], json!({ "resourceVersion": "7", "labels": { DESTROYED: "true" } }));
+        let keys = |fields: &Value| {
+            let taints = fields["spec"]["taints"].as_array().unwrap().iter();
+            taints.map(|taint| taint["key"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(keys(&gone), ["node.kubernetes.io/unreachable", OUT_OF_SERVICE]);
+        let again = json!({ "metadata": { "resourceVersion": "8" }, "spec": gone["spec"] });
+        assert_eq!(keys(&told_gone(&again, true)).len(), 2, "told twice, and there once");
+        let back = told_gone(&again, false);
+        assert_eq!(
+            (keys(&back), &back["metadata"]["labels"][DESTROYED]),
+            (vec!["node.kubernetes.io/unreachable".to_owned()], &Value::Null)
+        );
+    }
+}

@@ -1,0 +1,381 @@
+//! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
+
+use muster_core::decide::local_volumes::{ClaimList, LocalClaim};
+use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
+use muster_core::types::{Instance, Known, brief};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
+use serde_json::{Value, json};
+
+use super::{KubeApi, KubeError, NodeInfo};
+
+const LIST_BYTES: usize = 16 * 1024 * 1024;
+const OBJECT_BYTES: usize = 1024 * 1024;
+/// A claim that Muster has deleted, and that a finalizer keeps for longer, is reported as stranded.
+const DELETION_SECONDS: i64 = 600;
+const VOLUMES: &str = "/api/v1/persistentvolumes";
+const HOSTNAME: &str = "kubernetes.io/hostname";
+const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
+/// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
+/// deletion of the old claim and the creation of the new one.
+pub const REPLACEMENT: &str = "muster.internal/replacement";
+
+/// The claims that a Node names as those that would be lost with its machine.
+pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
+    node.annotations
+        .get(LOCAL_CLAIMS)
+        .into_iter()
+        .flat_map(|text| text.split_whitespace())
+        .map(brief)
+        .collect()
+}
+
+impl KubeApi<'_> {
+    /// The claims, as `namespace/name`, whose volumes only this machine can use.
+    pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
+        let is_here = |volume: &&Value| list_pins(volume).any(|pin| pin.selects(node));
+        let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
+
+        list.map(|list: Value| each(&list["items"]).filter(is_here).filter_map(name_claim).collect())
+    }
+
+    /// The local claims of the whole cluster. Without any, this takes two small requests.
+    pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
+        let volumes: Value = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
+        if !each(&volumes["items"]).any(|volume| list_pins(volume).next().is_some()) {
+            return Ok(summarise(&volumes, &Value::Null, &Value::Null, &self.nodes(LOCAL_CLAIMS).await?));
+        }
+
+        let claims: Value = self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
+        let classes: Value =
+            self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
+        Ok(summarise(&volumes, &claims, &classes, &self.nodes("").await?))
+    }
+
+    pub async fn name_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
+        let text = claims.map(|claims| claims.join(" "));
+        let label = text.as_ref().map(|_| "true");
+
+        let metadata = json!({ "labels": { LOCAL_CLAIMS: label }, "annotations": { LOCAL_CLAIMS: text } });
+        match self.merge_node(node, json!({ "metadata": metadata }), None).await {
+            // The machine has left meanwhile.
+            Err(KubeError::Status { status: 404, .. }) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    pub async fn tie_volume(&self, volume: &str, instance: &Instance) -> Result<(), KubeError> {
+        let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
+
+        self.put(WriteMode::Merge, &format!("{VOLUMES}/{volume}"), &patch, "the change of the volume").await
+    }
+
+    /// A deleted claim stays while a pod on a Node names it. Such a pod waits in vain on the new instance.
+    async fn delete_waiting_pods(&self, namespace: &str, claim: &str) -> Result<(), KubeError> {
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let pods: Value = self.read(&path, LIST_BYTES, "the pods").await?;
+
+        for pod in each(&pods["items"]).filter(|pod| is_replaceable_user(pod, claim)) {
+            let (name, uid) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["uid"]));
+            self.delete(&format!("{path}/{name}"), uid, "the deletion of the pod").await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the next step in replacing a volume's claim by an unbound one. Kubernetes cannot unbind a claim.
+    pub async fn free_claim(&self, volume_name: &str) -> anyhow::Result<()> {
+        let volume_path = format!("{VOLUMES}/{volume_name}");
+        let volume: Value = self.read(&volume_path, OBJECT_BYTES, "the volume").await?;
+        let bound = &volume["spec"]["claimRef"];
+        let claims_path = format!("/api/v1/namespaces/{}/persistentvolumeclaims", text(&bound["namespace"]));
+        let claim_path = format!("{claims_path}/{}", text(&bound["name"]));
+
+        let claim: Option<Value> =
+            self.find(&claim_path, OBJECT_BYTES, "the claim".into()).await.into_result()?;
+        match claim {
+            Some(claim) if claim["metadata"]["uid"] == bound["uid"] => {
+                // A provisioner would delete the released volume, and the annotation with it.
+                let patch = json!({
+                    "metadata": { "annotations": { REPLACEMENT: unbind(&claim).to_string() } },
+                    "spec": { "persistentVolumeReclaimPolicy": "Retain" },
+                });
+                self.put(WriteMode::Merge, &volume_path, &patch, "the change of the volume").await?;
+                self.delete(&claim_path, text(&bound["uid"]), "the deletion of the claim").await?;
+                self.delete_waiting_pods(text(&bound["namespace"]), text(&bound["name"])).await?;
+            }
+            None => {
+                let claim = serde_json::from_str(text(&volume["metadata"]["annotations"][REPLACEMENT]))?;
+                match self.put(WriteMode::Create, &claims_path, &claim, "the new claim").await {
+                    // Its namespace was deleted, or its StatefulSet was faster.
+                    Ok(()) | Err(KubeError::Status { status: 404 | 409, .. }) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
+                    .await?;
+            }
+            Some(_) => {
+                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn each(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Whether a pod on a Node names the claim, and has a controller that starts it again.
+fn is_replaceable_user(pod: &Value, claim: &str) -> bool {
+    pod["spec"]["nodeName"].is_string()
+        && each(&pod["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
+        && each(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim)
+}
+
+/// A label that a Node must have to use a volume.
+struct Pin<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+impl Pin<'_> {
+    /// Drivers for local disks have keys of their own, such as `topology.topolvm.io/node`.
+    fn names_machine(&self) -> bool {
+        matches!(
+            self.key.rsplit('/').next(),
+            Some("hostname" | "node" | "nodename" | "nodeid" | "metadata.name")
+        )
+    }
+
+    fn selects(&self, node: &NodeInfo) -> bool {
+        let has_value = |key: &str| node.labels.get(key).is_some_and(|label| label == self.value);
+
+        node.name == self.value || has_value(HOSTNAME) || (self.names_machine() && has_value(self.key))
+    }
+}
+
+/// The labels that may tie a volume to one machine. A volume with several alternatives has none.
+fn list_pins(volume: &Value) -> impl Iterator<Item = Pin<'_>> {
+    let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+    let term = if terms[1].is_null() { &terms[0] } else { &Value::Null };
+
+    let rules = each(&term["matchExpressions"]).chain(each(&term["matchFields"]));
+    let pins = rules
+        .filter(|rule| rule["operator"] == "In" && rule["values"][1].is_null())
+        .map(|rule| Pin { key: text(&rule["key"]), value: text(&rule["values"][0]) });
+    pins.filter(|pin| !["zone", "region", "location"].iter().any(|end| pin.key.ends_with(end)))
+}
+
+/// The name of the one machine that can use a volume, and whether it has a Node.
+fn find_machine(volume: &Value, nodes: &[NodeInfo]) -> Option<(String, bool)> {
+    let with_node = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
+    let Some(pin) = with_node else {
+        return list_pins(volume).find(Pin::names_machine).map(|pin| (brief(pin.value), false));
+    };
+
+    let mut selected = nodes.iter().filter(|node| pin.selects(node));
+    let only = selected.next()?;
+    selected.next().is_none().then(|| (only.name.clone(), true))
+}
+
+fn name_claim(volume: &Value) -> Option<String> {
+    let claim = &volume["spec"]["claimRef"];
+    Some(brief(&format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?)))
+}
+
+fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo]) -> ClaimList {
+    let describe = |volume: &Value| {
+        let (node, has_node) = find_machine(volume, nodes)?;
+        let annotations = &volume["metadata"]["annotations"];
+        let its_node =
+            nodes.iter().find(|one| one.name == node).filter(|_| annotations[PROVISIONER].is_string());
+        Some(LocalClaim {
+            holder: annotations[INSTANCE].as_str().map(Instance::from),
+            instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
+            name: name_claim(volume)?,
+            volume: text(&volume["metadata"]["name"]).to_owned(),
+            node,
+            has_node,
+            is_expendable: is_expendable(volume, claims, classes)?,
+        })
+    };
+    let named = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
+
+    ClaimList {
+        claims: each(&volumes["items"]).filter_map(describe).collect(),
+        named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
+        is_recent: false,
+    }
+}
+
+/// `None` if nobody needs the volume any more: its claim is deleted, or ends with its pod.
+fn is_expendable(volume: &Value, claims: &Value, classes: &Value) -> Option<bool> {
+    let is_deleted = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
+    let claim =
+        each(&claims["items"]).find(|one| one["metadata"]["uid"] == volume["spec"]["claimRef"]["uid"]);
+    if !volume["metadata"]["annotations"][REPLACEMENT].is_null() && claim.is_none() {
+        return (!is_deleted(volume)).then_some(true);
+    }
+
+    let claim = claim?;
+    // Times in this format sort like their texts.
+    let stuck_before = clock::utc(clock::wall_seconds() - DELETION_SECONDS);
+    let is_stuck =
+        claim["metadata"]["deletionTimestamp"].as_str().is_some_and(|at| at < stuck_before.as_str());
+    if is_stuck && !volume["metadata"]["annotations"][REPLACEMENT].is_null() {
+        return Some(false);
+    }
+    if is_deleted(claim) || each(&claim["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod") {
+        return None;
+    }
+
+    let class =
+        each(&classes["items"]).find(|one| one["metadata"]["name"] == claim["spec"]["storageClassName"]);
+    let mark =
+        [claim].into_iter().chain(class).find_map(|one| one["metadata"]["annotations"][EXPENDABLE].as_str());
+    Some(mark == Some("true"))
+}
+
+/// A copy of a claim without everything that ties it to its volume and its machine.
+fn unbind(claim: &Value) -> Value {
+    const BINDING: [&str; 3] =
+        ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
+
+    let mut copy = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": claim["spec"] });
+    for field in ["name", "namespace", "labels", "annotations", "ownerReferences"] {
+        copy["metadata"][field] = claim["metadata"][field].clone();
+    }
+
+    if let Some(annotations) = copy["metadata"]["annotations"].as_object_mut() {
+        annotations.retain(|key, _| !BINDING.iter().any(|prefix| key.starts_with(prefix)));
+    }
+    if let Some(spec) = copy["spec"].as_object_mut() {
+        spec.remove("volumeName");
+    }
+    copy
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(key: &str, hosts: &[&str]) -> Value {
+        let term = json!({ "matchExpressions": [{ "key": key, "operator": "In", "values": hosts }] });
+        let claim = json!({ "namespace": "shop", "name": "data", "uid": "u1" });
+        json!({ "spec": { "claimRef": claim, "nodeAffinity": { "required": { "nodeSelectorTerms": [term] } } } })
+    }
+
+    #[test]
+    fn a_volume_is_local_if_only_one_machine_can_use_it() {
+        let node = |name: &str, group: &str| NodeInfo {
+            name: name.to_owned(),
+            labels: [("example.com/node".to_owned(), group.to_owned())].into(),
+            ..NodeInfo::default()
+        };
+        let nodes = [node("node2", "web"), node("node3", "web"), node("node4", "db")];
+        let find = |key: &str, values: &[&str]| find_machine(&volume(key, values), &nodes);
+        let on_node4 = Some(("node4".to_owned(), true));
+
+        assert_eq!(find(HOSTNAME, &["node4"]), on_node4);
+        assert_eq!(find("example.com/disk-of", &["node4"]), on_node4);
+        assert_eq!(find("example.com/node", &["db"]), on_node4);
+        assert_eq!(find("topology.topolvm.io/node", &["node9"]), Some(("node9".to_owned(), false)));
+
+        assert_eq!(find("example.com/node", &["web"]), None);
+        assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
+        assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
+        assert_eq!(find_machine(&json!({}), &nodes), None);
+    }
+
+    #[test]
+    fn only_a_provisioned_volume_stays_with_its_first_instance() {
+        let annotations = [(INSTANCE.to_owned(), "gcp 2".to_owned())].into();
+        let nodes = [NodeInfo { name: "node4".into(), annotations, ..NodeInfo::default() }];
+        let is_in_cluster = |annotations: Value| {
+            let mut local = volume(HOSTNAME, &["node4"]);
+            local["metadata"] = json!({ "annotations": annotations });
+            let claims = json!({ "items": [{ "metadata": { "uid": "u1" } }] });
+            summarise(&json!({ "items": [local] }), &claims, &json!({}), &nodes).claims[0].is_in_cluster()
+        };
+
+        assert!(is_in_cluster(json!({ PROVISIONER: "local-path" })));
+        assert!(is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 2" })));
+        assert!(!is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 1" })));
+        assert!(is_in_cluster(json!({ INSTANCE: "gcp 1" })));
+    }
+
+    #[test]
+    fn a_freed_claim_ends_only_its_own_pods_that_a_controller_starts_again() {
+        let is_deleted = |claim: &str, controller: bool| {
+            let spec = json!({ "nodeName": "node4", "volumes": [{ "persistentVolumeClaim": { "claimName": claim } }] });
+            let pod =
+                json!({ "metadata": { "ownerReferences": [{ "controller": controller }] }, "spec": spec });
+            is_replaceable_user(&pod, "data")
+        };
+
+        assert!(is_deleted("data", true));
+        assert!(!is_deleted("data", false));
+        assert!(!is_deleted("other", true));
+    }
+
+    #[test]
+    fn the_mark_on_a_claim_counts_before_that_on_its_class() {
+        let judge = |uid: &str, on_claim: Option<&str>, on_class: Option<&str>| {
+            let metadata = json!({ "uid": uid, "annotations": { EXPENDABLE: on_claim } });
+            let claim = json!({ "metadata": metadata, "spec": { "storageClassName": "local-path" } });
+            let class =
+                json!({ "metadata": { "name": "local-path", "annotations": { EXPENDABLE: on_class } } });
+            is_expendable(
+                &volume(HOSTNAME, &["node4"]),
+                &json!({ "items": [claim] }),
+                &json!({ "items": [class] }),
+            )
+        };
+
+        assert_eq!(judge("u1", None, None), Some(false));
+        assert_eq!(judge("u1", Some("true"), None), Some(true));
+        assert_eq!(judge("u1", None, Some("true")), Some(true));
+        assert_eq!(judge("u1", Some("false"), Some("true")), Some(false));
+        assert_eq!(judge("u2", Some("true"), None), None, "a later claim of the same name");
+    }
+
+    #[test]
+    fn a_freed_claim_that_a_finalizer_keeps_needs_a_person() {
+        let mut freed = volume(HOSTNAME, &["node4"]);
+        freed["metadata"] = json!({ "annotations": { REPLACEMENT: "{}" } });
+        let judge = |seconds_ago: i64| {
+            let deleted = clock::utc(clock::wall_seconds() - seconds_ago);
+            let claim = json!({ "metadata": { "uid": "u1", "deletionTimestamp": deleted } });
+            is_expendable(&freed, &json!({ "items": [claim] }), &json!({}))
+        };
+
+        assert_eq!(judge(0), None);
+        assert_eq!(judge(2 * DELETION_SECONDS), Some(false));
+    }
+
+    #[test]
+    fn the_copy_of_a_claim_keeps_a_class_in_the_old_style() {
+        let annotations = json!({ "volume.beta.kubernetes.io/storage-class": "a" });
+        let copy = unbind(&json!({ "metadata": { "annotations": annotations } }));
+
+        assert_eq!(copy["metadata"]["annotations"], annotations);
+    }
+
+    #[test]
+    fn the_copy_of_a_claim_is_tied_to_no_volume_and_no_machine() {
+        let annotations = json!({ "volume.kubernetes.io/selected-node": "node4", EXPENDABLE: "true" });
+        let metadata = json!({ "name": "data", "uid": "u1", "annotations": annotations });
+
+        let copy =
+            unbind(&json!({ "metadata": metadata, "spec": { "volumeName": "pv", "storageClassName": "a" } }));
+
+        assert_eq!(copy["spec"], json!({ "storageClassName": "a" }));
+        assert_eq!(copy["metadata"]["annotations"], json!({ EXPENDABLE: "true" }));
+        assert!(copy["metadata"]["uid"].is_null());
+    }
+}

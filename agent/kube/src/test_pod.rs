@@ -1,0 +1,340 @@
+//! One step of a pod test: it reads how far a pod has come on a Node, and creates one if there is none.
+
+use std::time::Duration;
+
+use muster_core::decide::pod_test::{Assignment, Part, PodAnswer};
+use muster_core::types::labels::CORDONED;
+use muster_core::types::{chain, url_encoded};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::objects::{Condition, List, Object};
+use super::{KubeApi, KubeError, refused};
+
+/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
+pub const MARK: &str = "muster.internal/pod-test";
+const PODS: &str = "/api/v1/namespaces/kube-system/pods";
+const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
+const MOST_BYTES: usize = 16 << 20;
+/// The API waits up to 30 s for a webhook, and only then names it.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(35);
+/// Ends a test pod whose server has died.
+const POD_LIFETIME_SECONDS: u64 = 600;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Progress {
+    Passed,
+    /// The test does not apply, for this reason.
+    Skipped(String),
+    /// Kubernetes reports this obstacle.
+    Blocked(Part, String),
+    /// Kubernetes reports no obstacle, and this step is missing.
+    Waiting(&'static str),
+}
+
+type Pod = Object<PodSpec, PodStatus>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodSpec {
+    node_name: String,
+    host_network: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodStatus {
+    phase: String,
+    reason: String,
+    message: String,
+    #[serde(rename = "podIP")]
+    address: String,
+    /// When the kubelet accepted the pod, by its own clock.
+    start_time: String,
+    conditions: Vec<Condition>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ContainerStatus {
+    state: Value,
+}
+
+impl ContainerStatus {
+    pub(super) fn waits_for(&self) -> &str {
+        text(&self.state["waiting"]["reason"])
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Whether Kubernetes itself sets this taint on a Node that cannot run pods.
+pub fn is_fault_taint(key: &str) -> bool {
+    const FAULTS: [&str; 6] = [
+        "not-ready",
+        "unreachable",
+        "memory-pressure",
+        "disk-pressure",
+        "pid-pressure",
+        "network-unavailable",
+    ];
+
+    key == "node.cloudprovider.kubernetes.io/uninitialized"
+        || key.strip_prefix("node.kubernetes.io/").is_some_and(|name| FAULTS.contains(&name))
+}
+
+fn list_taints(node: &Value) -> impl Iterator<Item = &str> {
+    node["spec"]["taints"].as_array().into_iter().flatten().map(|taint| text(&taint["key"]))
+}
+
+/// What the Node alone decides.
+fn judge_node(node: &Value) -> Option<Progress> {
+    // Muster's own cordon lasts until the trial after a reboot has passed.
+    if node["spec"]["unschedulable"] == true && node["metadata"]["labels"][CORDONED].is_null() {
+        return Some(Progress::Skipped("the Node is cordoned".to_owned()));
+    }
+
+    let taint = list_taints(node).find(|key| is_fault_taint(key))?;
+    Some(Progress::Blocked(Part::Start, format!("its Node has the taint {taint}")))
+}
+
+fn has_ended(pod: &Pod) -> bool {
+    matches!(&*pod.status.phase, "Succeeded" | "Failed")
+}
+
+fn runs_with_address(pod: &Pod) -> bool {
+    let runs = pod.status.container_statuses.iter().any(|container| container.state["running"].is_object());
+    runs && !pod.spec.host_network && !pod.status.address.is_empty()
+}
+
+/// On a full Node, the scheduler could evict a pod of a lower priority for the test.
+fn is_full(node: &Value, pods: &[Pod]) -> bool {
+    let others = pods.iter().filter(|pod| !has_ended(pod) && !pod.metadata.labels.contains_key(MARK));
+    text(&node["status"]["allocatable"]["pods"]).parse().is_ok_and(|most: usize| others.count() >= most)
+}
+
+/// Judges a test pod that does not run. `warning` is its newest Event of that type.
+fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
+    let PodStatus { reason, message, conditions, container_statuses, .. } = &pod.status;
+
+    // No taint of a fault is left. So the Node is full, or a policy has given the pod demands of its own.
+    let is_held = |condition: &&Condition| match &*condition.reason {
+        "Unschedulable" => !condition.message.contains("taint") || condition.message.contains("Insufficient"),
+        other => other == "SchedulingGated",
+    };
+    if let Some(condition) = conditions.iter().find(is_held) {
+        return Progress::Skipped(condition.message.clone());
+    }
+    if reason.starts_with("OutOf") {
+        return Progress::Skipped(message.clone());
+    }
+    // Its sandbox has started from the same image, so a policy has changed the pod's image or demands a pull.
+    if let Some(container) =
+        container_statuses.iter().find(|container| container.waits_for().contains("Image"))
+    {
+        return Progress::Skipped(container.waits_for().to_owned());
+    }
+
+    match warning {
+        Some(warning) => Progress::Blocked(Part::Start, warning),
+        None if !reason.is_empty() => Progress::Blocked(Part::Start, format!("{reason}: {message}")),
+        None if pod.spec.node_name.is_empty() => Progress::Waiting("the scheduler has not placed the pod"),
+        None => Progress::Waiting("the kubelet has not started the pod"),
+    }
+}
+
+/// A policy that answers is no fault. A webhook that does not answer refuses everybody's pods.
+fn judge_refusal(status: u16, message: String) -> Progress {
+    let is_new_cluster = message.contains("error looking up service account");
+    let is_policy = matches!(status, 400 | 403 | 422) || message.contains("denied the request");
+
+    if is_policy && !is_new_cluster {
+        return Progress::Skipped(message);
+    }
+    Progress::Blocked(Part::Start, format!("the API creates no pod: {message}"))
+}
+
+pub struct TestPod<'a> {
+    pub api: KubeApi<'a>,
+    pub assignment: &'a Assignment,
+}
+
+impl TestPod<'_> {
+    fn name(&self) -> String {
+        format!("muster-test-{}", self.assignment.node)
+    }
+
+    fn pod_path(&self) -> String {
+        format!("{PODS}/{}", url_encoded(&self.name()))
+    }
+
+    fn node_path(&self) -> String {
+        format!("/api/v1/nodes/{}", url_encoded(&self.assignment.node))
+    }
+
+    /// # Errors
+    /// If the API cannot be read, which says nothing about the Node.
+    pub async fn advance(&self) -> Result<Progress, KubeError> {
+        let node: Value = self.api.read(&self.node_path(), MOST_BYTES, "the Node").await?;
+        if let Some(progress) = judge_node(&node) {
+            return Ok(progress);
+        }
+
+        let selector = url_encoded(&format!("spec.nodeName={}", self.assignment.node));
+        let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
+        let pods: List<Pod> = self.api.read(&path, MOST_BYTES, "the list of pods").await?;
+        let since = clock::utc(self.assignment.since);
+        if pods.items.iter().any(|pod| pod.status.start_time >= since && runs_with_address(pod)) {
+            return Ok(self.reach_kubelet().await);
+        }
+        if is_full(&node, &pods.items) {
+            return Ok(Progress::Skipped("the Node is full".to_owned()));
+        }
+
+        match self.api.read::<Pod>(&self.pod_path(), MOST_BYTES, "the test pod").await {
+            Err(KubeError::Status { status: 404, .. }) => self.create(&node).await,
+            pod => self.follow_pod(&node, &pod?).await,
+        }
+    }
+
+    async fn follow_pod(&self, node: &Value, pod: &Pod) -> Result<Progress, KubeError> {
+        if pod.metadata.labels.get(MARK) != Some(&self.assignment.since.to_string()) {
+            self.delete().await?;
+            return Ok(Progress::Waiting("the pod of an earlier test is still there"));
+        }
+        if runs_with_address(pod) {
+            return Ok(self.reach_kubelet().await);
+        }
+
+        let of_pod = format!("involvedObject.uid={},type=Warning", pod.metadata.uid);
+        let mut warning = self.find_event("kube-system", &of_pod).await?;
+        if node["spec"]["podCIDR"].is_null() {
+            let of_node = format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
+            let event = self.find_event("default", &of_node).await?;
+            warning =
+                event.map(|event| format!("its Node has no address range for pods ({event})")).or(warning);
+        }
+
+        // The kubelet never retries a pod that it has rejected.
+        if has_ended(pod) {
+            self.delete().await?;
+        }
+        Ok(judge_pod(pod, warning))
+    }
+
+    async fn find_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
+        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={}", url_encoded(selector));
+        let events: Value = self.api.read(&path, MOST_BYTES, "the list of Events").await?;
+
+        let causes =
+            events["items"].as_array().into_iter().flatten().filter(|event| event["reason"] != "BackOff");
+        let newest = causes.max_by_key(|event| text(&event["lastTimestamp"]));
+        Ok(newest.map(|event| format!("{}: {}", text(&event["reason"]), drop_ids(text(&event["message"])))))
+    }
+
+    async fn reach_kubelet(&self) -> Progress {
+        let cause = match self.api.get(&format!("{}/proxy/healthz", self.node_path()), MOST_BYTES).await {
+            Ok(answer) if answer.status == 200 => return Progress::Passed,
+            Ok(answer) => super::message(&answer),
+            Err(error) => chain(&error),
+        };
+        Progress::Blocked(
+            Part::Kubelet,
+            format!("pods start, but the API does not reach the kubelet for logs and exec: {cause}"),
+        )
+    }
+
+    async fn create(&self, node: &Value) -> Result<Progress, KubeError> {
+        // A worker's claim names the image, and must not be able to run any other.
+        let image = &self.assignment.image;
+        if !image.contains("pause") {
+            return Ok(Progress::Skipped("its pause image has an unusual name".to_owned()));
+        }
+
+        let url = format!("{}{PODS}", self.api.base);
+        let request = self.api.tls.request(&url, CREATE_TIMEOUT, MOST_BYTES);
+        let manifest = self.build_manifest(node).to_string().into_bytes();
+        let answer = self.api.http.write(WriteMode::Create, &request, manifest).await?;
+
+        Ok(match answer.status {
+            200..=202 | 409 => Progress::Waiting("the pod has not started"),
+            status => judge_refusal(status, super::message(&answer)),
+        })
+    }
+
+    /// The pod meets the `restricted` Pod Security Standard, and passes the scheduler like any other.
+    fn build_manifest(&self, node: &Value) -> Value {
+        let Assignment { node: name, since, image } = self.assignment;
+        let tolerated = list_taints(node).chain([CORDON_TAINT]);
+        let tolerations: Vec<Value> =
+            tolerated.map(|key| json!({ "key": key, "operator": "Exists" })).collect();
+        let this_node =
+            json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [name] }] });
+        let owner = json!({
+            "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"], "controller": true,
+        });
+        let security = json!({
+            "runAsNonRoot": true, "runAsUser": 65535, "allowPrivilegeEscalation": false,
+            "capabilities": { "drop": ["ALL"] }, "seccompProfile": { "type": "RuntimeDefault" },
+        });
+
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": { "name": self.name(), "labels": { MARK: since.to_string() }, "ownerReferences": [owner] },
+            "spec": {
+                "affinity": { "nodeAffinity": {
+                    "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [this_node] },
+                } },
+                "tolerations": tolerations,
+                "automountServiceAccountToken": false,
+                "activeDeadlineSeconds": POD_LIFETIME_SECONDS,
+                "terminationGracePeriodSeconds": 0,
+                "containers": [{ "name": "pause", "image": image, "imagePullPolicy": "Never", "securityContext": security }],
+            },
+        })
+    }
+
+    pub async fn delete(&self) -> Result<(), KubeError> {
+        let options = json!({ "kind": "DeleteOptions", "apiVersion": "v1" });
+        let answer = self.api.send_delete(&self.pod_path(), &options, MOST_BYTES).await?;
+
+        match answer.status {
+            200 | 202 | 404 => Ok(()),
+            _ => Err(refused("the deletion of the test pod", &answer)),
+        }
+    }
+
+    /// Writes or removes the answer. It goes through the Node's status, which webhooks for Nodes rarely check.
+    pub async fn write_answer(&self, answer: Option<&PodAnswer>) -> Result<(), KubeError> {
+        let value = answer.map(|answer| json!(answer).to_string());
+        let patch = json!({ "metadata": { "annotations": { MARK: value } } }).to_string().into_bytes();
+        let path = format!("{}/status", self.node_path());
+        let written = self.api.write(WriteMode::Merge, &path, patch, MOST_BYTES).await?;
+
+        match written.status {
+            200 | 404 => Ok(()),
+            _ => Err(refused("the result of the pod test", &written)),
+        }
+    }
+}
+
+/// Each attempt has a sandbox with another ID, which would make one cause look like many.
+fn drop_ids(message: &str) -> String {
+    let mut message = message.replace("rpc error: code = Unknown desc = ", "");
+    let words = message.split(|letter: char| !letter.is_ascii_hexdigit());
+    let ids: Vec<String> = words.filter(|word| word.len() == 64).map(str::to_owned).collect();
+
+    for id in ids {
+        message = message.replace(&format!(" \"{id}\""), "").replace(&id, "ID");
+    }
+    super::quotes::unquote(&message)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,187 @@
+//! Checks that the local k3s works: whether the cluster can be read through it, and which system workloads
+//! run.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use muster_core::decide::change::helm_jobs;
+use muster_core::k3s::K3sRole;
+use muster_core::types::url_encoded;
+use muster_sys::edge::clock;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::objects::{self, Condition, Object};
+use super::test_pod::{self, ContainerStatus};
+use super::{KubeApi, KubeError};
+
+/// The longest list that is read, in bytes.
+const LIST_BYTES: usize = 16 * 1024 * 1024;
+const SYSTEM: &str = "kube-system";
+/// A list without a resource version is as new as the datastore, so the server must have decrypted every
+/// Secret to answer. None has this label, so none reaches Muster. Muster writes no Secret of its own for
+/// this: with a wrong key, that one would break the other servers.
+const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
+
+/// A list of Deployments, Jobs or pods, with the fields that matter here.
+type List = objects::List<Object<Spec, Status>>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    replicas: Option<u64>,
+    priority_class_name: String,
+    termination_grace_period_seconds: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    available_replicas: u64,
+    succeeded: u64,
+    start_time: String,
+    container_statuses: Vec<ContainerStatus>,
+    conditions: Vec<Condition>,
+}
+
+pub struct Workloads {
+    /// Whether each workload runs: this machine's pods of the system's DaemonSets, and on a server the
+    /// Deployments of `kube-system`. A Helm job counts once it has finished.
+    pub running: BTreeMap<String, bool>,
+    /// The grace period of each pod on this machine, by its UID.
+    pub grace_seconds: BTreeMap<String, u64>,
+    /// The UID of the newest pod whose containers this machine does not get started.
+    pub stuck_pod: Option<String>,
+}
+
+pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
+    let mut found = BTreeMap::new();
+    if role == K3sRole::Server {
+        read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
+        let path = format!("/apis/apps/v1/namespaces/{SYSTEM}/deployments");
+        found.extend(deployments(read(api, &path, "Deployments").await?));
+        found.extend(read_helm_jobs(api).await.context("Jobs cannot be read through it")?);
+    }
+    let path = format!(
+        "/api/v1/pods?resourceVersion=0&fieldSelector={}",
+        url_encoded(&format!("spec.nodeName={node}"))
+    );
+    let pods: List = read(api, &path, "pods").await?;
+    let grace_seconds = collect_grace_periods(&pods);
+    let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
+    found.extend(daemons(pods));
+    Ok(Workloads { running: found, grace_seconds, stuck_pod })
+}
+
+async fn read_helm_jobs(api: &KubeApi<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
+    let path =
+        format!("/apis/batch/v1/namespaces/{SYSTEM}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart");
+    let jobs: List = match api.read(&path, LIST_BYTES, "a list").await {
+        Err(KubeError::Status { status: 404, .. }) => return Ok(BTreeMap::new()),
+        jobs => jobs?,
+    };
+
+    let installs = jobs.items.iter().filter(|job| job.metadata.name.starts_with("helm-install-"));
+    let name = |job: &str| format!("{}{SYSTEM}/{job}", helm_jobs::PREFIX);
+    Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
+}
+
+fn find_stuck_pod(pods: &List, now_unix: i64) -> Option<String> {
+    const STUCK_AFTER_SECONDS: i64 = 5;
+    const REASONS: [&str; 4] =
+        ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
+
+    let latest_start = clock::utc(now_unix - STUCK_AFTER_SECONDS);
+    let stuck = pods.items.iter().filter(|pod| {
+        let waits =
+            pod.status.container_statuses.iter().any(|container| REASONS.contains(&container.waits_for()));
+        waits && pod.status.start_time < latest_start && !pod.metadata.labels.contains_key(test_pod::MARK)
+    });
+    stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
+}
+
+fn collect_grace_periods(pods: &List) -> BTreeMap<String, u64> {
+    let mut periods = BTreeMap::new();
+    for Object { metadata, spec, .. } in &pods.items {
+        // The kubelet knows a static pod by another UID than the API.
+        let uid = metadata.annotations.get("kubernetes.io/config.mirror").unwrap_or(&metadata.uid);
+        if let Some(seconds) = spec.termination_grace_period_seconds {
+            periods.insert(uid.clone(), seconds);
+        }
+    }
+    periods
+}
+
+async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
+    let list = api.read(path, LIST_BYTES, "a list").await;
+    list.with_context(|| format!("{kind} cannot be read through it"))
+}
+
+/// One available pod is enough: a rollout that hangs next to an old pod harms nobody.
+fn deployments(list: List) -> impl Iterator<Item = (String, bool)> {
+    let wanted = list.items.into_iter().filter(|one| one.spec.replicas != Some(0));
+    wanted
+        .map(|one| (format!("deployment {SYSTEM}/{}", one.metadata.name), one.status.available_replicas > 0))
+}
+
+/// Network and storage plug-ins often have a namespace of their own, but one of Kubernetes's own priorities.
+fn daemons(pods: List) -> BTreeMap<String, bool> {
+    let mut found = BTreeMap::new();
+    for Object { metadata, spec, status } in pods.items {
+        let is_system = metadata.namespace == SYSTEM || spec.priority_class_name.starts_with("system-");
+        let owner = metadata.owner_references.iter().find(|owner| owner.kind == "DaemonSet");
+        if let Some(owner) = owner.filter(|_| is_system) {
+            let is_ready = status.conditions.iter().any(|one| one.kind == "Ready" && one.status == "True");
+            *found.entry(format!("daemonset {}/{}", metadata.namespace, owner.name)).or_default() |= is_ready;
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn list(items: &[Value]) -> List {
+        serde_json::from_value(json!({ "items": items })).unwrap()
+    }
+
+    #[test]
+    fn a_deployment_runs_with_one_available_pod() {
+        let one = |name, replicas, status| json!({ "metadata": { "name": name }, "spec": { "replicas": replicas }, "status": status });
+        let all = [
+            one("a", 2, json!({ "availableReplicas": 1 })),
+            one("b", 1, json!({})),
+            one("off", 0, json!({})),
+        ];
+        let found: Vec<_> = deployments(list(&all)).collect();
+        assert_eq!(
+            found,
+            [("deployment kube-system/a".to_owned(), true), ("deployment kube-system/b".to_owned(), false)]
+        );
+    }
+
+    #[test]
+    fn only_the_systems_daemons_count_and_an_ended_pod_does_not_hide_its_successor() {
+        let pod = |namespace, kind, priority, ready| {
+            json!({
+                "metadata": { "name": "x-1", "namespace": namespace, "ownerReferences": [{ "kind": kind, "name": "x" }] },
+                "spec": { "priorityClassName": priority },
+                "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            })
+        };
+        let found = daemons(list(&[
+            pod(SYSTEM, "DaemonSet", "", "True"),
+            pod(SYSTEM, "DaemonSet", "", "False"),
+            pod("calico", "DaemonSet", "system-node-critical", "False"),
+            pod("logs", "DaemonSet", "", "False"),
+            pod("dns", "ReplicaSet", "system-cluster-critical", "False"),
+        ]));
+        assert_eq!(
+            found,
+            [("daemonset calico/x".to_owned(), false), ("daemonset kube-system/x".to_owned(), true)].into()
+        );
+    }
+}

@@ -1,0 +1,218 @@
+//! The log on disk: a file that is being written, an older complete one, and a file for incomplete ends after
+//! a crash.
+
+use std::path::{Path, PathBuf};
+
+use muster_sys::edge::fs::lines::LineFile;
+use muster_sys::edge::{clock, fs};
+
+use super::chain::{self, Entry, Head};
+use super::{Decision, Kind};
+
+/// The names in the state directory.
+pub mod files {
+    /// The file that is written to.
+    pub const NEWER: &str = "decisions.jsonl";
+    /// The previous file, kept until the next one replaces it.
+    pub const OLDER: &str = "decisions.previous.jsonl";
+    /// Incomplete last lines.
+    pub const TORN_ENDS: &str = "decisions.torn";
+    /// A file that does not end with a complete line.
+    pub const DAMAGED: &str = "decisions.damaged.jsonl";
+}
+
+/// The rule for "an incomplete end was moved to another file".
+pub const TORN: &str = "log-torn";
+/// The rule for "a damaged file was moved aside".
+const DAMAGED: &str = "log-damaged";
+
+/// The largest file, in bytes: some 20,000 lines. Two files are kept.
+const MAX_FILE_BYTES: u64 = 8 << 20;
+/// The file of torn ends starts again above this size, in bytes.
+const TORN_LIMIT: u64 = 1 << 20;
+/// How many bytes from the end are searched for the last whole line: more than any two lines.
+const WINDOW: u64 = 128 << 10;
+/// How many bytes are read for [`DecisionLog::recent`].
+const RECENT_BYTES: u64 = 32 << 10;
+/// How many bytes are read for [`DecisionLog::last_events`].
+const EVENT_BYTES: u64 = 512 << 10;
+const MODE: u32 = 0o600;
+
+/// A decision that is not in the log, or possibly not. The caller decides whether to continue.
+#[derive(Debug, thiserror::Error)]
+pub enum DecisionError {
+    /// The file system failed. Earlier lines are unchanged.
+    #[error(transparent)]
+    Io(#[from] fs::FsError),
+    /// It cannot be written as JSON. Nothing changed.
+    #[error("a decision cannot be written as JSON")]
+    Json(#[from] serde_json::Error),
+}
+
+/// The open log. Only the process that has locked the ledger writes it.
+#[derive(Debug)]
+pub struct DecisionLog {
+    directory: PathBuf,
+    file: LineFile,
+    head: Head,
+    limit: u64,
+}
+
+impl DecisionLog {
+    /// Opens the log of a state directory, or begins one. An incomplete end after a crash is moved to another
+    /// file, and a line records that.
+    pub fn open(state_dir: &Path) -> Result<Self, DecisionError> {
+        Self::open_limited(state_dir, MAX_FILE_BYTES)
+    }
+
+    pub(super) fn open_limited(state_dir: &Path, limit: u64) -> Result<Self, DecisionError> {
+        fs::create_directory(state_dir, 0o700)?;
+        let path = state_dir.join(files::NEWER);
+        let mut file = LineFile::open(&path, MODE)?;
+        let bytes = file.tail(WINDOW)?;
+        let tail = chain::tail(&bytes);
+        if let Some(head) = tail.head {
+            let mut log = Self { directory: state_dir.to_owned(), file, head, limit };
+            if tail.torn > 0 {
+                log.put_apart(&bytes[bytes.len() - tail.torn..])?;
+            }
+            return Ok(log);
+        }
+        // Only a crash during the first line of a new file leaves no complete line. Anything longer is
+        // damage, and is kept.
+        let mut note = None;
+        if file.length() > WINDOW {
+            fs::rename(&path, &state_dir.join(files::DAMAGED))?;
+            file = LineFile::open(&path, MODE)?;
+            let detail = format!("its end had no complete line: kept in {}", files::DAMAGED);
+            note = Some(Decision::new(Kind::Verdict, SUBJECT, DAMAGED, detail));
+        } else if !bytes.is_empty() {
+            keep_torn(state_dir, &bytes)?;
+            note = Some(torn(bytes.len()));
+        }
+        let older = state_dir.join(files::OLDER);
+        let mut before = None;
+        if !fs::known_there(&older).is_absent() {
+            before = chain::tail(&LineFile::open(&older, MODE)?.tail(WINDOW)?).head;
+        }
+        let continues = before.as_ref().map(|head| rotated(head.n));
+        let mut log = Self { directory: state_dir.to_owned(), file, head: before.unwrap_or_default(), limit };
+        let mut lines = String::new();
+        for decision in continues.iter().chain(&note) {
+            let (line, head) = log.line(decision)?;
+            lines += &line;
+            log.head = head;
+        }
+        if !lines.is_empty() {
+            log.file.replace_end(0, lines.as_bytes())?;
+        }
+        Ok(log)
+    }
+
+    /// The end of the chain.
+    pub fn head(&self) -> &Head {
+        &self.head
+    }
+
+    /// The last decisions of this file, as many as a page shows.
+    pub fn recent(&self) -> Result<Vec<Entry>, DecisionError> {
+        let bytes = self.file.tail(RECENT_BYTES)?;
+        let lines = bytes.split(|&byte| byte == b'\n');
+        Ok(lines.filter_map(|line| chain::read(line).ok()).map(|(entry, _)| entry).collect())
+    }
+
+    /// The last events of the cluster in this file, the newest first.
+    pub fn last_events(&self, most: usize) -> Result<Vec<Entry>, DecisionError> {
+        let bytes = self.file.tail(EVENT_BYTES)?;
+        let entries = bytes.rsplit(|&byte| byte == b'\n').filter_map(|line| chain::read(line).ok());
+        Ok(entries
+            .map(|(entry, _)| entry)
+            .filter(|entry| entry.decision.kind == Kind::Cluster)
+            .take(most)
+            .collect())
+    }
+
+    /// Adds a line: with its number, the time and the hash of the line before. With `sync` it is on the disk
+    /// when this returns.
+    ///
+    /// # Errors
+    /// When it is not in the log, or possibly not on the disk. The log can be written to again later.
+    pub fn append(&mut self, decision: &Decision, sync: bool) -> Result<(), DecisionError> {
+        self.file.settle()?;
+        let length = self.line(decision)?.0.len() as u64;
+        if self.file.length() > 0 && self.file.length() + length > self.limit {
+            self.rotate()?;
+        }
+        if self.file.length() == 0 && self.head.n > 0 {
+            self.put(&rotated(self.head.n))?;
+        }
+        self.put(decision)?;
+        if sync {
+            self.file.sync()?;
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, decision: &Decision) -> Result<(), DecisionError> {
+        let (line, head) = self.line(decision)?;
+        self.file.append(line.as_bytes())?;
+        self.head = head;
+        Ok(())
+    }
+
+    /// The next line, and the end of the chain after it.
+    fn line(&self, decision: &Decision) -> Result<(String, Head), DecisionError> {
+        let entry = Entry {
+            previous: self.head.hash.clone(),
+            n: self.head.n + 1,
+            unix_ms: clock::wall_milliseconds(),
+            boot_seconds: (clock::since_boot().as_secs_f64() * 1_000.0).round() / 1_000.0,
+            decision: decision.bounded(),
+        };
+        Ok(chain::line(&entry)?)
+    }
+
+    /// Replaces the older file with this one, and starts a new one. It is synced first, so that only the
+    /// newer file can have an incomplete end.
+    fn rotate(&mut self) -> Result<(), DecisionError> {
+        self.file.sync()?;
+        let path = self.directory.join(files::NEWER);
+        // It is absent if an earlier attempt was interrupted.
+        if !fs::known_there(&path).is_absent() {
+            fs::rename(&path, &self.directory.join(files::OLDER))?;
+        }
+        self.file = LineFile::open(&path, MODE)?;
+        Ok(())
+    }
+
+    /// Moves an incomplete end to another file, and logs that.
+    fn put_apart(&mut self, end: &[u8]) -> Result<(), DecisionError> {
+        keep_torn(&self.directory, end)?;
+        let from = self.file.length() - end.len() as u64;
+        let (line, head) = self.line(&torn(end.len()))?;
+        self.head = head;
+        self.file.replace_end(from, line.as_bytes())?;
+        Ok(())
+    }
+}
+
+const SUBJECT: &str = "decision log";
+
+fn rotated(last: u64) -> Decision {
+    let detail = format!("continues after number {last}, the last one in {}", files::OLDER);
+    Decision::new(Kind::Verdict, SUBJECT, chain::ROTATED, detail)
+}
+
+fn torn(bytes: usize) -> Decision {
+    let detail = format!("{bytes} bytes at the end were an incomplete line: kept in {}", files::TORN_ENDS);
+    Decision::new(Kind::Verdict, SUBJECT, TORN, detail)
+}
+
+fn keep_torn(directory: &Path, end: &[u8]) -> Result<(), DecisionError> {
+    let path = directory.join(files::TORN_ENDS);
+    if LineFile::open(&path, MODE)?.length() > TORN_LIMIT {
+        fs::remove(&path)?;
+    }
+    fs::append_synced(&path, &[end, b"\n"].concat(), MODE)?;
+    Ok(())
+}

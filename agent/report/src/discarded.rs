@@ -1,0 +1,124 @@
+//! Data that was moved aside and is still on this machine.
+
+use std::path::{Path, PathBuf};
+
+use muster_core::status::Discarded;
+use muster_core::types::{Unread, mebibytes};
+use muster_sys::edge::fs;
+use serde::Serialize;
+
+/// The suffix of such a directory, followed by its number.
+const MARK: &str = "discarded-";
+
+/// A directory with data that was moved aside.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DiscardedDir {
+    pub path: PathBuf,
+    /// Its number. The highest one at a place is the newest.
+    pub number: u64,
+    /// Its size on the disk.
+    pub bytes: u64,
+    pub newest: bool,
+}
+
+/// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
+/// of its own, and in that of the database or of containerd. The oldest first.
+pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
+    Ok(find(data)?.into_iter().map(|aside| DiscardedDir { bytes: size(&aside.path), ..aside }).collect())
+}
+
+/// [`list`] without the sizes, which take time.
+pub fn find(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
+    let own = data.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let beside = data.parent().unwrap_or(Path::new("/"));
+    let mut found = Vec::new();
+    for (place, prefix) in [
+        (beside.to_owned(), format!("{own}-{MARK}")),
+        (data.to_owned(), MARK.to_owned()),
+        (data.join("server/db"), MARK.to_owned()),
+        (data.join("agent/containerd"), MARK.to_owned()),
+    ] {
+        let Some(names) = fs::known_names(&place).into_result()? else { continue };
+        let mut here: Vec<DiscardedDir> = names
+            .iter()
+            .filter_map(|name| {
+                let number = name.strip_prefix(&prefix)?.parse().ok()?;
+                Some(DiscardedDir { bytes: 0, path: place.join(name), number, newest: false })
+            })
+            .collect();
+        here.sort_by_key(|aside| aside.number);
+        if let Some(newest) = here.last_mut() {
+            newest.newest = true;
+        }
+        found.extend(here);
+    }
+    Ok(found)
+}
+
+/// The totals of `list`.
+pub fn sum(data: &Path) -> Result<Discarded, Unread> {
+    let found = list(data)?;
+    let within = found.iter().filter(|aside| aside.path.starts_with(data.join("server/db")));
+    let within: u64 = within.map(|aside| aside.bytes).sum();
+    Ok(Discarded {
+        count: found.len(),
+        bytes: found.iter().map(|aside| aside.bytes).sum(),
+        in_use: size(&data.join("server/db")).saturating_sub(within),
+    })
+}
+
+/// The size of a directory on the disk, without following links. Unreadable parts are not counted.
+fn size(path: &Path) -> u64 {
+    fs::disk_usage(path, |_| true)
+}
+
+/// `3 directories, 192 MiB`.
+pub fn words(count: usize, bytes: u64) -> String {
+    let directories = if count == 1 { "directory" } else { "directories" };
+    format!("{count} {directories}, {}", mebibytes(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_place_is_looked_at_and_the_newest_of_each_is_known() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().join("k3s");
+        for name in [
+            "k3s-discarded-9",
+            "k3s-discarded-10",
+            "k3s/discarded-1",
+            "k3s/server/db/discarded-2",
+            "k3s/server/db/etcd",
+        ] {
+            fs::create_directory(&root.path().join(name), 0o700).unwrap();
+            fs::write_atomic(&root.path().join(name).join("file"), &[7; 8192], 0o600).unwrap();
+        }
+        for other in ["k3s-discarded-x", "rke2-discarded-1", "discarded-4"] {
+            fs::create_directory(&root.path().join(other), 0o700).unwrap();
+        }
+        let found = list(&data).unwrap();
+        let seen: Vec<_> = found
+            .iter()
+            .map(|aside| (aside.path.strip_prefix(root.path()).unwrap().to_str().unwrap(), aside.newest))
+            .collect();
+        assert_eq!(
+            seen,
+            [
+                ("k3s-discarded-9", false),
+                ("k3s-discarded-10", true),
+                ("k3s/discarded-1", true),
+                ("k3s/server/db/discarded-2", true)
+            ]
+        );
+        assert!(found.iter().all(|aside| aside.bytes >= 8192));
+        let sum = sum(&data).unwrap();
+        assert!(
+            sum.count == 4 && sum.bytes >= 4 * 8192 && sum.in_use >= 8192 && sum.in_use < sum.bytes,
+            "{sum:?}"
+        );
+        assert_eq!(list(&root.path().join("nothing/k3s")).unwrap(), []);
+    }
+}

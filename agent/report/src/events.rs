@@ -1,0 +1,195 @@
+//! The Kubernetes Events that a tick produces, and the queue that limits them. Pure.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use muster_core::config::next_token::Stage;
+use muster_core::decide::heal::Remedy;
+use muster_core::decide::{Act, Outcome, Report, TokenStep};
+use muster_core::status::Status;
+use muster_core::types::{MusterStage, Phase, Rule, brief};
+
+/// The most Events that one machine creates in an hour.
+const MOST_PER_HOUR: usize = 60;
+/// An Event is not repeated within this time, and one that could not be delivered is dropped after it.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// An Event about a Node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    pub node: String,
+    pub reason: &'static str,
+    pub message: String,
+    /// Wall clock, seconds since 1970.
+    pub unix: i64,
+}
+
+/// The reason of a remedy's Event. Routine and preparatory steps get none.
+fn reason(remedy: &Remedy) -> Option<&'static str> {
+    Some(match remedy {
+        Remedy::Remove { .. } | Remedy::RemoveMember { .. } => "ServerRemoved",
+        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. } => {
+            "Leaving"
+        }
+        Remedy::Promote { .. } | Remedy::Appoint { .. } => "Promoting",
+        Remedy::Reboot { .. } => "Rebooting",
+        Remedy::Withdraw { .. } => "OrderWithdrawn",
+        Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",
+        Remedy::Free { .. } => "VolumesFreed",
+        Remedy::Forget { .. } => "MachineGone",
+        Remedy::Label { .. } | Remedy::MarkSilent { .. } => return None,
+    })
+}
+
+/// The Events of one machine that wait for the API.
+#[derive(Debug, Default)]
+pub struct EventQueue {
+    /// The release with which k3s last served, and the last stage of an upgrade of Muster.
+    k3s: Option<String>,
+    muster: Option<MusterStage>,
+    /// The Events of the last hour, with their time since boot and whether they were delivered.
+    recent: VecDeque<(Duration, Event, bool)>,
+}
+
+impl EventQueue {
+    /// Queues the Events of a tick.
+    pub fn note(&mut self, now: Duration, report: &Report, status: &Status) {
+        let own = &*status.node.name;
+        let mut found: Vec<(&str, &'static str, String)> = Vec::new();
+        for (act, outcome) in &report.done {
+            let is_done = *outcome == Outcome::Done;
+            found.extend(match act {
+                // A drain runs in the background, and is the beginning of its remedy.
+                Act::Heal { remedy, why } if is_done || *outcome == Outcome::Begun => reason(remedy)
+                    .map(|reason| (remedy.subject().0, reason, format!("{}; {}", why.detail, why.next))),
+                Act::Restore { backup, .. } if is_done || *outcome == Outcome::Begun => {
+                    Some((own, "Restored", format!("the cluster is restored from backup {backup}")))
+                }
+                _ if !is_done => None,
+                Act::RemoveNode { name, .. } => {
+                    Some((&**name, "Replaced", format!("a new machine replaces {name}")))
+                }
+                Act::Repair { why, .. } => Some((own, "Repaired", format!("{}; {}", why.detail, why.next))),
+                Act::ChangeKeys { step } => {
+                    Some((own, "SecretsKeyChanging", format!("the key for Secrets changes: {step:?}")))
+                }
+                Act::ChangeToken { step: TokenStep::Reach(Stage::Done) } => Some((
+                    own,
+                    "TokenChanged",
+                    "this machine has the new cluster token, and refuses the old one".to_owned(),
+                )),
+                _ => None,
+            });
+        }
+        if let Some(recovery) = report.plan.commit.as_ref().and_then(|record| record.recovery.as_ref())
+            && report.plan.why.iter().any(|why| why.rule == Rule::Recovered)
+        {
+            found.push(match &recovery.restores {
+                Some(backup) => (own, "Restored", format!("the cluster went back to backup {backup}")),
+                None => (
+                    own,
+                    "Recovered",
+                    format!("the cluster was recovered from this server: {}", recovery.reason),
+                ),
+            });
+        }
+        found.extend(self.upgrades(status).into_iter().map(|(reason, message)| (own, reason, message)));
+        for (node, reason, message) in found {
+            self.push(
+                now,
+                Event { node: node.to_owned(), reason, message: brief(&message), unix: status.written_unix },
+            );
+        }
+    }
+
+    /// The upgrades that have ended since the last tick.
+    fn upgrades(&mut self, status: &Status) -> Vec<(&'static str, String)> {
+        let mut found = Vec::new();
+        let release = &status.k3s.version;
+        if status.phase == Phase::Serving
+            && self.k3s.replace(release.clone()).is_some_and(|before| before != *release)
+        {
+            found.push(("K3sUpgraded", format!("upgraded to k3s {release}")));
+        }
+        let progress = status.wanted.muster.as_ref();
+        let before = std::mem::replace(&mut self.muster, progress.map(|progress| progress.stage));
+        if let Some(progress) =
+            progress.filter(|now| now.stage == MusterStage::Done && before == Some(MusterStage::Trial))
+        {
+            found.push(("MusterUpgraded", format!("upgraded to Muster {}", progress.release.version)));
+        }
+        found
+    }
+
+    fn push(&mut self, now: Duration, event: Event) {
+        self.recent.retain(|(at, ..)| now.saturating_sub(*at) < HOUR);
+        // A remedy that lasts is repeated at every tick, with a text that counts seconds.
+        let words = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
+        let is_same = |other: &Event| {
+            (&other.node, other.reason) == (&event.node, event.reason)
+                && (other.message == event.message
+                    || event.unix.abs_diff(other.unix) < 120 && words(other) == words(&event))
+        };
+        if self.recent.len() < MOST_PER_HOUR && !self.recent.iter().any(|(_, other, _)| is_same(other)) {
+            self.recent.push_back((now, event, false));
+        }
+    }
+
+    /// The oldest Event that was not delivered.
+    pub fn pending(&self, now: Duration) -> Option<&Event> {
+        let waits =
+            |(at, _, delivered): &&(Duration, Event, bool)| !delivered && now.saturating_sub(*at) < HOUR;
+        self.recent.iter().find(waits).map(|(_, event, _)| event)
+    }
+
+    pub fn mark_delivered(&mut self, event: &Event) {
+        self.recent
+            .iter_mut()
+            .filter(|(_, one, _)| one == event)
+            .for_each(|(.., delivered)| *delivered = true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::status::testing::cluster;
+
+    use super::*;
+
+    fn event(node: usize, message: &str) -> Event {
+        Event { node: format!("node{node}"), reason: "Leaving", message: message.to_owned(), unix: 0 }
+    }
+
+    fn deliver_all(queue: &mut EventQueue, now: Duration) -> usize {
+        let mut deliver = || queue.pending(now).cloned().map(|event| queue.mark_delivered(&event));
+        std::iter::from_fn(&mut deliver).count()
+    }
+
+    #[test]
+    fn a_remedy_that_lasts_is_one_event() {
+        let mut queue = EventQueue::default();
+        queue.push(Duration::ZERO, event(1, "silent for 9 s"));
+        assert_eq!(deliver_all(&mut queue, Duration::ZERO), 1);
+        queue.push(Duration::from_secs(1), event(1, "silent for 10 s"));
+        assert_eq!(deliver_all(&mut queue, Duration::from_secs(1)), 0);
+    }
+
+    #[test]
+    fn a_machine_creates_sixty_events_an_hour_at_most() {
+        let mut queue = EventQueue::default();
+        (0..100).for_each(|node| queue.push(Duration::ZERO, event(node, "leaves")));
+        assert_eq!(deliver_all(&mut queue, Duration::ZERO), 60);
+        queue.push(HOUR, event(100, "leaves"));
+        assert_eq!(deliver_all(&mut queue, HOUR), 1);
+    }
+
+    #[test]
+    fn an_upgrade_is_an_event_when_the_new_release_serves() {
+        let (mut queue, mut status) = (EventQueue::default(), cluster());
+        assert_eq!(queue.upgrades(&status), []);
+        (status.phase, status.k3s.version) = (Phase::Degraded, "v1.37.3+k3s1".to_owned());
+        assert_eq!(queue.upgrades(&status), []);
+        status.phase = Phase::Serving;
+        assert_eq!(queue.upgrades(&status), [("K3sUpgraded", "upgraded to k3s v1.37.3+k3s1".to_owned())]);
+    }
+}

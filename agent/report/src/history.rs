@@ -1,0 +1,539 @@
+//! What happened to the cluster, in plain words. Each machine derives it from the changes of its own status,
+//! so nothing is sent for it, and a machine lacks the time in which it was off. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_core::gossip::Role;
+use muster_core::status::{Status, StatusEvent, StatusPeer, StatusRevision};
+use muster_core::types::{Phase, Recovery, Rule, brief, counted, listed, recovery};
+use muster_sys::edge::clock;
+use muster_sys::wrap::wrap;
+
+use super::decisions::chain::Entry;
+use super::decisions::{Decision, Kind};
+
+/// How many events the status has.
+pub const SHOWN: usize = 6;
+/// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
+const SHORT_SILENCE: u64 = 20;
+/// After a longer gap, in seconds, an event from the last run would get a wrong time.
+const LONGEST_RESTART: u64 = 60;
+/// Within this many seconds of its start, Muster learns of the machines that were already silent.
+const FIRST_GOSSIP: u64 = 5;
+/// Each event adds its cost to a debt, which time pays off. Machines that flap so cannot fill the log.
+const COST: Duration = Duration::from_secs(600);
+/// The debt, in events, at which those of agents are left out, and at which all are.
+const MOST_OF_AGENTS: u32 = 40;
+const MOST: u32 = 80;
+
+pub fn event_of(entry: &Entry) -> StatusEvent {
+    StatusEvent { unix: entry.unix_ms.div_euclid(1_000), text: entry.decision.detail.clone() }
+}
+
+/// The time, and next to it the text.
+pub fn event_lines(event: &StatusEvent, indent: &str, width: usize) -> String {
+    let first = format!("{indent}{}  ", clock::utc_minute(event.unix));
+    wrap(&brief(&event.text), &first, &" ".repeat(first.len()), width)
+}
+
+/// The end of `muster status`.
+pub fn section(status: &Status, width: usize) -> String {
+    let lines: String = status.last_events().iter().map(|event| event_lines(event, "  ", width)).collect();
+    if lines.is_empty() { lines } else { format!("\nLast events (UTC). For more: muster log\n{lines}") }
+}
+
+/// What is remembered of one name.
+#[derive(Debug, Default)]
+struct Machine {
+    /// The role in which it last served.
+    role: Option<Role>,
+    /// Whether it was seen on its way into the cluster. Without that, it may only have been heard late.
+    joins: bool,
+    /// Whether its silence is an event.
+    silent: bool,
+    /// Whether another server has taken its place.
+    replaced: bool,
+    k3s: Option<String>,
+    muster: Option<String>,
+}
+
+/// A rule, and the words that follow the machine's name.
+type Change = (&'static str, String);
+
+impl Machine {
+    fn changes(&mut self, now: &StatusPeer, status: &Status) -> Vec<Change> {
+        let mut found = Vec::new();
+        // A machine that shuts down may be off before it can report that it has left.
+        let went_while_leaving =
+            !now.live && now.why == Rule::Leaving && !status.k3s.voters.contains_key(&now.name);
+        if now.has_left() || went_while_leaving {
+            found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
+        } else if !now.live {
+            let lasts = has_lasting_silence(now, status);
+            if self.role.is_none() && lasts && now.role == Role::Server && now.phase == Phase::Serving {
+                // It has been off since before this agent started, and nobody knows since when.
+                (self.role, self.silent) = (Some(Role::Server), true);
+            }
+            if self.role.is_some()
+                && lasts
+                && now.why != Rule::Leaving
+                && !std::mem::replace(&mut self.silent, true)
+            {
+                found.push(match () {
+                    () if now.reboots => ("rebooting", "went down to reboot".to_owned()),
+                    () if status.k3s.without_muster.contains(&now.name) => {
+                        ("silent", "stopped answering, but k3s still ran there".to_owned())
+                    }
+                    () => ("silent", "stopped answering".to_owned()),
+                });
+            }
+        } else if now.phase == Phase::Joining {
+            self.joins = true;
+        } else if now.phase == Phase::Serving && now.runs_k3s() {
+            let role = if now.role == Role::Server { "a server" } else { "an agent" };
+            found.extend(match self.role {
+                None if self.joins => Some(("joined", format!("joined as {role}"))),
+                Some(before) if before != now.role && !self.silent => {
+                    Some(("role-changed", format!("became {role}")))
+                }
+                _ if self.silent => Some(("back", format!("came back as {role}"))),
+                Some(_) if self.joins => Some(("rejoined", format!("rejoined as {role}"))),
+                _ => None,
+            });
+            for (program, before, runs) in
+                [("k3s", &self.k3s, &now.k3s_version), ("Muster", &self.muster, &now.version)]
+            {
+                if let Some((before, runs)) =
+                    before.as_ref().zip(runs.as_ref()).filter(|(before, runs)| before != runs)
+                {
+                    found.push(("version-changed", format!("went from {program} {before} to {runs}")));
+                }
+            }
+            let (k3s, muster) =
+                (now.k3s_version.clone().or(self.k3s.take()), now.version.clone().or(self.muster.take()));
+            *self = Self { role: Some(now.role), k3s, muster, ..Self::default() };
+        }
+        found
+    }
+}
+
+fn has_lasting_silence(peer: &StatusPeer, status: &Status) -> bool {
+    peer.reboots || peer.silent_seconds >= Some(SHORT_SILENCE.min(status.wanted.grace_seconds))
+}
+
+#[derive(Debug, Default)]
+pub struct History {
+    machines: BTreeMap<String, Machine>,
+    voters: BTreeSet<String>,
+    /// The number of the pause that is in force. `None` before the first status.
+    pause: Option<Option<u64>>,
+    /// The last change of the settings. `None` before the first status.
+    revision: Option<Option<StatusRevision>>,
+    /// The number of the last recovery. `None` until this machine is a member.
+    recoveries: Option<u64>,
+    /// The machine that has begun to restore a lost cluster.
+    restorer: Option<String>,
+    lacks_quorum: bool,
+    debt_ends: Duration,
+}
+
+impl History {
+    /// Continues from the last status of the previous run, so that a restart of Muster does not hide the death of
+    /// a server.
+    pub fn resume(last: &Status, now_unix: i64) -> Self {
+        if now_unix.abs_diff(last.written_unix) > LONGEST_RESTART {
+            return Self::default();
+        }
+
+        let run_seconds = last.timeline.last().map_or(0.0, |phase| phase.at_seconds + phase.seconds) as u64;
+        let has_just_fallen_silent = |peer: &StatusPeer| {
+            !has_lasting_silence(peer, last) && peer.silent_seconds.unwrap_or(0) + FIRST_GOSSIP < run_seconds
+        };
+        let machines = by_name(last)
+            .into_values()
+            .filter(|peer| peer.role == Role::Server && peer.phase == Phase::Serving)
+            .filter(|peer| peer.live || has_just_fallen_silent(peer))
+            .map(|peer| (peer.name.clone(), Machine { role: Some(Role::Server), ..Machine::default() }))
+            .collect();
+        Self { machines, ..Self::default() }
+    }
+
+    /// The events since the last status.
+    pub fn observe(&mut self, now: Duration, status: &Status) -> Vec<Decision> {
+        let mut found = self.of_cluster(status);
+        // Machines with the same change share a line.
+        let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
+        let (own, machines) = (status.own(), by_name(status));
+        let machines: Vec<&StatusPeer> =
+            machines.into_values().filter(|one| one.name != own.name).chain([&own]).collect();
+        for machine in &machines {
+            if !self.machines.contains_key(&machine.name) {
+                self.machines.insert(machine.name.clone(), Machine::default());
+            }
+            let Some(known) = self.machines.get_mut(&machine.name) else { continue };
+            for change in known.changes(machine, status) {
+                changes.entry((machine.role != Role::Server, change)).or_default().push(&machine.name);
+            }
+        }
+        let mut of_agents = Vec::new();
+        for ((is_agent, (rule, words)), names) in changes {
+            let (who, adds_server) = (listed(&names), !is_agent && matches!(rule, "joined" | "role-changed"));
+            let words = match names.len() {
+                1 => words,
+                _ => words.replace("a server", "servers").replace("an agent", "agents"),
+            };
+            let replaced =
+                if adds_server { self.replaced(names.len(), &machines, status) } else { Vec::new() };
+            let text = match status.wanted.spares {
+                _ if replaced.is_empty() => format!("{who} {words}"),
+                0 => format!("{who} replaced {} as a server; no spare is left", replaced.join(", ")),
+                spares => format!(
+                    "{who} replaced {} as a server; {} left",
+                    replaced.join(", "),
+                    counted(spares, "spare")
+                ),
+            };
+            if is_agent { &mut of_agents } else { &mut found }.push(Decision::new(
+                Kind::Cluster,
+                who,
+                rule,
+                text,
+            ));
+        }
+        let is_server = |one: &Machine| one.role == Some(Role::Server);
+        let servers =
+            machines.iter().filter(|one| one.live && self.machines.get(&one.name).is_some_and(is_server));
+        if servers.count() >= status.wanted.servers {
+            // No place is vacant, so a later server replaces none of these.
+            self.replaced(usize::MAX, &machines, status);
+        }
+        if self.machines.len() > machines.len() {
+            let listed: BTreeSet<&str> = machines.iter().map(|one| &*one.name).collect();
+            let awaits_successor = |one: &Machine| is_server(one) && !one.replaced;
+            self.machines.retain(|name, one| listed.contains(&**name) || awaits_successor(one));
+        }
+        found.retain(|_| self.can_afford(now, MOST));
+        found.extend(of_agents.into_iter().filter(|_| self.can_afford(now, MOST_OF_AGENTS)));
+        found
+    }
+
+    fn of_cluster(&mut self, status: &Status) -> Vec<Decision> {
+        let mut found = Vec::new();
+        let mut note = |subject: &str, rule: &str, text: String| {
+            found.push(Decision::new(Kind::Cluster, subject, rule, text))
+        };
+        let pause = status.paused().map(|pause| pause.number);
+        if self.pause.replace(pause).is_some_and(|before| before != pause) {
+            match status.paused() {
+                Some(pause) => note("cluster", "pause-began", pause.origin()),
+                None => note("cluster", "pause-ended", "the pause ended".to_owned()),
+            }
+        }
+        if self.revision.replace(status.revision.clone()).is_some_and(|before| before != status.revision)
+            && let Some(revision) = &status.revision
+        {
+            let goes_back = revision.undone || revision.restores.is_some();
+            note(
+                "cluster",
+                if goes_back { "revision-undone" } else { "revision-began" },
+                describe_revision(revision),
+            );
+        }
+        let own = status.own();
+        if let Some(restorer) =
+            status.peers.iter().chain([&own]).find(|one| one.live && one.why == Rule::RestoringBackup)
+            && self.restorer.replace(restorer.name.clone()).as_ref() != Some(&restorer.name)
+        {
+            note(
+                "cluster",
+                "recovered",
+                format!("{} began to restore the lost cluster from a backup", restorer.name),
+            );
+        }
+        // A machine that joins later learns of an old recovery.
+        let recoveries = own.runs_k3s().then(|| recovery::number(status.recovery.as_deref()));
+        if let Some(recovery) = &status.recovery
+            && self.recoveries.is_some_and(|known| known < recovery.number)
+        {
+            note("cluster", "recovered", describe_recovery(recovery));
+            self.recoveries = Some(recovery.number);
+        }
+        self.recoveries = recoveries.or(self.recoveries);
+        if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
+            self.lacks_quorum = true;
+            note("cluster", "quorum-lost", format!("{} found no quorum", status.node.name));
+        } else if status.phase == Phase::Serving && std::mem::take(&mut self.lacks_quorum) {
+            note("cluster", "quorum-back", format!("{} found a quorum again", status.node.name));
+        }
+        if !status.k3s.voters.keys().eq(&self.voters) {
+            let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());
+            // A machine that is no longer a server forgets all voters.
+            for name in before.difference(&self.voters).filter(|_| !self.voters.is_empty()) {
+                let is_there = |peer: &StatusPeer| peer.live || peer.has_left() || peer.why == Rule::Leaving;
+                let is_silent = *name != status.node.name
+                    && !status.peers.iter().any(|peer| peer.name == *name && is_there(peer));
+                let cause = if is_silent { " did not answer, and" } else { "" };
+                note(name, "server-removed", format!("{name}{cause} was removed from the servers"));
+                if is_silent {
+                    // It may have been off since before this agent started.
+                    let machine = self.machines.entry(name.clone()).or_default();
+                    (machine.role, machine.silent) = (Some(Role::Server), true);
+                }
+            }
+        }
+        found
+    }
+
+    /// The servers, at most this many, that are gone and had no successor yet.
+    fn replaced(&mut self, most: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
+        let is_gone = |name: &String| {
+            !status.k3s.voters.contains_key(name) && !machines.iter().any(|one| one.live && one.name == *name)
+        };
+        let servers =
+            self.machines.iter_mut().filter(|(_, one)| one.role == Some(Role::Server) && !one.replaced);
+        let gone = servers.filter(|(name, _)| is_gone(name)).take(most);
+        gone.map(|(name, one)| {
+            one.replaced = true;
+            name.clone()
+        })
+        .collect()
+    }
+
+    fn can_afford(&mut self, now: Duration, most: u32) -> bool {
+        let can = self.debt_ends.saturating_sub(now) < COST * most;
+        if can {
+            self.debt_ends = self.debt_ends.max(now) + COST;
+        }
+        can
+    }
+}
+
+fn describe_revision(revision: &StatusRevision) -> String {
+    let StatusRevision { number, by, changes, undone, restores } = revision;
+    let names: Vec<&str> = changes.iter().map(String::as_str).collect();
+    // Workers do not get the names, and Muster 0.3.0 lists none.
+    let changes = if names.is_empty() { "the settings".to_owned() } else { listed(&names) };
+
+    if *undone {
+        format!("revision {number} was undone")
+    } else if restores.is_some() {
+        format!("revision {number} from {by} undid the last change of {changes}")
+    } else {
+        format!("revision {number} from {by} changed {changes}")
+    }
+}
+
+fn describe_recovery(recovery: &Recovery) -> String {
+    let name = &recovery.name;
+    match &recovery.restores {
+        Some(backup) => format!("{name} began to restore the cluster from backup {backup}"),
+        None if recovery.keeps => format!("muster recover on {name} kept the running cluster"),
+        None => format!("{name} began to recover the cluster from its own data"),
+    }
+}
+
+/// The identity that was heard last under each name.
+fn by_name(status: &Status) -> BTreeMap<&str, &StatusPeer> {
+    let mut newest: BTreeMap<&str, &StatusPeer> = BTreeMap::new();
+    for peer in &status.peers {
+        let known = newest.entry(&peer.name).or_insert(peer);
+        if peer.age() < known.age() {
+            *known = peer;
+        }
+    }
+    newest
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::status::pause::StatusPause;
+    use muster_core::status::testing::{cluster, peer};
+
+    use super::*;
+
+    /// A machine that has seen the healthy cluster.
+    struct Watcher(History, Status);
+
+    impl Watcher {
+        fn of(status: Status) -> Self {
+            let mut watcher = Self(History::default(), status);
+            assert_eq!(watcher.after(|_| ()), [""; 0]);
+            watcher
+        }
+
+        fn after(&mut self, change: impl FnOnce(&mut Status)) -> Vec<String> {
+            change(&mut self.1);
+            let found = self.0.observe(Duration::ZERO, &self.1);
+            assert_eq!(self.0.observe(Duration::ZERO, &self.1), [], "an event is logged once");
+            found.into_iter().map(|decision| decision.detail).collect()
+        }
+    }
+
+    fn silence(at: usize, seconds: u64) -> impl FnOnce(&mut Status) {
+        move |status| (status.peers[at].live, status.peers[at].silent_seconds) = (false, Some(seconds))
+    }
+
+    #[test]
+    fn a_change_of_the_settings_is_an_event_without_its_values() {
+        let names = vec!["healing.grace-s".to_owned()];
+        let change = muster_core::config::revisions::Change {
+            number: 3,
+            by: "node2".into(),
+            names,
+            ..Default::default()
+        };
+        let mut watcher = Watcher::of(cluster());
+        let began = watcher.after(|status| status.revision = Some(StatusRevision::of(&change)));
+        assert_eq!(began, ["revision 3 from node2 changed healing.grace-s"]);
+        let mut restarted = Watcher::of(watcher.1);
+        assert_eq!(
+            restarted.after(|status| status.revision.as_mut().unwrap().undone = true),
+            ["revision 3 was undone"]
+        );
+
+        let undo = StatusRevision { number: 4, restores: Some(1), ..StatusRevision::of(&change) };
+        assert_eq!(
+            restarted.after(|status| status.revision = Some(undo)),
+            ["revision 4 from node2 undid the last change of healing.grace-s"]
+        );
+    }
+
+    #[test]
+    fn a_restore_and_the_return_of_a_server_are_events() {
+        let known = muster_core::founding::testing::certificate(1);
+        let recovery = serde_json::json!({
+            "number": 1, "cluster": known.cluster_id, "survivor": known.founder, "name": "node1", "reason": "", "restores": "b7",
+        });
+        let mut watcher = Watcher::of(cluster());
+
+        let restored = watcher.after(|status| status.recovery = serde_json::from_value(recovery).unwrap());
+        assert_eq!(restored, ["node1 began to restore the cluster from backup b7"]);
+
+        watcher.after(|status| status.peers[0].phase = Phase::Joining);
+        assert_eq!(
+            watcher.after(|status| status.peers[0].phase = Phase::Serving),
+            ["node2 rejoined as a server"]
+        );
+
+        let from_store =
+            Watcher::of(watcher.1).after(|status| status.peers[1].why = Rule::RestoringBackup.to_string());
+        assert_eq!(from_store, ["node3 began to restore the lost cluster from a backup"]);
+    }
+
+    #[test]
+    fn a_server_that_powers_off_while_leaving_has_left_once_its_vote_is_gone() {
+        let mut watcher = Watcher::of(cluster());
+        watcher.after(|status| status.peers[0].why = Rule::Leaving.to_string());
+        assert!(watcher.after(silence(0, 5)).is_empty());
+
+        let events = watcher.after(|status| _ = status.k3s.voters.remove("node2"));
+        assert_eq!(events, ["node2 was removed from the servers", "node2 left the cluster"]);
+    }
+
+    #[test]
+    fn a_death_and_its_replacement_are_told_in_order() {
+        let mut watcher = Watcher::of(cluster());
+        assert!(watcher.after(silence(1, 5)).is_empty());
+        assert_eq!(watcher.after(silence(1, 25)), ["node3 stopped answering"]);
+        assert_eq!(
+            watcher.after(|status| _ = status.k3s.voters.remove("node3")),
+            ["node3 did not answer, and was removed from the servers"]
+        );
+        let promoted =
+            watcher.after(|status| (status.peers[2].role, status.wanted.spares) = (Role::Server, 0));
+        assert_eq!(promoted, ["node4 replaced node3 as a server; no spare is left"]);
+        assert_eq!(
+            watcher.after(|status| status.peers[1] = peer("node3", "agent")),
+            ["node3 came back as an agent"]
+        );
+    }
+
+    #[test]
+    fn a_restart_neither_hides_a_death_nor_repeats_it() {
+        let events_after_restart = |silent_seconds: Option<u64>, run_seconds: u64, gap_seconds: i64| {
+            let mut last = cluster();
+            (last.peers[1].live, last.peers[1].silent_seconds) = (silent_seconds.is_none(), silent_seconds);
+            let timeline =
+                serde_json::json!([{ "phase": "serving", "at_seconds": 0, "seconds": run_seconds }]);
+            last.timeline = serde_json::from_value(timeline).unwrap();
+
+            Watcher(History::resume(&last, last.written_unix + gap_seconds), last).after(silence(1, 25))
+        };
+
+        assert_eq!(events_after_restart(Some(9), 600, 2), ["node3 stopped answering"]);
+        assert_eq!(events_after_restart(None, 600, 2), ["node3 stopped answering"]);
+        assert!(events_after_restart(Some(25), 600, 2).is_empty(), "the last run has logged it");
+        assert!(events_after_restart(Some(9), 10, 2).is_empty(), "it died before the last run");
+        assert!(events_after_restart(None, 600, 3_600).is_empty(), "the time of its death is unknown");
+    }
+
+    #[test]
+    fn a_server_that_was_off_before_the_start_is_named_at_its_replacement() {
+        let mut status = cluster();
+        silence(1, 60)(&mut status);
+        let mut watcher = Watcher::of(status);
+        assert_eq!(watcher.after(|status| _ = status.k3s.voters.remove("node3")).len(), 1);
+        assert!(
+            watcher.after(|status| status.peers[2].role = Role::Server)[0]
+                .starts_with("node4 replaced node3")
+        );
+    }
+
+    #[test]
+    fn an_agent_names_the_replaced_server_without_a_list_of_voters_and_only_once() {
+        let mut status = cluster();
+        status.k3s.voters.clear();
+        silence(1, 60)(&mut status);
+        let promote = |status: &mut Status| status.peers[2].role = Role::Server;
+        assert!(Watcher::of(status.clone()).after(promote)[0].starts_with("node4 replaced node3"));
+        status.peers.push(peer("node5", "server"));
+        assert_eq!(Watcher::of(status).after(promote), ["node4 became a server"]);
+    }
+
+    #[test]
+    fn a_machine_that_is_only_heard_late_has_not_joined() {
+        let mut watcher = Watcher::of(cluster());
+        assert!(watcher.after(|status| status.peers.push(peer("node5", "agent"))).is_empty());
+        watcher.after(|status| {
+            status.peers.push(StatusPeer { phase: Phase::Joining, ..peer("node6", "agent") })
+        });
+        assert_eq!(
+            watcher.after(|status| status.peers[4].phase = Phase::Serving),
+            ["node6 joined as an agent"]
+        );
+        assert_eq!(
+            watcher.after(|status| status.peers[4].why = "left-cluster".to_owned()),
+            ["node6 left the cluster"]
+        );
+        assert!(watcher.after(silence(4, 600)).is_empty());
+    }
+
+    #[test]
+    fn a_pause_is_an_event_unless_it_was_there_at_the_start() {
+        let pause = StatusPause { in_force: true, by: "node2".to_owned(), ..StatusPause::default() };
+        let mut watcher = Watcher::of(Status { pause: Some(pause.clone()), ..cluster() });
+        assert_eq!(watcher.after(|status| status.pause = None), ["the pause ended"]);
+        assert_eq!(watcher.after(|status| status.pause = Some(pause)), ["muster pause ran on node2"]);
+    }
+
+    #[test]
+    fn an_agent_that_flaps_leaves_room_for_the_servers() {
+        let mut watcher = Watcher::of(cluster());
+        let flap = |_| {
+            watcher.after(silence(2, 60)).len() + watcher.after(|status| status.peers[2].live = true).len()
+        };
+        assert_eq!((0..100).map(flap).sum::<usize>(), 40);
+        assert_eq!(watcher.after(silence(0, 60)), ["node2 stopped answering"]);
+    }
+
+    #[test]
+    fn the_status_ends_with_the_events_of_the_last_week() {
+        let mut status = Status { written_unix: 30 * 86_400, ..cluster() };
+        let event =
+            |days: i64, text: &str| StatusEvent { unix: days * 86_400 + 11_520, text: text.to_owned() };
+        status.history = vec![event(2, "old"), event(29, "node3 stopped\u{1b}answering")];
+        let text = crate::summary(&status, 80);
+        assert!(text.ends_with("muster log\n  Jan 30 03:12  node3 stopped answering\n"), "{text}");
+    }
+}

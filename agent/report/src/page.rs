@@ -1,0 +1,398 @@
+//! The status page: one HTML document with the state of the cluster, as this machine knows it. It has no
+//! script, no external resource and no secret. Texts from other machines are escaped and shortened.
+
+mod datastore;
+mod machines;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use muster_core::gossip::Role;
+use muster_core::status::Status;
+use muster_core::status::findings::{Finding, FixedBy};
+use muster_core::status::headline::headline;
+use muster_core::types::{Phase, span, yes_or_no};
+use ring::digest::{SHA256, digest};
+
+use self::text::{name, sentence, title};
+use super::decisions::Kind;
+use super::decisions::chain::Entry;
+
+const STYLE: &str = include_str!("page/style.css");
+/// The page reloads after this many seconds.
+const RELOAD_SECONDS: u64 = 10;
+/// An agent writes its status every few seconds. If it is older than this, in seconds, the agent hangs.
+const OLD: i64 = 30;
+/// How far back the changes go.
+const HOUR: i64 = 3_600;
+/// Most findings under one rule, and most changes.
+const MAX_FINDINGS_PER_RULE: usize = 3;
+const MAX_CHANGES: usize = 12;
+
+/// The content security policy. The page may load only its own style sheet and its embedded icon.
+pub fn policy() -> String {
+    let style = STANDARD.encode(digest(&SHA256, STYLE.as_bytes()));
+    format!(
+        "default-src 'none'; style-src 'sha256-{style}'; img-src data:; base-uri 'none'; form-action 'none'"
+    )
+}
+
+/// The state of the cluster, in three levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HealthLevel {
+    Well,
+    Fixed,
+    You,
+}
+
+impl HealthLevel {
+    fn of(status: &Status, findings: &[Finding], age: i64) -> Self {
+        let is = |fixed_by| findings.iter().any(|finding| finding.fixed_by == fixed_by);
+        match () {
+            () if age > OLD || status.phase == Phase::Parked || is(FixedBy::You) => Self::You,
+            () if status.phase != Phase::Serving || is(FixedBy::Muster) => Self::Fixed,
+            () => Self::Well,
+        }
+    }
+
+    /// The level's class in the style sheet, its sign, its meaning, and the colour of its icon.
+    fn shown(self) -> (&'static str, &'static str, &'static str, &'static str) {
+        match self {
+            Self::Well => ("well", "✓", "Healthy", "%23226e49"),
+            Self::Fixed => ("coming", "…", "Muster is at work", "%238a5a00"),
+            Self::You => ("unwell", "!", "Needs you", "%23b3322a"),
+        }
+    }
+}
+
+/// The page at a wall clock, in seconds since 1970. The decisions are in their order, the newest last.
+pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
+    let age = now.saturating_sub(status.written_unix);
+    let (class, sign, word, colour) = HealthLevel::of(status, findings, age).shown();
+    let line = if age > OLD {
+        let ago = span(age.unsigned_abs());
+        format!(
+            "Muster on {} hangs: it last knew something {ago} ago. This is what it knew then",
+            status.node.name
+        )
+    } else {
+        headline(status)
+    };
+    let icon = format!(
+        "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Crect \
+         width='16' height='16' rx='4' fill='{colour}'/%3E%3C/svg%3E"
+    );
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta http-equiv="Content-Security-Policy" content=(policy());
+                meta http-equiv="refresh" content=(RELOAD_SECONDS);
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (sign) " " (word) ": " (name(&status.cluster)) }
+                link rel="icon" href=(icon);
+                style { (PreEscaped(STYLE)) }
+            }
+            body class=(class) {
+                header {
+                    p class="where" {
+                        span { "Cluster " b { (name(&status.cluster)) } } " "
+                        span { "as " b { (name(&status.node.name)) } " knows it" } " "
+                        span { (clock(now)) " UTC" }
+                    }
+                    p.level { i aria-hidden="true" { (sign) } (word) }
+                    h1 { (title(&unbroken(&line))) }
+                }
+                main {
+                    @if !findings.is_empty() { (what_to_do(findings)) }
+                    (machines::section(status))
+                    div.facts {
+                        (voters(status))
+                        @if let Some(datastore) = &status.vitals.datastore {
+                            (datastore::section(datastore, |at| ago(now, at)))
+                        } @else {
+                            (leader(status))
+                        }
+                        (address(status))
+                        (this_machine(status))
+                        (changes(status, decisions, now))
+                        (backup(status, now))
+                        (last_events(status))
+                    }
+                }
+                footer {
+                    p {
+                        "The same in a terminal: " code { "muster health --all" } ", " code { "muster status" } ", "
+                        code { "muster why" } ", " code { "muster log" }
+                    }
+                    p { "Muster " (name(&status.version)) ". This page loads itself again every " (RELOAD_SECONDS) "\u{a0}s." }
+                }
+            }
+        }
+    };
+    page.into_string() + "\n"
+}
+
+fn what_to_do(findings: &[Finding]) -> Markup {
+    let by_rule = findings.chunk_by(|a, b| (a.fixed_by, &a.why.rule) == (b.fixed_by, &b.why.rule));
+    let shown = |fixed_by| match fixed_by {
+        FixedBy::You => ("unwell", "!", "For you"),
+        FixedBy::Muster => ("coming", "…", "Muster does it"),
+        FixedBy::Nobody => ("unknown", "–", "Good to know"),
+    };
+    html! {
+        section.findings {
+            h2 { "What is wrong, and what to do" }
+            ul {
+                @for all in by_rule {
+                    @for (number, finding) in all.iter().take(MAX_FINDINGS_PER_RULE).enumerate() {
+                        @let (class, sign, who) = shown(finding.fixed_by);
+                        li class=(class) {
+                            p.who { i aria-hidden="true" { (sign) } (who) }
+                            div {
+                                p {
+                                    b { (sentence(&finding.why.detail)) }
+                                    @if let Some(seconds) = finding.since_seconds { " " span { "for " (time(seconds)) } }
+                                }
+                                p { (sentence(&finding.why.next)) }
+                                @if number + 1 == MAX_FINDINGS_PER_RULE && all.len() > MAX_FINDINGS_PER_RULE {
+                                    p.more {
+                                        "and " (all.len() - MAX_FINDINGS_PER_RULE) " more like this: "
+                                        code { "muster health --all" }
+                                    }
+                                }
+                            }
+                            code { (name(&finding.why.rule)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The voters: on a server from its ledger, on an agent from the servers' claims.
+fn voters(status: &Status) -> Markup {
+    let own = &status.node.name;
+    let mut all = Vec::new();
+    let describe_vote = |votes: Option<bool>| match votes {
+        Some(true) => None,
+        Some(false) => Some(("unwell", "!", "does not vote")),
+        None => Some(("unknown", "?", "not known")),
+    };
+    for voter in status.k3s.voters.keys() {
+        let mut live = status.peers.iter().filter(|peer| peer.live && peer.name == *voter);
+        let state = match (voter == own, live.next()) {
+            (true, _) => describe_vote(status.k3s.voter),
+            (false, Some(peer)) => describe_vote(peer.voter),
+            (false, None) => Some(("silent", "×", "silent")),
+        };
+        all.push((voter.as_str(), state));
+    }
+    let votes =
+        status.peers.iter().filter(|peer| peer.live && peer.voter == Some(true)).map(|peer| &peer.name);
+    for voter in votes.chain(Some(own).filter(|_| status.k3s.voter == Some(true))) {
+        if !status.k3s.voters.contains_key(voter) {
+            all.push((voter.as_str(), None));
+        }
+    }
+    let vote = all.iter().filter(|(_, state)| state.is_none()).count();
+    let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(mark, ..)| mark == "unknown")).count();
+    html! {
+        section {
+            h2 { "Who " (headline::serves_how(status, 1)) }
+            p.lead {
+                @if all.is_empty() { "Not known" } @else { (vote) " of " (all.len().max(status.wanted.servers)) }
+                @if unknown > 0 { ", " (unknown) " not known" }
+            }
+            (listed("names", &all, 12, "muster status", |(voter, state)| html! {
+                @let (class, sign, word) = state.unwrap_or(("well", "✓", ""));
+                i class=(class) aria-hidden="true" { (sign) } (name(voter)) " " span { (word) }
+            }))
+        }
+    }
+}
+
+/// A section with one fact and a line about it.
+fn fact(heading: &str, lead: &str, more: &str) -> Markup {
+    html! { section { h2 { (heading) } p.lead { (name(lead)) } p { (more) } } }
+}
+
+fn leader(status: &Status) -> Markup {
+    let leader = status.vitals.etcd.as_ref().and_then(|etcd| etcd.leader.as_deref());
+    let (lead, more) = match (leader, status.node.role) {
+        (Some(leader), _) => (leader, "leads etcd"),
+        (None, Role::Server) => ("Not known", "no leader of etcd is known here"),
+        (None, _) => ("Not known here", "servers know who leads etcd"),
+    };
+    fact("Who leads", lead, more)
+}
+
+fn address(status: &Status) -> Markup {
+    let (lead, more) = match (&status.floating_address, status.node.role) {
+        (Some(floating), _) => match &floating.holder {
+            Some(holder) => {
+                let since = floating.since_seconds.map(|seconds| format!(", for {}", time(seconds)));
+                (holder.as_str(), format!("holds {}{}", floating.address, since.unwrap_or_default()))
+            }
+            None => ("Not known", format!("no server is known to hold {}", floating.address)),
+        },
+        (None, Role::Server) => ("No floating address", "each server answers at its own".to_owned()),
+        _ => ("Not known here", "servers know who holds it".to_owned()),
+    };
+    fact("The API’s address", lead, &more)
+}
+
+fn this_machine(status: &Status) -> Markup {
+    let (node, k3s) = (&status.node, &status.k3s);
+    let role = match node.role {
+        Role::Server => "server",
+        Role::Agent => "agent",
+        Role::Undecided | Role::Unknown => "no role yet",
+    };
+    let address = node.address.map_or_else(|| "address not known".to_owned(), |address| address.to_string());
+    // If the machine does not serve, its first reason is among the findings.
+    let (heading, first) =
+        if status.phase == Phase::Serving { ("Is doing", None) } else { ("Waits for", status.why.first()) };
+    let others = status.why.iter().skip(1).map(|why| (why, &*why.next));
+    let reasons: Vec<_> = first.map(|why| (why, "")).into_iter().chain(others).collect();
+    let word = |fact| yes_or_no(fact, "not known");
+    let version = if k3s.version.is_empty() { "version not known" } else { &*k3s.version };
+    html! {
+        section {
+            h2 { "This machine" }
+            p.lead { (capital(status.phase.word())) " for " (time(status.since_seconds.max(0.0) as u64)) }
+            p { (name(&node.name)) ", " (role) ", " (address) }
+            @if !reasons.is_empty() { h3 { (heading) } }
+            (listed("why", &reasons, MAX_FINDINGS_PER_RULE, "muster why", |(why, next)| html! {
+                (sentence(&why.detail)) " " span { (sentence(next)) }
+            }))
+            dl {
+                dt { "k3s" } dd { (name(version)) ", " (name(&k3s.unit)) }
+                dt { "Node is Ready" } dd { (word(k3s.ready)) }
+                @if node.role == Role::Server { dt { "API is ready" } dd { (word(k3s.api)) } }
+            }
+        }
+    }
+}
+
+fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
+    let lately =
+        |entry: &&Entry| (0..HOUR).contains(&now.saturating_sub(entry.unix_ms.div_euclid(1_000)).max(0));
+    let newest: Vec<&Entry> =
+        decisions.iter().rev().filter(lately).filter(|entry| entry.decision.kind != Kind::Cluster).collect();
+    html! {
+        section.changes {
+            h2 { "Changed in the last hour" }
+            @if newest.is_empty() {
+                // Without an open log there is no hash.
+                p.lead { @if status.decisions.head.is_empty() { "Not known" } @else { "Nothing" } }
+            }
+            (listed("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
+                @let decision = &entry.decision;
+                time { (clock(entry.unix_ms.div_euclid(1_000))) }
+                div {
+                    // Many sentences begin with the name of the subject.
+                    b { @if !decision.detail.starts_with(&decision.subject) { (name(&decision.subject)) } }
+                    " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
+                }
+            }))
+            @if newest.len() > MAX_CHANGES { p.more { "All of them: " code { "muster log -v --since 1h" } } }
+        }
+    }
+}
+
+fn last_events(status: &Status) -> Markup {
+    let events = status.last_events();
+    html! {
+        @if !events.is_empty() {
+            section.changes {
+                h2 { "Last events" }
+                (listed("log days", &events, events.len(), "", |event| html! {
+                    time { (muster_sys::edge::clock::utc_minute(event.unix)) }
+                    div { (sentence(&event.text)) }
+                }))
+            }
+        }
+    }
+}
+
+fn ago(now: i64, unix: i64) -> String {
+    time(now.saturating_sub(unix).max(0).unsigned_abs())
+}
+
+fn backup(status: &Status, now: i64) -> Markup {
+    const MAX_HOLDERS: usize = 6;
+    // If a database has the cluster, the backup has only files.
+    let files = status.vitals.datastore.is_some();
+    html! {
+        section {
+            h2 { "Newest backup" @if files { " of the configuration" } }
+            @if let Some(backup) = &status.backup {
+                p.lead { (ago(now, backup.taken_unix)) " ago" }
+                dl {
+                    dt { "On" }
+                    dd {
+                        @for (at, on) in backup.on.iter().take(MAX_HOLDERS).enumerate() { @if at > 0 { ", " } (name(on)) }
+                        @if backup.on.is_empty() { "not known" } @else if backup.on.len() > MAX_HOLDERS { " and others" }
+                    }
+                    dt { "In a store" } dd { @if backup.stored { "yes" } @else { "no" } }
+                    @if !files {
+                        dt { "Tried in a drill" }
+                        dd { @if let Some(at) = backup.drilled_unix { (ago(now, at)) " ago" } @else { "never" } }
+                    }
+                }
+            } @else if status.wanted.backup_seconds == 0 {
+                p.lead { "Not known" }
+                p { "This machine makes no backups." }
+            } @else {
+                p.lead { "None is known" }
+            }
+        }
+    }
+}
+
+/// A list with at most so many items, and where the others are.
+fn listed<T>(class: &str, items: &[T], most: usize, rest: &str, item: impl Fn(&T) -> Markup) -> Markup {
+    html! {
+        @if !items.is_empty() {
+            ul class=(class) {
+                @for one in items.iter().take(most) { li { (item(one)) } }
+                @if items.len() > most { li.more { "and " (items.len() - most) " more: " code { (rest) } } }
+            }
+        }
+    }
+}
+
+fn capital(word: &str) -> String {
+    let mut letters = word.chars();
+    letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
+}
+
+/// A time for people that stays on one line.
+fn time(seconds: u64) -> String {
+    span(seconds).replace(' ', "\u{a0}")
+}
+
+/// Uses non-breaking spaces after numbers. Not for texts with commands, because a shell does not accept such
+/// spaces.
+fn unbroken(text: &str) -> String {
+    let mut last = ' ';
+    let keep = |c| {
+        let after_number = c == ' ' && last.is_ascii_digit();
+        last = c;
+        if after_number { '\u{a0}' } else { c }
+    };
+    text.chars().map(keep).collect()
+}
+
+/// The time of day in UTC.
+fn clock(unix: i64) -> String {
+    let seconds = unix.rem_euclid(86_400);
+    format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
+}

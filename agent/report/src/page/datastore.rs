@@ -1,0 +1,43 @@
+//! The section about an external database that keeps the cluster.
+
+use maud::{Markup, html};
+use muster_core::status::StatusDatastore;
+
+use super::text::name;
+
+/// Shows the kind and address of the database, whether it answers, and when its last backup was reported.
+/// `ago` formats a time.
+pub(super) fn section(datastore: &StatusDatastore, ago: impl Fn(i64) -> String) -> Markup {
+    let (lead, more) = match datastore.answers {
+        Some(true) => ("Answers", None),
+        Some(false) => ("Does not answer", Some("The API is down meanwhile, and pods keep running.")),
+        None => ("Not known here", Some("Servers know whether it answers.")),
+    };
+    let (kind, place) = datastore.address.split_once("://").unwrap_or(("", &datastore.address));
+    let (host, database) = place.rsplit_once('/').unwrap_or((place, ""));
+    let kind = match (&datastore.release, kind) {
+        (Some(release), _) => release,
+        (None, "postgres") => "PostgreSQL",
+        (None, "mysql") => "MySQL or MariaDB",
+        (None, other) => other,
+    };
+    let backup = match (datastore.backed_up_unix, datastore.answers, datastore.backup_within_seconds) {
+        (Some(at), ..) => format!("{} ago", ago(at)),
+        (None, Some(true), 0) => "by its provider".to_owned(),
+        (None, Some(true), _) => "nobody noted it".to_owned(),
+        _ => "not known".to_owned(),
+    };
+    html! {
+        section {
+            h2 { "The database" }
+            p.lead { (lead) }
+            @if let Some(more) = more { p { (more) } }
+            dl {
+                dt { "Kind" } dd { (name(kind)) }
+                dt { "Host" } dd { (name(host)) }
+                dt { "Name" } dd { (name(database)) }
+                dt { "Backed up" } dd { (backup) }
+            }
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The picture of the machines, by zone. Few machines are cards with names; many are squares, and the
+//! exceptions are listed by name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use maud::{Markup, html};
+use muster_core::gossip::Role;
+use muster_core::status::headline::{Cluster, live_names};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::Phase;
+
+use super::text::{name, sentence};
+use super::{listed, time};
+
+/// The most machines that are shown as cards.
+const CARDS: usize = 30;
+/// Most exceptions that are listed by name.
+const EXCEPTIONS: usize = 30;
+
+/// The state of a machine, as the page shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum MachineState {
+    Silent,
+    Unwell,
+    Unknown,
+    Coming,
+    Well,
+}
+
+impl MachineState {
+    const ALL: [Self; 5] = [Self::Silent, Self::Unwell, Self::Unknown, Self::Coming, Self::Well];
+
+    /// The state's class in the style sheet, its sign, and the sign's meaning.
+    fn shown(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::Silent => ("silent", "×", "silent"),
+            Self::Unwell => ("unwell", "!", "not healthy"),
+            Self::Unknown => ("unknown", "?", "not known"),
+            Self::Coming => ("coming", "…", "on the way"),
+            Self::Well => ("well", "✓", "healthy"),
+        }
+    }
+}
+
+struct MachineRow<'a> {
+    peer: &'a StatusPeer,
+    votes: bool,
+    mark: MachineState,
+    state: String,
+}
+
+impl MachineRow<'_> {
+    fn role(&self) -> &'static str {
+        match (self.peer.role, self.votes) {
+            _ if self.peer.balances => "balancer",
+            (Role::Server, true) => "server, votes",
+            (Role::Server, false) => "server",
+            (Role::Agent, _) => "agent",
+            (Role::Undecided | Role::Unknown, _) => "role not known",
+        }
+    }
+}
+
+/// The state of a machine that answers.
+fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, String) {
+    let because = if why.is_empty() { String::new() } else { format!(": {why}") };
+    match (phase, ready) {
+        (Phase::Serving, Some(true)) => (MachineState::Well, "serving".to_owned()),
+        (Phase::Serving, Some(false)) => (MachineState::Unwell, "not Ready".to_owned()),
+        (Phase::Serving, None) => {
+            (MachineState::Unknown, "serving; whether it is Ready is not known".to_owned())
+        }
+        (Phase::Degraded | Phase::Parked, _) => (MachineState::Unwell, format!("{phase}{because}")),
+        (Phase::Unknown, _) => (MachineState::Unknown, "state not known".to_owned()),
+        _ => (MachineState::Coming, format!("{phase}{because}")),
+    }
+}
+
+/// All machines that belong to the cluster or are joining it. Gossip still knows those that were replaced or
+/// have left, so these are filtered out.
+fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> {
+    let cluster = Cluster::of(status);
+    let away = cluster.servers_away.iter().chain(&cluster.agents_away);
+    let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
+    let live = live_names(status);
+    let known = |peer: &StatusPeer| {
+        let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
+        let back = live.contains(&*peer.name);
+        peer.live || away.contains(&*peer.name) || !(served || peer.why == "leaving" || back)
+    };
+    let etcd = status.vitals.datastore.is_none();
+    // A balancer has no Node.
+    let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
+    let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| known(peer))).map(|peer| {
+        let (mark, state) = match (peer.live, peer.silent_seconds) {
+            (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
+            (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
+            (false, None) => (MachineState::Silent, "silent since Muster started here".to_owned()),
+        };
+        // The last report of a silent machine may be outdated.
+        let votes = etcd && peer.live && peer.voter == Some(true);
+        MachineRow { peer, votes, mark, state }
+    });
+    let mut machines: Vec<_> = rows.collect();
+    machines.sort_by_key(|row| (row.peer.role != Role::Server, &row.peer.name));
+    machines
+}
+
+pub(super) fn section(status: &Status) -> Markup {
+    let own = status.own();
+    let machines = machines(status, &own);
+    let servers = machines.iter().filter(|machine| machine.peer.role == Role::Server).count();
+    let agents = machines.iter().filter(|machine| machine.peer.role == Role::Agent).count();
+    let balancers = machines.iter().filter(|machine| machine.peer.balances).count();
+    let mut zones: BTreeMap<&str, Vec<&MachineRow<'_>>> = BTreeMap::new();
+    for machine in &machines {
+        zones.entry(&machine.peer.zone).or_default().push(machine);
+    }
+    let roles = [
+        (servers, ["server", "servers"]),
+        (agents, ["agent", "agents"]),
+        (balancers, ["balancer", "balancers"]),
+        (
+            machines.len().saturating_sub(servers + agents + balancers),
+            ["machine without a role", "machines without a role"],
+        ),
+    ];
+    let roles = roles.into_iter().filter(|(count, _)| *count > 0);
+    let roles: Vec<_> =
+        roles.map(|(count, words)| format!("{count} {}", words[usize::from(count > 1)])).collect();
+    let large = machines.len() > CARDS;
+    html! {
+        section.wide {
+            h2 { "Machines" }
+            p.lead { (roles.join(", ")) }
+            @if large { (legend(&machines)) }
+            div.zones {
+                @for (zone, machines) in &zones {
+                    div.zone {
+                        @if !zone.is_empty() { h3 { "Zone " (name(zone)) } }
+                        @else if zones.len() > 1 { h3 { "Zone not known" } }
+                        @if large { (squares(machines)) } @else { (cards(machines)) }
+                    }
+                }
+            }
+            @if large { (exceptions(&machines)) }
+        }
+    }
+}
+
+fn cards(machines: &[&MachineRow<'_>]) -> Markup {
+    html! {
+        ul.cards {
+            @for machine in machines {
+                @let (class, sign, _) = machine.mark.shown();
+                li class=(class) {
+                    i aria-hidden="true" { (sign) }
+                    div { b { (name(&machine.peer.name)) } " " span { (machine.role()) } p { (sentence(&machine.state)) } }
+                }
+            }
+        }
+    }
+}
+
+fn squares(machines: &[&MachineRow<'_>]) -> Markup {
+    html! {
+        div.squares role="img" aria-label=(counted(machines)) {
+            @for machine in machines {
+                @let (class, sign, _) = machine.mark.shown();
+                @let is_server = machine.peer.role == Role::Server;
+                i class={ (class) @if is_server { " server" } }
+                    title={ (name(&machine.peer.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
+                    @if machine.mark != MachineState::Well { (sign) } @else if is_server { "S" }
+                }
+            }
+        }
+    }
+}
+
+/// How many machines are in each state: `97 well, 2 silent`.
+fn counted(machines: &[&MachineRow<'_>]) -> String {
+    let of = |mark: MachineState| machines.iter().filter(|machine| machine.mark == mark).count();
+    let counts = MachineState::ALL.into_iter().rev().map(|mark| (of(mark), mark.shown().2));
+    let counts = counts.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}"));
+    counts.collect::<Vec<_>>().join(", ")
+}
+
+fn legend(machines: &[MachineRow<'_>]) -> Markup {
+    html! {
+        ul.legend {
+            li { i.well.server aria-hidden="true" { "S" } "server" }
+            @for mark in MachineState::ALL.into_iter().rev() {
+                @let count = machines.iter().filter(|machine| machine.mark == mark).count();
+                @let (class, sign, word) = mark.shown();
+                @if count > 0 {
+                    li {
+                        i class=(class) aria-hidden="true" { @if mark != MachineState::Well { (sign) } }
+                        (count) " " (word)
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
+    let mut others: Vec<_> = machines.iter().filter(|machine| machine.mark != MachineState::Well).collect();
+    others.sort_by_key(|machine| machine.mark);
+    html! {
+        @if !others.is_empty() { h3 { "Exceptions" } }
+        (listed("exceptions", &others, EXCEPTIONS, "muster status", |machine| html! {
+            b { (name(&machine.peer.name)) } " "
+            span { (machine.role()) @if !machine.peer.zone.is_empty() { " in zone " (name(&machine.peer.zone)) } } " "
+            (sentence(&machine.state))
+        }))
+    }
+}

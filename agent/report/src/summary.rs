@@ -1,0 +1,255 @@
+//! The status on one small screen: the headline, the machines, the API, the last backup, and one entry for
+//! each problem.
+
+use std::fmt::Write;
+
+use muster_core::gossip::Role;
+use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
+use muster_core::status::headline::{awaited_founders, headline};
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::{Phase, Rule, brief, columns, listed, server_url, span};
+use muster_sys::wrap::wrap;
+
+use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
+
+/// The most problems that are shown in full.
+const MOST_PROBLEMS: usize = 5;
+
+/// The status in lines of at most `width` characters, as far as the names allow.
+pub fn summary(status: &Status, width: usize) -> String {
+    let mut text = wrap(&headline(status), "", "", width);
+    let machines = status.machines();
+    let _ = write!(text, "\n{}", table(status, &machines));
+    let facts = facts(status, &machines);
+    if !facts.is_empty() {
+        text.push('\n');
+    }
+    for fact in facts {
+        text.push_str(&wrap(&fact, "", "  ", width));
+    }
+    let is_remark =
+        |problem: &Finding| problem.fixed_by == FixedBy::Nobody && problem.why.rule != Rule::Paused;
+    let (remarks, problems): (Vec<_>, Vec<_>) = problems(status).into_iter().partition(is_remark);
+    for problem in problems.iter().take(MOST_PROBLEMS) {
+        let _ = write!(text, "\n{}", entry(status, problem, width));
+    }
+    let rest: Vec<&str> =
+        problems.iter().skip(MOST_PROBLEMS).chain(&remarks).map(|one| &*one.why.rule).collect();
+    if !rest.is_empty() {
+        let line = format!("Also noted: {}. To read more: muster health --all", listed(&rest));
+        let _ = write!(text, "\n{}", wrap(&line, "", "  ", width));
+    }
+    text + &super::history::section(status, width)
+}
+
+fn table(status: &Status, machines: &[StatusPeer]) -> String {
+    let is_own = |machine: &StatusPeer| machine.id == status.node.id;
+    let (counted, shown): (Vec<_>, Vec<_>) =
+        machines.iter().partition(|machine| machines.len() > LISTED && is_well(machine) && !is_own(machine));
+    let known = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
+    let rows = shown.into_iter().map(|machine| {
+        [
+            format!("{}{}", machine.name, if is_own(machine) { " (this)" } else { "" }),
+            if machine.address.is_unspecified() { "-".to_owned() } else { machine.address.to_string() },
+            machine.role_word().to_owned(),
+            machine.state().to_owned(),
+            known(machine.k3s_version.as_ref().filter(|_| machine.runs_k3s())),
+            known(machine.version.as_ref()),
+        ]
+    });
+    let head = ["MACHINE", "ADDRESS", "ROLE", "STATE", "K3S", "MUSTER"].map(str::to_owned);
+    let mut text = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
+    if !counted.is_empty() {
+        let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
+    }
+    text
+}
+
+/// Where the API is, and how well the data is protected.
+fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
+    if !matches!(status.phase, Phase::Serving | Phase::Degraded) {
+        return Vec::new();
+    }
+    let servers = machines.iter().filter(|machine| machine.role == Role::Server && machine.serves());
+    let server = servers.min_by_key(|machine| machine.id != status.node.id);
+    let url = status.wanted.api.first().cloned().or_else(|| Some(server_url(server?.address)));
+    let held = status.floating_address.as_ref().map(|floating| format!(", {}", holder(floating)));
+    let api = url.map(|url| format!("API: {url}{}", held.unwrap_or_default()));
+    let backup = backup_line(status).unwrap_or_else(|| match status.wanted.backup_seconds {
+        0 => "last backup: not known; this machine makes none".to_owned(),
+        3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
+        every => format!("last backup: none yet; Muster makes one every {}", span(every)),
+    });
+    api.into_iter().chain(datastore_line(status)).chain([backup]).collect()
+}
+
+/// The findings, and the reasons of this machine that no finding covers.
+fn problems(status: &Status) -> Vec<Finding> {
+    let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
+    if awaited_founders(status).is_some() {
+        found.retain(|finding| Some(&finding.why) != status.why.first());
+    }
+    // A lost quorum names the silent servers, and explains why no Node is Ready.
+    if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
+        found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
+    }
+    for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
+        let same = |finding: &Finding| is_about(why, &finding.why) || finding.why.rule == why.rule;
+        match found.iter().position(same).map(|at| &mut found[at]) {
+            // Only the healer knows why a replacement is overdue.
+            Some(same)
+                if same.fixed_by == FixedBy::Muster
+                    && same.since_seconds > Some(status.wanted.grace_seconds) =>
+            {
+                same.why.next.clone_from(&why.next);
+            }
+            Some(_) => {}
+            None if why.rule == Rule::Serving => {}
+            None => found.push(Finding { why: why.clone(), since_seconds: None, fixed_by: FixedBy::Muster }),
+        }
+    }
+    found
+}
+
+fn entry(status: &Status, problem: &Finding, width: usize) -> String {
+    let Finding { why, since_seconds, fixed_by } = problem;
+    // The first reason has the duration of the phase, and its text may name another one.
+    let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
+    let since = since_seconds.filter(|seconds| *seconds > 0);
+    let since = since.map(|seconds| format!(" ({phase}for {})", span(seconds))).unwrap_or_default();
+    let sign = if *fixed_by == FixedBy::You { "! " } else { "- " };
+    let mut text = wrap(&format!("{}: {}{since}", why.rule, why.detail), sign, "  ", width);
+    if !why.next.is_empty() {
+        text.push_str(&wrap(&why.next, "  next: ", "        ", width));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::status::pause::StatusPause;
+    use muster_core::status::testing::cluster;
+    use muster_core::types::Why;
+    use muster_core::types::version::takes_orders;
+
+    use super::*;
+    use crate::status_table;
+
+    /// The healer counts from its verdict, which comes later than the silence.
+    fn server_down() -> Status {
+        let mut status = cluster();
+        (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(54));
+        let healer = "node3 has not answered for 5 s (gossip: silent)";
+        status.why.push(Why::new(Rule::ServerSilent, healer, "replaced after 300 s without a sign of life"));
+        status
+    }
+
+    #[test]
+    fn a_reason_of_the_healer_belongs_to_its_machine_whatever_its_words() {
+        let lists_both = |machine| {
+            let mut status = server_down();
+            status.why[1] = Why::new(Rule::ServerSilent, "no sign of life", "").about(machine);
+            status_table(&status).contains("no sign of life")
+        };
+        assert_eq!(["node3", "node2"].map(lists_both), [false, true]);
+    }
+
+    #[test]
+    fn a_silent_server_has_one_entry_and_one_clock() {
+        for spares in [0, 1] {
+            let mut status = server_down();
+            status.wanted.spares = spares;
+            for text in [summary(&status, 80), status_table(&status)] {
+                assert_eq!(text.matches("server-silent").count(), 1, "{text}");
+                assert!(
+                    text.contains("54 s") && !text.contains(" 5 s") && !text.contains("nothing to do"),
+                    "{text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_headline_says_all_ready_only_if_every_row_does() {
+        let phases = [Phase::Serving, Phase::Degraded, Phase::Joining];
+        let facts = [Some(true), Some(false), None];
+        for number in 0..3_usize.pow(4) * 2 {
+            let (mut status, digit) = (cluster(), |at: u32| number / 3_usize.pow(at) % 3);
+            let peer = &mut status.peers[digit(0)];
+            (peer.phase, peer.ready, peer.voter) = (phases[digit(1)], facts[digit(2)], facts[digit(3)]);
+            peer.live = digit(4) == 0;
+            let all_ready = status.machines().iter().all(|machine| machine.state() == "Ready");
+            assert_eq!(headline(&status).contains("all Ready"), all_ready, "{}", summary(&status, 80));
+        }
+        let mut status = cluster();
+        status.vitals.not_ready = vec![status.node.name.clone(), "forgotten".to_owned()];
+        assert!(headline(&status).ends_with("; forgotten is not Ready"), "{}", headline(&status));
+    }
+
+    #[test]
+    fn an_overdue_replacement_shows_the_reason_of_the_healer() {
+        let mut status = server_down();
+        status.peers[1].silent_seconds = Some(400);
+        status.why[1].next = "it has volumes, so it is not replaced".into();
+        assert!(summary(&status, 80).contains("next: it has volumes"));
+    }
+
+    #[test]
+    fn founders_that_are_not_started_yet_are_no_problem_for_some_minutes() {
+        let mut status = cluster();
+        (status.phase, status.since_seconds, status.peers) = (Phase::Seeking, 20.0, Vec::new());
+        status.why = vec![Why::new(Rule::NoPeerAnswers, "no other machine answers", "open the port")];
+        status.wanted.founders = (1..=3).map(|n| [10, 0, 0, n].into()).collect();
+        let text = summary(&status, 200);
+        assert!(text.contains("waiting for 10.0.0.2 and 10.0.0.3. Run the same command there"), "{text}");
+        assert!(!text.contains("no-peer-answers"), "{text}");
+        status.since_seconds = 300.0;
+        assert!(summary(&status, 200).contains("next: open the port"));
+    }
+
+    fn paused(ignored_by: &[&str]) -> Status {
+        let pause = StatusPause {
+            in_force: true,
+            by: "node2".to_owned(),
+            reason: "new disks".to_owned(),
+            left_seconds: 14_395,
+            ignored_by: ignored_by.iter().map(|name| (*name).to_owned()).collect(),
+            ..StatusPause::default()
+        };
+        Status { host: pause.reasons().collect(), pause: Some(pause), ..cluster() }
+    }
+
+    fn needs_person(status: &Status) -> bool {
+        findings(status, &FindingContext::default()).iter().any(|one| one.fixed_by == FixedBy::You)
+    }
+
+    #[test]
+    fn the_status_shows_a_pause_and_it_is_no_fault() {
+        let status = paused(&[]);
+        assert!(headline(&status).ends_with("all Ready; paused for another 4 h"), "{}", headline(&status));
+        assert!(summary(&status, 80).contains("paused: muster pause ran on node2: new disks"));
+        assert!(!needs_person(&status));
+    }
+
+    #[test]
+    fn a_machine_that_ignores_the_pause_is_named() {
+        let status = paused(&["node3"]);
+        assert!(summary(&status, 200).contains("node3 is older than 0.3.0") && needs_person(&status));
+        assert!(
+            !takes_orders(None)
+                && !takes_orders(Some("0.2.0"))
+                && takes_orders(Some(env!("CARGO_PKG_VERSION")))
+        );
+    }
+
+    #[test]
+    fn no_replacement_is_promised_during_a_pause() {
+        for silent in [60, 600] {
+            let mut status = paused(&[]);
+            (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(silent));
+            let text = summary(&status, 200);
+            assert!(!text.contains("replaced in") && !text.contains("replaced once"), "{text}");
+            assert!(text.contains("not replaced during the pause"), "{text}");
+        }
+    }
+}

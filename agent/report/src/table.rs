@@ -1,0 +1,272 @@
+//! The long form of the status, and the reasons of this machine.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use muster_core::gossip::Role;
+use muster_core::status::findings::{self, FindingContext};
+use muster_core::status::headline::live_names;
+use muster_core::status::{Status, StatusFloating, StatusPeer};
+use muster_core::types::{Phase, Rule, Why, brief, columns, listed, span, yes_or_no};
+
+use super::discarded::words;
+
+/// With more machines than this, healthy agents are counted and not listed.
+pub(super) const LISTED: usize = 24;
+
+/// The long status without its first line: this node, its reasons, the table of all nodes, the certificate.
+/// Scripts read it, so its columns stay.
+pub fn status_table(status: &Status) -> String {
+    let mut text = String::new();
+    let _ = writeln!(
+        text,
+        "{} in cluster {}: {} for {}",
+        status.node.name,
+        status.cluster,
+        status.phase,
+        span(status.since_seconds.max(0.0) as u64)
+    );
+    text.push_str(&merged_reasons(status));
+    let (own, live) = (status.own(), live_names(status));
+    let many = status.peers.len() > LISTED;
+    let (counted, mut shown): (Vec<&StatusPeer>, Vec<&StatusPeer>) = status
+        .peers
+        .iter()
+        .filter(|peer| peer.live || !live.contains(&*peer.name))
+        .partition(|peer| many && is_well(peer));
+    shown.sort_by_cached_key(|peer| peer.sort_key());
+    let row = |name: String, peer: &StatusPeer| {
+        [
+            name,
+            if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
+            peer.role_word().to_owned(),
+            if peer.live { peer.phase.word().to_owned() } else { silence(peer.silent_seconds) },
+            // The last report of a silent node may be outdated.
+            yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
+            yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
+            if peer.live { peer.why.clone() } else { String::new() },
+        ]
+    };
+    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "WHY"].map(str::to_owned);
+    let mut rows = vec![head, row(format!("{} (this)", own.name), &own)];
+    rows.extend(shown.into_iter().map(|peer| row(peer.name.clone(), peer)));
+    text.push('\n');
+    text.push_str(&columns(&rows));
+    if !counted.is_empty() {
+        let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
+    }
+    let machines = status.machines();
+    text.push_str(&versions("k3s", &machines, |one| one.k3s_version.as_deref().filter(|_| one.runs_k3s())));
+    text.push_str(&versions("Muster", &machines, |one| one.version.as_deref()));
+    if let Some(commit) = &status.commit {
+        let _ = writeln!(text, "commit of Muster on this machine: {}", brief(commit));
+    }
+    if let Some(certificate) = &status.certificate {
+        let _ = writeln!(
+            text,
+            "\ncluster {} of era {}, created by {} at {}, CA {}",
+            certificate.cluster_id.short(),
+            certificate.era,
+            certificate.founder_name,
+            certificate.founder_address,
+            certificate.ca_hash
+        );
+    }
+    if !status.k3s.voters.is_empty() {
+        let voters: Vec<&str> = status.k3s.voters.keys().map(String::as_str).collect();
+        let _ = writeln!(text, "voters, as last listed here: {}", voters.join(", "));
+    }
+    if let Some(floating) = &status.floating_address {
+        let _ = writeln!(text, "address of the API: {}, {}", floating.address, holder(floating));
+    }
+    for line in datastore_line(status).into_iter().chain(backup_line(status)) {
+        let _ = writeln!(text, "{line}");
+    }
+    if !status.discarded.is_empty() {
+        let aside = words(status.discarded.count, status.discarded.bytes);
+        let _ = writeln!(text, "data that was moved aside here: {aside}; muster discarded lists it");
+    }
+    text
+}
+
+/// One line with the versions of a program. It names the machines if they differ.
+fn versions(program: &str, machines: &[StatusPeer], of: fn(&StatusPeer) -> Option<&str>) -> String {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for machine in machines {
+        if let Some(version) = of(machine) {
+            names.entry(version).or_default().push(&machine.name);
+        }
+    }
+    let one = |(version, on): (&&str, &Vec<&str>)| match names.len() {
+        1 => brief(version),
+        _ => format!("{} on {}", brief(version), listed(on)),
+    };
+    let all: Vec<String> = names.iter().map(one).collect();
+    if all.is_empty() { String::new() } else { format!("version of {program}: {}\n", all.join("; ")) }
+}
+
+pub(super) fn holder(floating: &StatusFloating) -> String {
+    match (&floating.holder, floating.since_seconds) {
+        (Some(holder), Some(seconds)) => format!("held by {holder} for {}", span(seconds)),
+        _ => "nobody holds it".to_owned(),
+    }
+}
+
+pub(super) fn datastore_line(status: &Status) -> Option<String> {
+    let datastore = status.vitals.datastore.as_ref()?;
+    let state = match (datastore.answers, &datastore.release) {
+        (Some(false), _) => ", which does not answer".to_owned(),
+        (_, Some(release)) => format!(", {release}"),
+        _ => String::new(),
+    };
+    let backup = match datastore.backed_up_unix {
+        Some(at) => format!("backed up {} ago", ago(status, at)),
+        None => "back it up with its own tools".to_owned(),
+    };
+    Some(format!("datastore: {}{state}; {backup}", datastore.address))
+}
+
+pub(super) fn backup_line(status: &Status) -> Option<String> {
+    let backup = status.backup.as_ref()?;
+    let store = if backup.stored { ", and in the store" } else { "" };
+    let (what, drill) = match backup.drilled_unix {
+        // Only files, because the database has the cluster.
+        _ if status.vitals.datastore.is_some() => ("last backup of the configuration", String::new()),
+        Some(at) => ("last backup", format!("; tested {} ago", ago(status, at))),
+        None => ("last backup", "; not tested yet".to_owned()),
+    };
+    Some(format!("{what}: {} ago, on {}{store}{drill}", ago(status, backup.taken_unix), backup.on.join(", ")))
+}
+
+/// The reasons, one paragraph each, then the problems that block nothing.
+pub fn why_text(status: &Status) -> String {
+    reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
+}
+
+/// The reasons with one entry for each silent server. The healer's own entry counts from its verdict, and
+/// would show a second duration.
+fn merged_reasons(status: &Status) -> String {
+    let mut silent = findings::silent(status);
+    let found = findings::findings(status, &FindingContext::default());
+    let mut own = Vec::new();
+    for why in &status.why {
+        match found.iter().find(|finding| is_about(why, &finding.why)) {
+            Some(same) if silent.contains(&same.why) => {}
+            Some(same) if same.since_seconds <= Some(status.wanted.grace_seconds) => {
+                silent.push(same.why.clone())
+            }
+            _ => own.push(why),
+        }
+    }
+    reasons(status, &own, &silent)
+}
+
+/// Whether a reason of the healer is about the server that a finding reports as silent. A reason that names no
+/// machine fits any.
+pub(super) fn is_about(healer: &Why, finding: &Why) -> bool {
+    healer.is_any(&[Rule::ServerSilent, Rule::NoSpare])
+        && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
+        && (healer.machine.is_none() || healer.machine == finding.machine)
+}
+
+fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
+    let mut text = String::new();
+    let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
+    for why in own {
+        let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
+        // "nothing to do" must not appear above a problem.
+        let misleads = why.rule == Rule::Serving && own.len() + others.len() > 1;
+        if !why.next.is_empty() && !misleads {
+            let _ = writeln!(text, "      next: {}", why.next);
+        }
+    }
+    if status.phase == Phase::Seeking {
+        for source in &status.discovery {
+            let _ = writeln!(text, "  source {}", source.words());
+        }
+    }
+    for why in others {
+        let _ = writeln!(text, "  {}: {}; {}", why.rule, why.detail, why.next);
+    }
+    text
+}
+
+/// Whether an agent is healthy.
+pub(super) fn is_well(peer: &StatusPeer) -> bool {
+    peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
+}
+
+fn silence(seconds: Option<u64>) -> String {
+    seconds.map_or_else(|| "not heard yet".to_owned(), |seconds| format!("silent for {}", span(seconds)))
+}
+
+/// How long ago that was when the status was written.
+fn ago(status: &Status, unix: i64) -> String {
+    span(status.written_unix.saturating_sub(unix).max(0).unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::SourceSeen;
+    use muster_core::status::StatusBackup;
+
+    use super::*;
+
+    #[test]
+    fn why_shows_each_source_with_its_answer_age_and_error_while_the_node_seeks() {
+        let source = |source: &str, found, age_ms, error: Option<&str>| SourceSeen {
+            source: source.to_owned(),
+            found,
+            age_ms,
+            error: error.map(str::to_owned),
+        };
+        let mut status = muster_core::status::stuck("lab", "n1", Vec::new(), 0);
+        status.phase = Phase::Seeking;
+        status.discovery = vec![
+            source("static", Some(2), Some(4_900), None),
+            source("dns", Some(1), Some(61_000), Some("a.example: no answer")),
+            source("aws", None, None, Some("DescribeInstances: not permitted")),
+        ];
+        assert_eq!(
+            why_text(&status),
+            "  source static: 2 addresses, 4 s ago\n  source dns: 1 address (a.example: no answer), 61 s ago\n  source aws: unknown \
+             (DescribeInstances: not permitted)\n"
+        );
+        assert!(status_table(&status).contains("  source dns: 1 address"));
+        status.phase = Phase::Serving;
+        assert_eq!(why_text(&status), "");
+        assert!(!status_table(&status).contains("moved aside"));
+        (status.discarded.count, status.discarded.bytes) = (3, 200 << 20);
+        assert!(status_table(&status).ends_with("here: 3 directories, 200 MiB; muster discarded lists it\n"));
+    }
+
+    #[test]
+    fn a_database_outside_is_named_with_its_state() {
+        let mut status = muster_core::status::stuck("lab", "n1", Vec::new(), 0);
+        assert!(!status_table(&status).contains("datastore"));
+        let mut datastore = muster_core::status::StatusDatastore {
+            address: "postgres://db.example.org:5432/k3s".to_owned(),
+            answers: Some(true),
+            release: Some("PostgreSQL 15.8".to_owned()),
+            ..Default::default()
+        };
+        status.vitals.datastore = Some(datastore.clone());
+        let line =
+            "datastore: postgres://db.example.org:5432/k3s, PostgreSQL 15.8; back it up with its own tools\n";
+        assert!(status_table(&status).ends_with(line));
+        (status.written_unix, datastore.backed_up_unix) = (10_000, Some(2_800));
+        status.vitals.datastore = Some(datastore.clone());
+        status.backup = Some(StatusBackup {
+            id: "one".to_owned(),
+            taken_unix: 9_400,
+            on: vec!["n1".to_owned()],
+            stored: false,
+            drilled_unix: None,
+        });
+        let lines = "; backed up 2 h ago\nlast backup of the configuration: 10 min ago, on n1\n";
+        assert!(status_table(&status).ends_with(lines), "{}", status_table(&status));
+        (datastore.answers, datastore.release) = (Some(false), None);
+        status.vitals.datastore = Some(datastore);
+        assert!(status_table(&status).contains("/k3s, which does not answer;"));
+    }
+}
