@@ -32,7 +32,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-pub(in crate::host) use forwarding::closed_among;
 use muster_config::nearest_row;
 use muster_core::config::{Engine, Limits, Settings};
 use muster_core::gossip::WantedRole;
@@ -44,6 +43,7 @@ use muster_k3s::config::own::{users_config, with_users_keys};
 use muster_sys::ledger;
 use serde::Serialize;
 
+pub(crate) use self::forwarding::closed_among;
 pub use self::measured::narrow;
 use self::networks::ClusterNetworks;
 pub use self::step::{HostAct, HostStep};

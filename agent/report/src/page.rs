@@ -13,7 +13,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::findings::{Finding, FixedBy};
-use muster_core::status::headline::headline;
+use muster_core::status::headline::{headline, serves_how};
 use muster_core::types::{Phase, span, yes_or_no};
 use ring::digest::{SHA256, digest};
 
@@ -205,7 +205,7 @@ fn voters(status: &Status) -> Markup {
     let unknown = all.iter().filter(|(_, state)| state.is_some_and(|(mark, ..)| mark == "unknown")).count();
     html! {
         section {
-            h2 { "Who " (headline::serves_how(status, 1)) }
+            h2 { "Who " (serves_how(status, 1)) }
             p.lead {
                 @if all.is_empty() { "Not known" } @else { (vote) " of " (all.len().max(status.wanted.servers)) }
                 @if unknown > 0 { ", " (unknown) " not known" }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_core::backup::{DAY, made_at};
+use muster_core::backup::DAY;
 use muster_sys::edge::clock;
 
 use super::pack::{About, Reason};
@@ -60,7 +60,7 @@ pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut About
 
 #[cfg(test)]
 mod tests {
-    use muster_core::backup::HOUR;
+    use muster_core::backup::{HOUR, made_at};
 
     use super::super::pack::testing::about;
     use super::*;

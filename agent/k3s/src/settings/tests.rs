@@ -1,3 +1,4 @@
+use muster_config::ConfigError;
 use muster_sys::edge::fs;
 
 use super::*;

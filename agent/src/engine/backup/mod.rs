@@ -21,7 +21,7 @@ use muster_core::ledger::Record;
 use muster_core::status::StatusBackup;
 use muster_core::types::{ClusterId, Known, Why};
 use muster_k3s::backup::store::Store;
-use muster_k3s::backup::{BackupDir, BackupMaker, Finder, drill, rule};
+use muster_k3s::backup::{BackupDir, BackupMaker, Finder, drill};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::http::serve::HttpServer;

@@ -6,8 +6,6 @@ mod store;
 mod tests;
 mod unknown;
 
-use muster_core::ledger::Record;
-
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub use self::store::fuzz::ledger as fuzz;
 pub use self::store::{Ledger, LedgerError, known, peek};

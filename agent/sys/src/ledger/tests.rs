@@ -2,6 +2,7 @@
 
 use muster_core::founding::testing::certificate;
 use muster_core::identity::Fingerprint;
+use muster_core::ledger::Record;
 
 use super::*;
 
