@@ -316,6 +316,7 @@ mod tests {
     use muster_core::config::testing::settings;
     use muster_core::founding::testing::certificate;
     use muster_k3s::backup::pack::testing::{about, backup};
+    use muster_k3s::backup::rule;
     use muster_sys::edge::fs;
     use muster_sys::edge::systemd::Systemd;
 
