@@ -135,7 +135,7 @@ fn gossip(page: &mut MetricsText, status: &Status) {
         ("dropped_undecoded", "Datagrams that are no message of this version.", counters.dropped_undecoded),
         (
             "dropped_crowded",
-            "Messages that speak of more than 600 members: such a group does not gossip.",
+            "Messages that speak of more than 600 members: such a cluster does not gossip.",
             counters.dropped_crowded,
         ),
         ("challenged", "Challenges sent to unknown sessions.", counters.challenged),

@@ -343,7 +343,7 @@ fn backup(status: &Status, now: i64) -> Markup {
                     }
                     dt { "In a store" } dd { @if backup.stored { "yes" } @else { "no" } }
                     @if !files {
-                        dt { "Tried in a drill" }
+                        dt { "Restore tested" }
                         dd { @if let Some(at) = backup.drilled_unix { (ago(now, at)) " ago" } @else { "never" } }
                     }
                 }

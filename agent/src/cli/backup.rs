@@ -212,7 +212,7 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
             "The cluster is in the database. Back that up with its own tools, then: muster backup note"
         );
     } else {
-        println!("Backup {} was made and checked: revision {}.", about.id, about.revision);
+        println!("Backup {} was made and checked: etcd revision {}.", about.id, about.revision);
     }
     print_omitted(&LocalBackup::get(ctx, settings, &about.id)?.open(None)?.1);
     if settings.backups.on && settings.backups.copies > 0 {
@@ -374,7 +374,7 @@ pub(super) fn bring_back(
 /// Makes a backup, and tries a change on it. It fails only if the change is the cause of a failure.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
     if !rehearsal.starts_k3s() {
-        println!("The sandbox cannot rehearse this. It is tested on the first server.");
+        println!("The sandbox cannot try this. It is tested on the first server.");
         return Ok(());
     }
     if !rehearsal.skipped.is_empty() {

@@ -119,7 +119,7 @@ fn give(
 
     let shown = ctx.status()?.pause.filter(|shown| shown.number >= order.number);
     shown
-        .context("Muster has not taken the order yet. It does when it runs: systemctl status muster")
+        .context("Muster has not taken the request yet. It does when it runs: systemctl status muster")
         .map(Some)
 }
 

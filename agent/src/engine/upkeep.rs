@@ -33,7 +33,7 @@ impl Real {
             && let Err(error) =
                 super::heal::leave_order::accept(node, &self.node.id, &self.settings.state_dir)
         {
-            tracing::warn!("the order of muster remove could not be saved: {error:#}");
+            tracing::warn!("the request of muster remove could not be saved: {error:#}");
         }
         if keys_are_rotated(seen) {
             requests::finish::<KeysRequest>(&self.settings.state_dir);

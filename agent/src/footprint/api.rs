@@ -168,7 +168,7 @@ pub const WRITES: &[Write] = &[
     Write {
         requests: &[patch("nodes", "*", &[Annotation(orders::LEAVE), Annotation(orders::REBOOT)])],
         purpose: Purpose {
-            why: "They carry the orders of `muster remove` and `muster reboot`",
+            why: "They carry the requests of `muster remove` and `muster reboot`",
             stopped_by: "Only those commands write them",
             undone: "`muster reboot --cancel`. Each names one boot or one machine, and has no effect afterwards",
         },

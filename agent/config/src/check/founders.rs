@@ -33,7 +33,7 @@ impl Checker<'_> {
         let least = self.whole(Key::Machines, |machines| match machines {
             0 => bail!("at least 1 machine boots"),
             n if n > MOST_MACHINES => {
-                bail!("use 1 to {MOST_MACHINES}. For a larger group write {LIST} instead")
+                bail!("use 1 to {MOST_MACHINES}. For more machines write {LIST} instead")
             }
             n => Ok(votes_among(usize::try_from(n)?)),
         });
@@ -56,7 +56,7 @@ impl Checker<'_> {
 
     fn listed(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(machines) = self.merged.whole(Key::Machines) {
-            let reason = "the list of founders is enough for a group of any size. Remove machines";
+            let reason = "the list of founders is enough for a cluster of any size. Remove machines";
             self.refuse(Key::Machines, &machines.to_string(), reason);
         }
         let (given, before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
@@ -73,7 +73,7 @@ impl Checker<'_> {
             }
             count @ 1..=MOST_LISTED => return Some(Founders { votes: votes_of_list(count), listed }),
             count => format!(
-                "{count} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a group of any size"
+                "{count} machines are listed, and the limit is {MOST_LISTED}. Three are enough for a cluster of any size"
             ),
         };
         self.refuse(Key::Founders, if given.is_empty() { "[]" } else { &given }, reason);

@@ -147,7 +147,7 @@ keys! {
         "The machines that create the cluster, by their addresses, such as `[\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]`. All others join it. They are also `seeds`. Or a number: [how many machines](create.md#which-machines-create-the-cluster) must agree. Same on all machines.",
         "as `servers`; more with `machines`";
     Machines "machines" ForLife Workers Whole None,
-        "The most machines that may boot before the cluster exists, for groups whose addresses nobody knows beforehand. `founders` follows from it. Same on all machines.";
+        "The most machines that may boot before the cluster exists, if nobody knows their addresses beforehand. `founders` follows from it. Same on all machines.";
     Role "role" ["auto", "server", "agent", "balancer"] Machine Workers Text text("auto"),
         "What this machine may become: `auto`, `server` (preferred), `agent` or `worker` (never a server) or `balancer`, which only [forwards connections to the API](api-address.md#machines-that-only-balance).";
     Zone "zone" Machine Workers Text None,
@@ -192,7 +192,7 @@ keys! {
         "Path or https URL of a checksum file (`<64 hex>  <name>`). The sums of the default version are built in. For another version, set this or `k3s.sha256`, unless you [trust the mirror](security.md#a-mirror).",
         "next to the binary";
     K3sSha256 "k3s.sha256" Cluster Workers Text None,
-        "SHA-256 of the k3s binary, for groups of one architecture. No checksum file is read then.";
+        "SHA-256 of the k3s binary, for clusters of one architecture. No checksum file is read then.";
     K3sDataDir "k3s.data-dir" ForLife Workers Text text("/var/lib/rancher/k3s"),
         "Directory of k3s's data.";
     K3sClusterCidr "k3s.cluster-cidr" ForLife Workers Text text("10.42.0.0/16"),
@@ -353,7 +353,7 @@ keys! {
     GossipIntervalMs "timing.gossip-interval-ms" Cluster Workers Whole whole(Timing::default().gossip_interval_ms),
         "Time between two rounds of gossip while nothing happens, 10 to 60,000 ms.";
     SettleMs "timing.settle-ms" Cluster Workers Whole whole(Timing::default().settle_ms),
-        "How long the group must be stable before one machine starts to create the cluster, up to 600,000 ms.";
+        "How long the list of machines must be stable before one machine starts to create the cluster, up to 600,000 ms.";
     NomineePatienceMs "timing.nominee-patience-ms" Cluster Workers Whole whole(Timing::default().nominee_patience_ms),
         "How long that machine may take before the next one tries, 1,000 to 3,600,000 ms.";
     LabelsServer "labels.on-servers" Cluster Workers List list(&[]),

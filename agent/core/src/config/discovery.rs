@@ -147,7 +147,7 @@ impl Cidr {
                 Some("an IPv6 network has too many addresses: there the sweep asks the link by multicast")
             }
             IpAddr::V4(ip) if ip.is_multicast() || ip.is_loopback() => {
-                Some("no machine of a group has such an address")
+                Some("no machine of a cluster has such an address")
             }
             IpAddr::V4(_) if self.prefix() < 16 => {
                 Some("it is larger than /16; name the parts that machines are in")

@@ -121,8 +121,11 @@ fn begins(seen: &Observed, settings: &Settings) -> Option<Plan> {
         }
     };
     if certificate.ca_hash != *ca {
-        let detail =
-            format!("k3s has the CA {} here, and the group's is {}", ca.short(), certificate.ca_hash.short());
+        let detail = format!(
+            "k3s has the CA {} here, and the cluster's is {}",
+            ca.short(),
+            certificate.ca_hash.short()
+        );
         let why = Why::new(Rule::AdoptionRefused, detail, "k3s is left alone. Run muster adopt --undo");
         return Some(waits(Phase::Parked, why, STEADY_TICK));
     }

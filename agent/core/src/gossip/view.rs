@@ -69,7 +69,7 @@ pub struct GossipCounters {
     pub restarts: u64,
     /// Dropped after opening: not a message that this version understands.
     pub dropped_undecoded: u64,
-    /// Messages dropped because they list more than 600 members: such a group does not gossip.
+    /// Messages dropped because they list more than 600 members: such a cluster does not gossip.
     pub dropped_crowded: u64,
     /// Datagrams or messages that could not be sent.
     pub send_failed: u64,

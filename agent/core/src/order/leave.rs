@@ -98,10 +98,10 @@ impl LeaveOrder {
     /// A Muster that has just restarted gives no answer for a moment, so this is never final.
     fn describe_missing_answer(&self, name: &str) -> Blocker {
         if self.was_received {
-            let detail = format!("the order to leave was taken back on {name}");
+            let detail = format!("the request to leave was taken back on {name}");
             return Blocker::new(Cause::Cancelled, detail).on(name).needing_person();
         }
-        Blocker::new(Cause::Undelivered, format!("{name} has not received the order yet")).on(name)
+        Blocker::new(Cause::Undelivered, format!("{name} has not received the request yet")).on(name)
     }
 }
 

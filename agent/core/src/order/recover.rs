@@ -14,7 +14,7 @@ fn find_refusal(status: &Status, rules: &[Rule]) -> Option<Blocker> {
 }
 
 fn describe_undelivered() -> Blocker {
-    Blocker::new(Cause::Undelivered, "Muster has not taken the order yet")
+    Blocker::new(Cause::Undelivered, "Muster has not taken the request yet")
 }
 
 fn describe_work(status: &Status) -> &str {

@@ -221,12 +221,12 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
 pub fn read_pause(status: &Status, order: &Pause) -> Receipt {
     let state = match status.pause.as_ref().filter(|shown| shown.number >= order.number) {
         None => {
-            let blocker = Blocker::new(Cause::Undelivered, "Muster has not taken the order yet");
+            let blocker = Blocker::new(Cause::Undelivered, "Muster has not taken the request yet");
             State::Waiting(blocker.with_advice("it does when it runs: systemctl status muster"))
         }
         Some(shown) if shown.number > order.number || shown.by != order.by => {
             let detail =
-                format!("another order was given on {} at the same time, and that one counts", shown.by);
+                format!("another request was made on {} at the same time, and that one counts", shown.by);
             State::Refused(
                 Blocker::new(Cause::Cancelled, detail).on(&shown.by).with_advice("see muster status"),
             )

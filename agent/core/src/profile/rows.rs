@@ -247,7 +247,7 @@ pub const ROWS: &[Row] = &[
         "shutdown",
         RowKind::Logind,
         Advice,
-        "pods end in order, within their grace period, before the machine goes off: the kubelet can delay a shutdown only for as long as logind allows, by default 5 s",
+        "pods end cleanly, within their grace period, before the machine goes off: the kubelet can delay a shutdown only for as long as logind allows, by default 5 s",
     ),
     needed(
         "default-route",

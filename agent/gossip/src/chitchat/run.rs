@@ -487,7 +487,7 @@ impl Driver {
         if now.dropped_crowded > before.dropped_crowded {
             tracing::warn!(
                 most = MOST_MEMBERS,
-                "this group has more machines than gossip carries, so they do not hear each other: make smaller groups"
+                "this cluster has more machines than gossip carries, so they do not hear each other: make smaller clusters"
             );
         }
         if unopened + replayed + undecoded + ignored > 0 {

@@ -143,7 +143,7 @@ fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) 
     let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
     let reason = "with it this machine would join the cluster of that server. For such a cluster, see muster adopt. Muster finds \
-                  the servers of its own group by itself";
+                  the servers of its own cluster by itself";
     (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
 }
 

@@ -73,7 +73,7 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
                 (Kind::Operator, Rule::Paused.name(), muster_core::types::brief(&detail))
             }
         };
-        made.push(Decision::new(kind, "cluster", rule, detail).on(format!("ordered on {}", pause.by)));
+        made.push(Decision::new(kind, "cluster", rule, detail).on(format!("requested on {}", pause.by)));
     }
     if old.data != new.data {
         made.push(

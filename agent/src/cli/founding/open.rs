@@ -83,7 +83,9 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
         return Ok(FAILED);
     }
     if !yes {
-        println!("This would allow this group to create a new, empty cluster in the next {minutes} minutes.");
+        println!(
+            "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
+        );
         println!(
             "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
              lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
@@ -93,7 +95,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     }
     request_opening(&loaded.run_dir, record.era, reason.trim(), None)?;
     println!(
-        "This group can create one cluster in the next {minutes} minutes. Run this command on one machine only."
+        "These machines can create one cluster in the next {minutes} minutes. Run this command on one machine only."
     );
     println!("To follow it: muster why");
     follow_founding(ctx, OrderKind::Open, record.era, wait)

@@ -224,7 +224,7 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
 
     if let Some(pause) = status.paused() {
         paragraph!(
-            "The cluster is paused, by an order on {}. This change is an exception: settings and files change now. \
+            "The cluster was paused on {}. This change is an exception: settings and files change now. \
              Planned restarts, promotions and demotions wait for: muster resume",
             pause.by
         );

@@ -15,7 +15,7 @@ use crate::engine::requests;
 /// with a backup.
 pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
     name: "leave-order",
-    advice: "this machine then obeys its last order to leave again, if its Node still has it",
+    advice: "this machine then obeys its last request to leave again, if its Node still has it",
     parse: |bytes| {
         Some(std::str::from_utf8(bytes).ok().filter(|order| order.split(' ').count() == 3)?.to_owned())
     },

@@ -36,7 +36,10 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
     let missing = founders::missing(seen, settings);
     let next = match missing.as_slice() {
         [] if listed || settings.founders == 1 => return None,
-        [] => format!("asked again. If this group has no cluster yet, {}", founders::advice(seen, settings)),
+        [] => format!(
+            "asked again. If these machines have no cluster yet, {}",
+            founders::advice(seen, settings)
+        ),
         missing => format!(
             "asked again. Muster needs no answer once all machines that founders lists are up. Not up yet: \
              {}",

@@ -108,7 +108,7 @@ fn begun(
                 own.heard.len(),
                 terms.founders
             ),
-            "set founders to more than half of the largest group, on every machine, or give machines role = \"agent\"",
+            "set founders to more than half of all machines, on every machine, or give machines role = \"agent\"",
         );
     }
 

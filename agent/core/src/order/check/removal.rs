@@ -61,7 +61,7 @@ pub fn plan(
             "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
         )),
         Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
-            "{name} is {}, and may not see the order. First, on {name}: muster leave --yes",
+            "{name} is {}, and may not see the request. First, on {name}: muster leave --yes",
             one.phase
         )),
         Some(one) if one.live => Ok(Removal::Leave(one.id.clone())),

@@ -307,7 +307,7 @@ rules! {
             | "notes it before it votes"
             | "";
         TooManyFounders "too-many-founders" Either:
-            "more machines have booted than `founders` is safe for: two groups of them could each create a cluster"
+            "more machines have booted than `founders` is safe for: they could create two clusters"
             | "parks"
             | "copy the line that `muster why` shows into the configuration of every machine, and restart `muster` there. It [names the founders](create.md#which-machines-create-the-cluster)";
         NotAFounder "not-a-founder" Either:
@@ -483,7 +483,7 @@ rules! {
         ForeignK3s "foreign-k3s" Either:
             "k3s was installed here without Muster, and it has data: a cluster may depend on it"
             | "parks, and changes none of it"
-            | "adopt its cluster with `muster adopt`, or leave this machine out of the group. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
+            | "adopt its cluster with `muster adopt`, or do not run Muster on this machine. Or move its workloads away first, and then remove that k3s with `k3s-uninstall.sh`";
         UnclaimedData "unclaimed-data" Either:
             "this machine has k3s server data, and Muster has no record of its cluster"
             | "parks, and changes none of it"
