@@ -113,6 +113,7 @@ fn the_address_stays_without_an_api_and_still_moves_when_its_holder_dies() {
     let watched = lan.run(10);
     assert!(watched.without_holder < Duration::from_millis(2_500), "{watched:?}");
     assert_eq!((lan.holders(), watched.with_two_holders), (vec![1], Duration::ZERO));
+    assert_eq!(lan.holder_seen_by(2), Some(Holder::Peer(hardware(1))), "the status names a dead holder");
 }
 
 #[test]
@@ -232,4 +233,17 @@ fn a_tie_between_two_holders_is_left_to_keepalived() {
         let mut election = Election::new(Duration::ZERO, hardware(1), is_delegated, true);
         assert_eq!(election.decide(STEP, Some(SERVING), true, &rival), is_delegated);
     }
+}
+
+#[test]
+fn the_address_of_a_muster_that_hangs_moves_within_six_seconds() {
+    let mut lan = Lan::new();
+    lan.machines[0].election = None;
+    assert_eq!(lan.run(ADDRESS_LIFETIME.as_secs() as u32).with_two_holders, Duration::ZERO);
+
+    lan.machines[0].is_held = false;
+    let gap = lan.run(5).without_holder;
+    assert!(gap < Duration::from_millis(1_200), "{gap:?}");
+    assert!(ADDRESS_LIFETIME + gap < Duration::from_secs(6));
+    assert_eq!(lan.holders(), [1]);
 }
