@@ -197,6 +197,7 @@ fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo
         Some(LocalClaim {
             holder: annotations[INSTANCE].as_str().map(Instance::from),
             instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
+            node_uid: its_node.map(|one| one.uid.clone()),
             name: name_claim(volume)?,
             volume: text(&volume["metadata"]["name"]).to_owned(),
             node,

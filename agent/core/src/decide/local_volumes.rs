@@ -7,7 +7,7 @@
 //! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
 //! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
 //!
-//! Names are used again. So in a cloud, a server writes on each provisioned volume which instance holds it.
+//! Names are used again. So a server writes on each provisioned volume which instance holds it.
 //!
 //! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
 //! a server has written its claims from a recent list, even if there are none.
@@ -46,12 +46,16 @@ pub struct LocalClaim {
     pub holder: Option<Instance>,
     /// The instance that has the Node now. None for a volume that a person has created: its disk may move.
     pub instance_of_node: Option<Instance>,
+    /// The uid of that Node, with the same exception.
+    pub node_uid: Option<String>,
 }
 
 impl LocalClaim {
     /// The volume's holder, if another instance has taken the name of its Node.
     pub fn find_former_instance(&self) -> Option<&Instance> {
-        self.holder.as_ref().filter(|holder| self.instance_of_node.as_ref().is_some_and(|now| now != *holder))
+        self.holder
+            .as_ref()
+            .filter(|holder| self.instance_of_node.as_ref().is_some_and(|now| now.is_other_than(holder)))
     }
 
     /// Whether the machine that holds the volume has a Node.
@@ -68,6 +72,23 @@ pub struct ClaimList {
     pub named: BTreeMap<String, Vec<String>>,
     /// Whether it was read while a machine ends, and so is only seconds old.
     pub is_recent: bool,
+}
+
+impl ClaimList {
+    /// Adds the instances of the Nodes that no cloud has named. `live` has every live machine, also this one.
+    #[must_use]
+    pub fn with_machines(mut self, live: &[&Claim]) -> Self {
+        for claim in self.claims.iter_mut().filter(|claim| claim.instance_of_node.is_none()) {
+            let mut named = live.iter().filter(|machine| machine.name == claim.node);
+            if let (Some(machine), None, Some(uid)) = (named.next(), named.next(), &claim.node_uid)
+                && machine.phase == Phase::Serving
+                && machine.instance.is_none()
+            {
+                claim.instance_of_node = Some(Instance::without_cloud(machine.owner.short(), uid));
+            }
+        }
+        self
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -163,8 +184,12 @@ fn prove_loss(seen: &Observed, claim: &LocalClaim) -> Option<GoneProof> {
 }
 
 fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
-    list.claims.iter().filter(|claim| claim.holder.is_none()).find_map(|claim| {
-        Some(VolumeStep::Tie { volume: claim.volume.clone(), instance: claim.instance_of_node.clone()? })
+    list.claims.iter().find_map(|claim| {
+        let instance = claim.instance_of_node.clone()?;
+        let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
+
+        let is_due = claim.holder.as_ref().is_none_or(has_gained_cloud);
+        is_due.then(|| VolumeStep::Tie { volume: claim.volume.clone(), instance })
     })
 }
 
@@ -172,7 +197,10 @@ fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
 pub(super) fn list_former_instances(seen: &Observed) -> impl Iterator<Item = &Instance> {
     let claims = seen.heal.volumes.list.iter().flat_map(|list| &list.claims);
 
-    claims.filter(|claim| claim.is_expendable).filter_map(LocalClaim::find_former_instance)
+    claims
+        .filter(|claim| claim.is_expendable)
+        .filter_map(LocalClaim::find_former_instance)
+        .filter(|former| !former.is_without_cloud())
 }
 
 fn name_claims(seen: &Observed, list: &ClaimList) -> Option<VolumeStep> {
@@ -319,12 +347,13 @@ fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
     let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
 
     let (node, mark) = (&first.node, mark_command(&first.name));
-    let Some(former) = first.find_former_instance().map(|instance| brief(instance.id())) else {
+    let Some(former) = first.find_former_instance() else {
         let detail = format!("{subject} is on a machine that is gone ({node}), so its pod cannot start");
         let next = format!("bring {node} back. Or start with an empty volume: {mark}");
         return Some(Why::new(Rule::VolumeStranded, detail, next));
     };
 
+    let former = if former.is_without_cloud() { "an earlier machine".to_owned() } else { brief(former.id()) };
     let detail = format!("{subject} was on the disk of {former}, and {node} is another instance now");
     let way_on = match first.is_expendable {
         true => format!("Muster replaces the claim once the cloud reports {former} as terminated"),

@@ -13,6 +13,7 @@ const KEPT_SERIES: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(180);
 /// The scope of no cloud.
 const UNIDENTIFIED: &str = "unidentified";
+const WITHOUT_CLOUD: &str = "machine";
 
 /// A cloud's ID of a machine, written as `SCOPE ID`. Unlike a name or an address, it is never used again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,6 +28,25 @@ impl Instance {
     /// Stands for a machine whose instance is unknown.
     pub fn unidentified(name: &str) -> Self {
         Self::new(UNIDENTIFIED, name)
+    }
+
+    /// Stands for a machine outside a cloud, by Muster's identity on its disk and the uid of its Node.
+    pub fn without_cloud(identity: &str, node_uid: &str) -> Self {
+        Self::new(WITHOUT_CLOUD, &format!("{identity}/{node_uid}"))
+    }
+
+    pub fn is_without_cloud(&self) -> bool {
+        self.scope() == WITHOUT_CLOUD
+    }
+
+    /// Whether these are known to be two machines. Outside a cloud both parts must differ: a machine keeps its
+    /// disk when its Node is deleted, and when Muster is installed again.
+    pub fn is_other_than(&self, other: &Self) -> bool {
+        match (self.is_without_cloud(), other.is_without_cloud()) {
+            (false, false) => self != other,
+            (true, true) => self.id().split('/').zip(other.id().split('/')).all(|(own, its)| own != its),
+            (true, false) | (false, true) => false,
+        }
     }
 
     pub fn is_unidentified(&self) -> bool {

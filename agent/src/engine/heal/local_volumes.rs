@@ -28,10 +28,6 @@ impl LocalVolumes {
         Self { probe: Probe::new(wake), is_urgent: watch::Sender::default(), silent_machines: 0 }
     }
 
-    pub(crate) fn read(&self, now: Duration) -> Option<Arc<ClaimList>> {
-        self.probe.get(now)
-    }
-
     pub(crate) fn steer(&mut self, seen: &Observed, surveyor: &Surveyor) {
         let is_urgent = local_volumes::is_urgent(seen);
         // A new volume must be tied to its instance before another one takes the name.
@@ -78,6 +74,16 @@ impl Sensor for Lister {
 }
 
 impl Real {
+    pub(super) fn read_local_claims(&self, now: Duration) -> Option<Arc<ClaimList>> {
+        let list = self.local_volumes.probe.get(now)?;
+        Some(Arc::new(self.add_machines(ClaimList::clone(&list))))
+    }
+
+    fn add_machines(&self, list: ClaimList) -> ClaimList {
+        let view = self.view.borrow();
+        list.with_machines(&Vec::from_iter(view.live().chain(&self.claim)))
+    }
+
     pub(crate) async fn carry_out_volume_step(&mut self, step: VolumeStep) -> anyhow::Result<Outcome> {
         // The next step needs a new list.
         self.local_volumes.probe.stop();
@@ -89,7 +95,7 @@ impl Real {
             VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
             VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
             VolumeStep::Free { claim, volume, .. } => {
-                let claims = api.list_local_claims().await?.claims;
+                let claims = self.add_machines(api.list_local_claims().await?).claims;
                 if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster())
                 {
                     return Ok(Outcome::Refused(format!(

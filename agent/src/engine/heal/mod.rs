@@ -64,7 +64,7 @@ impl Real {
         let is_unconfirmed = own_node.is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS));
         HealReadings {
             prunable: self.pruning.read(now),
-            volumes: VolumesSeen { list: self.local_volumes.read(now), own: own_claims, is_unconfirmed },
+            volumes: VolumesSeen { list: self.read_local_claims(now), own: own_claims, is_unconfirmed },
             node: node.unwrap_or_default().map(|node| OwnNode {
                 // An older version has written only the identity, so that Node is marked again.
                 identity: node

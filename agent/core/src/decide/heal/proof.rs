@@ -58,8 +58,8 @@ impl GoneProof {
     /// declaration.
     pub(in crate::decide) fn of_claim(instances: &InstancesSeen, claim: &LocalClaim) -> Option<Self> {
         match claim.find_former_instance() {
-            Some(former) => Self::of_instance(instances, former),
-            None => (!claim.has_node).then(|| Self("its Node was deleted".to_owned())),
+            Some(former) if !former.is_without_cloud() => Self::of_instance(instances, former),
+            _ => (!claim.is_in_cluster()).then(|| Self("its Node was deleted".to_owned())),
         }
     }
 

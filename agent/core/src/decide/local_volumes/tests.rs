@@ -110,6 +110,52 @@ fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     assert!(list_rules(&expendable).is_empty());
 }
 
+/// No cloud names node2. Its volume was tied to machine 2 under the Node `u1`.
+fn without_cloud(live: &[u8], node_uid: &str, is_expendable: bool) -> Observed {
+    let ours = settings(&[]);
+    let born = healer(&ours).1;
+    let machine = |n: &u8| Claim { name: "node2".into(), ..server(*n, &born, &ours) };
+    let live: Vec<Claim> = live.iter().map(machine).collect();
+
+    let mut seen = with_claim("node2", true, is_expendable);
+    seen.discovery.group.has_lifecycle = false;
+    heal_of(&mut seen).instances.own = None;
+    let list = Arc::make_mut(heal_of(&mut seen).volumes.list.as_mut().unwrap());
+    list.claims[0].holder = Some(Instance::without_cloud(machine(&2).owner.short(), "u1"));
+    list.claims[0].node_uid = Some(node_uid.into());
+    *list = list.clone().with_machines(&Vec::from_iter(&live));
+    seen
+}
+
+#[test]
+fn without_a_cloud_only_another_identity_under_another_node_has_lost_the_claims() {
+    let rows: [(&str, &[u8], &str, bool); 6] = [
+        ("an empty disk", &[7], "u2", true),
+        ("no change", &[2], "u1", false),
+        ("its Node was deleted", &[2], "u2", false),
+        ("Muster was installed again", &[7], "u1", false),
+        ("the first machine still answers", &[7, 2], "u2", false),
+        ("nobody answers", &[], "u2", false),
+    ];
+
+    for (what, live, node_uid, is_lost) in rows {
+        let precious = without_cloud(live, node_uid, false);
+        assert_eq!(list_rules(&precious) == ["volume-stranded"], is_lost, "{what}");
+        assert_eq!(plan_step(&precious), None, "{what}");
+
+        let expendable = without_cloud(live, node_uid, true);
+        assert_eq!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })), is_lost, "{what}");
+        assert!(instances_to_look_up(&expendable).is_empty(), "{what}");
+    }
+}
+
+#[test]
+fn a_machine_that_gets_cloud_discovery_keeps_its_claims() {
+    let tie = VolumeStep::Tie { volume: "pv".into(), instance: "aws i-2".into() };
+
+    assert_eq!(plan_step(&with_holder(Some("machine a/u1"), true)), Some(tie));
+}
+
 #[test]
 fn a_machine_with_a_claim_waits_and_never_says_that_it_may_go() {
     let ours = settings(&[]);
