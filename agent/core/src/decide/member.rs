@@ -267,10 +267,10 @@ fn frees_a_name(case: &Case<'_>) -> Option<Act> {
         return None;
     }
     let (newcomer, seen_dead) = roles::reimaged(seen)?;
-    let heals = case.settings.healing.mode != HealingMode::Off && seen.datastore() == Datastore::Etcd;
+    let has_etcd = seen.datastore() == Datastore::Etcd;
     let is_agent = newcomer.role == Role::Agent && !quorum::lists(members, &newcomer.name);
     // The healer removes only the member. An agent then still needs its old password deleted.
-    if heals && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
+    if has_etcd && !is_agent && nodes.iter().any(|node| node.is_kept_for(newcomer)) {
         return None;
     }
     // One change at a time: a leaving member counts as live until it is gone.

@@ -14,6 +14,7 @@ use crate::config::HealingMode;
 use crate::decide::admission::{operation_of_remedy, waits};
 use crate::decide::change::reboot;
 use crate::decide::hand_over::is_unattended;
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{adoption, pause};
@@ -49,7 +50,9 @@ const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
 /// Adds the cluster's faults and one remedy to the plan of the server that holds the Lease.
 pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     let Case { seen, settings, certificate, .. } = *case;
-    if settings.healing.mode == HealingMode::Off || !seen.heal.is_mine(seen.now) {
+    let is_idle = settings.healing.mode == HealingMode::Off
+        && !seen.heal.listed_nodes().any(|node| is_rejoining(seen, node));
+    if is_idle || !seen.heal.is_mine(seen.now) {
         return;
     }
     if let Some(why) = adoption::holds_members(seen) {
@@ -69,7 +72,27 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     }
 }
 
+/// Whether the Node's own machine waits for its former member to be removed.
+fn is_rejoining(seen: &Observed, node: &NodeSeen) -> bool {
+    seen.live().any(|claim| claim.asks() == Some(Ask::Name) && node.is_kept_for(claim))
+}
+
+/// With healing off, a member is removed only at the request of its own machine.
+fn let_rejoin(healer: &Healer<'_>) -> Option<Advice> {
+    let asks = |one: &&Judged| healer.node(&one.name).is_some_and(|node| is_rejoining(healer.seen, node));
+    let asking: Vec<Judged> = healer.judged.iter().filter(asks).cloned().collect();
+
+    members_differ(healer)
+        .or_else(|| is_removing(healer))
+        .or_else(|| has_a_learner(healer))
+        .or_else(|| lost(&Healer { judged: &asking, ..*healer }))
+}
+
 fn choose(healer: &Healer<'_>) -> Advice {
+    if healer.settings.healing.mode == HealingMode::Off {
+        return admitted(healer, let_rejoin(healer).unwrap_or_default());
+    }
+
     let advice = HEALING.iter().find_map(|rule| rule(healer)).unwrap_or_else(|| vacancy(healer));
     let advice = admitted(healer, advice);
     // The reason for a drain may be gone when it finishes. Do not leave the machine cordoned.

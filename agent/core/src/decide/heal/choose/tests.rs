@@ -14,6 +14,7 @@ struct World {
     peers: BTreeMap<NodeId, Peer>,
     seen: HealSeen,
     target: usize,
+    mode: HealingMode,
 }
 
 fn address(n: u8) -> IpAddr {
@@ -70,6 +71,7 @@ fn world(servers: u8, agents: u8) -> World {
             ..HealSeen::default()
         },
         target: 3,
+        mode: HealingMode::Auto,
     };
     for n in 2..=servers {
         world.hears(claim(n, Role::Server), true);
@@ -119,6 +121,7 @@ impl World {
             judged.iter().map(|one| (one.name.clone(), (one.verdict, Duration::ZERO))).collect();
         let mut settings = settings(&[]);
         (settings.servers, settings.zone) = (self.target, Some("a".to_owned()));
+        settings.healing.mode = self.mode;
         settings.healing.grace = Duration::from_secs(300);
         settings.healing.patience = Duration::from_secs(200);
         settings.labels.agent = [("tier".to_owned(), "work".to_owned())].into();
@@ -268,6 +271,19 @@ fn a_server_that_rejoins_keeps_its_node_in_either_role() {
 
         assert!(matches!(world.at(8).remedy, Some((_, Remedy::RemoveMember { is_given_up: true, .. }))));
     }
+}
+
+#[test]
+fn with_healing_off_only_a_server_that_rejoins_loses_its_member() {
+    let mut world = World { mode: HealingMode::Off, target: 5, ..world(5, 1) };
+    world.dies(2);
+    world.dies(3);
+    assert!(world.at(10_000).remedy.is_none());
+
+    let (phase, why) = (Phase::Joining, "name-held".into());
+    world.hears(Claim { phase, why, ..claim(3, Role::Undecided) }, true);
+    let (_, remedy) = world.at(10_000).remedy.unwrap();
+    assert!(matches!(remedy, Remedy::RemoveMember { name, is_given_up: true, .. } if name == "node3"));
 }
 
 #[test]
