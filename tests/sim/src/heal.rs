@@ -332,7 +332,7 @@ impl ClusterOps for InMemory<'_, '_> {
         Known::Yes(ids.zip(world.members(cluster)).map(|(id, seen)| EtcdMember { id, seen }).collect())
     }
 
-    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+    async fn remove(&mut self, member: &EtcdMember, _: Option<&NodeSeen>) -> Outcome {
         let (world, number) = (&mut *self.one.world, self.one.number);
         let Some(cluster) = world.api(number) else { return Outcome::Failed("no answer".to_owned()) };
         if world.control == Control::VolumesOverlooked && self.kind == Removal::Dead {

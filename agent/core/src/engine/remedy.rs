@@ -43,8 +43,9 @@ pub enum DrainFor {
 pub trait ClusterOps {
     async fn node(&mut self, name: &str) -> Known<NodeSeen>;
     async fn members(&mut self) -> Known<Vec<EtcdMember>>;
-    /// Removes a member from etcd. With an external database, it takes the servers' label from its Node.
-    async fn remove(&mut self, member: &EtcdMember) -> Outcome;
+    /// Removes a member from etcd. With an external database, it takes the servers' label from this Node,
+    /// unless that has been replaced.
+    async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome;
     /// Deletes a Node, unless it has been replaced.
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
     /// Changes a Node, unless it has been replaced.
@@ -66,18 +67,18 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     if let Remedy::RemoveMember { address, uid, is_given_up, .. } = remedy {
         let is_lost = |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*is_given_up || !node.is_ready());
         // A Node that is stuck in deletion no longer represents a machine.
-        return match node {
-            Some(node) if !node.deleting && !is_lost(&node) => {
+        return match &node {
+            Some(node) if !node.deleting && !is_lost(node) => {
                 Outcome::Refused(format!("node {name} is Ready, or new"))
             }
-            _ => remove_member(ops, name, Some(*address)).await,
+            _ => remove_member(ops, name, Some(*address), node.as_ref()).await,
         };
     }
     let Some(node) = node else {
         return match remedy {
             // Its Node was deleted, but lacked k3s's label, so the member remained.
             Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => {
-                remove_member(ops, name, None).await
+                remove_member(ops, name, None, None).await
             }
             _ => Outcome::AlreadySo,
         };
@@ -94,7 +95,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
     }
     let drained = ops.is_drained(name);
     match remedy {
-        Remedy::Leave { stuck: true, .. } if node.deleting => remove_member(ops, name, None).await,
+        Remedy::Leave { stuck: true, .. } if node.deleting => {
+            remove_member(ops, name, None, Some(&node)).await
+        }
         Remedy::Remove { .. } | Remedy::Demote { .. } | Remedy::Leave { .. } if node.deleting => {
             Outcome::AlreadySo
         }
@@ -102,11 +105,11 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
             Outcome::Refused(format!("node {name} has volumes, or its kubelet reports again"))
         }
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
-        Remedy::Demote { .. } if drained => remove_member(ops, name, None).await,
+        Remedy::Demote { .. } if drained => remove_member(ops, name, None, Some(&node)).await,
         Remedy::Leave { .. } if drained => ops.delete_node(&node).await,
         Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
         Remedy::Appoint { .. } => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
-        Remedy::Resign { .. } => remove_member(ops, name, None).await,
+        Remedy::Resign { .. } => remove_member(ops, name, None, Some(&node)).await,
         // Without its cordon, the machine may have new pods.
         Remedy::Reboot { .. } if drained && node.cordoned => {
             ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
@@ -130,7 +133,12 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
 }
 
 /// Removes a member directly in etcd. It is identified by name, and by address if known.
-async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<IpAddr>) -> Outcome {
+async fn remove_member<H: ClusterOps>(
+    ops: &mut H,
+    name: &str,
+    address: Option<IpAddr>,
+    node: Option<&NodeSeen>,
+) -> Outcome {
     let members = match ops.members().await {
         Known::Yes(members) => members,
         Known::Absent => return Outcome::Failed("etcd lists no members".to_owned()),
@@ -145,7 +153,7 @@ async fn remove_member<H: ClusterOps>(ops: &mut H, name: &str, address: Option<I
         let at = address.map_or_else(String::new, |address| format!(" at {address}"));
         return Outcome::Refused(format!("etcd does not list exactly one member named {name}{at}"));
     };
-    ops.remove(member).await
+    ops.remove(member, node).await
 }
 
 #[cfg(test)]
@@ -179,7 +187,8 @@ mod tests {
         async fn members(&mut self) -> Known<Vec<EtcdMember>> {
             self.members.clone()
         }
-        async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+        async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
+            assert_eq!(node, self.node.yes(), "the removal names the Node that was checked");
             self.does(format!("remove {}", member.id))
         }
         async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {

@@ -200,7 +200,7 @@ impl ClusterOps for Real {
         members.map(|members| members.iter().map(one).collect())
     }
 
-    async fn remove(&mut self, member: &EtcdMember) -> Outcome {
+    async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to move its pods also lets its clients go elsewhere first.
             if self.survey.is_drained(&self.node.name) && !self.has_traffic_left() {
@@ -210,10 +210,13 @@ impl ClusterOps for Real {
             self.floating.step_aside().await;
         }
         if member.seen.datastore == Datastore::Database {
+            let Some(node) = node else {
+                return Outcome::Refused(format!("node {} is new", member.seen.node));
+            };
             let patch = json!({ "metadata": { "labels": { CONTROL_PLANE: null } } });
             let client = self.surveyor();
             let unlabel = async {
-                client.kube().required(NO_ADMIN)?.merge_node(&member.seen.node, patch, None).await?;
+                client.kube().required(NO_ADMIN)?.merge_node(&node.name, patch, Some(&node.uid)).await?;
                 Ok(true)
             };
             let removed = unlabel.await;
