@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_core::decide::address::election::{
-    Election, Fitness, HEARTBEAT_INTERVAL, Hardware, Heard, LIFETIME, Output,
+    ADDRESS_LIFETIME, Election, Fitness, HEARTBEAT_INTERVAL, Hardware, Heard, Output,
 };
 use muster_core::decide::traffic::TrafficSeen;
 use muster_core::decide::{AddressSeen, Observed, address};
@@ -122,7 +122,7 @@ impl World {
         let has = election.decide(clock, floating.fitness, had, &heard);
         floating.held = match (has, floating.is_alone) {
             (false, _) => Duration::ZERO,
-            (true, false) => now + LIFETIME,
+            (true, false) => now + ADDRESS_LIFETIME,
             (true, true) => Duration::MAX,
         };
         let output = election.speak(clock, has);

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use muster_core::config::Engine;
 use muster_core::decide::Fault;
-use muster_core::decide::address::election::{Election, Fitness, Hardware, Heard, Holder, LIFETIME, Message};
+use muster_core::decide::address::election::{
+    ADDRESS_LIFETIME, Election, Fitness, Hardware, Heard, Holder, Message,
+};
 use muster_core::types::lock;
 use muster_sys::edge::address::floating::NetworkCard;
 use muster_sys::edge::address::lan::{Frame, Lan};
@@ -144,7 +146,7 @@ impl Candidate {
         if !is_on_card {
             *assigned = None;
         } else if !self.is_delegated() {
-            assigned.get_or_insert(Assigned { ends: began + LIFETIME, proxy: None });
+            assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, proxy: None });
         }
         let mut election = Election::new(began, lan.card.hardware, self.is_delegated(), is_on_card);
         let mut paused_until = Duration::ZERO;
@@ -234,7 +236,8 @@ impl Candidate {
         let proxy = (mandate.knows_cluster && self.engine == Engine::Muster)
             .then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
 
-        let lifetime = if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { LIFETIME };
+        let lifetime =
+            if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
         leftover::record(&self.run_dir, self.address);
         let ends = clock::since_boot() + lifetime - EXPIRY_MARGIN;
         card.add_address(self.address, lifetime.as_secs() as u32)?;

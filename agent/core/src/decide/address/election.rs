@@ -13,9 +13,9 @@ use std::time::Duration;
 /// How often the holder sends its rank.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel removes the address this long after the last heartbeat, so that a Muster that hangs loses it.
-pub const LIFETIME: Duration = Duration::from_secs(10);
+pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(4);
 /// After this silence a machine asks who has the address.
-const SILENCE: Duration = Duration::from_millis(1_100);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_100);
 const QUESTION_INTERVAL: Duration = Duration::from_millis(200);
 /// The address is free when so many questions in a row have no answer.
 const QUESTION_COUNT: u32 = 5;
@@ -154,6 +154,8 @@ pub struct Election {
     is_held: bool,
     is_handing_over: bool,
     other: Option<OtherHolder>,
+    /// By when a holder that has hung since its last heartbeat has lost the address.
+    expires_by: Duration,
     free_at: Option<Duration>,
     unanswered: u32,
     /// When the next heartbeat or question is due.
@@ -177,6 +179,7 @@ impl Election {
             is_held,
             is_handing_over: false,
             other: None,
+            expires_by: Duration::ZERO,
             free_at: None,
             unanswered: 0,
             speaks_at: now,
@@ -260,7 +263,10 @@ impl Election {
     }
 
     fn takes_at(&self) -> Option<Duration> {
-        Some(self.free_at.filter(|_| !self.wants)? + self.fitness?.delay())
+        if self.wants {
+            return None;
+        }
+        Some(self.free_at? + self.fitness?.delay())
     }
 
     /// A holder gets the benefit of the doubt, and a bidder does not. So the address does not follow whichever
@@ -294,10 +300,13 @@ impl Election {
     }
 
     fn hear_holder(&mut self, now: Duration, from: Hardware, rank: Option<Rank>) {
-        let known = self.other.filter(|_| self.has_rival(now));
+        let known = if self.has_rival(now) { self.other } else { None };
         let since = known.map_or(now, |other| other.since);
         // A machine with two cards in one network answers on both.
-        let hardware = known.filter(|_| rank.is_none()).map_or(from, |other| other.hardware);
+        let hardware = match known {
+            Some(other) if rank.is_none() => other.hardware,
+            _ => from,
+        };
         self.other = Some(OtherHolder { hardware, is_peer: rank.is_some(), since, heard_at: now });
         (self.free_at, self.unanswered, self.is_handing_over) = (None, 0, false);
 
@@ -319,7 +328,12 @@ impl Election {
         let is_better = rank.zip(self.fitness).is_some_and(|(rank, fitness)| fitness.rank() > rank);
         self.wants = is_better && self.is_delegated;
         self.owes_bid = is_better && !self.is_delegated;
-        self.speaks_at = now + SILENCE;
+
+        if rank.is_some() {
+            self.expires_by = now + ADDRESS_LIFETIME + HEARTBEAT_INTERVAL;
+        }
+        let may_expire = rank.is_none() && now < self.expires_by;
+        self.speaks_at = now + if may_expire { QUESTION_INTERVAL } else { HEARTBEAT_TIMEOUT };
     }
 
     fn heartbeat(&mut self, now: Duration) -> Output {
