@@ -64,6 +64,8 @@ gate_on() {
 
 # What a removal leaves, in one place for both kinds of package.
 left_behind() {
+  rm -f /etc/systemd/system/muster.service.d/answer-checks.conf
+  rmdir /etc/systemd/system/muster.service.d 2>/dev/null || true
   if [ -L /usr/local/bin/muster ] && [ "$(readlink /usr/local/bin/muster)" = /usr/bin/muster ]; then rm -f /usr/local/bin/muster; fi
   if [ -e /var/lib/muster/host-journal.jsonl ]; then
     echo "muster: what it changed on this host stays changed. To undo it, install muster again and run: muster revert (not possible after a purge)"

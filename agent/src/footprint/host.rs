@@ -97,11 +97,11 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ["It is the floating address", "Off without `api.floating-address`", "Remove that setting"],
         ),
         row(
-            "Drop-ins in `/run/systemd/system/muster.service.d`, and the service `muster-checks`",
+            "Drop-ins for `muster.service` in `/run` and `/etc`, and the service `muster-checks`",
             [
                 "They keep [a site](api-address.md#web-traffic) reachable while Muster is stopped",
                 "Off without a floating address and a balancer",
-                "A reboot, or `muster uninstall`",
+                "`muster uninstall`",
             ],
         ),
         row(

@@ -118,7 +118,11 @@ pub const ROWS: &[ImageRow] = &[
     row(
         "ledger",
         Class::Identity,
-        &[Bare("/var/lib/muster", STATE_STAYS), ConfiguredState],
+        &[
+            Bare("/var/lib/muster", STATE_STAYS),
+            ConfiguredState,
+            Gone("/etc/systemd/system/muster.service.d/answer-checks.conf"),
+        ],
         "the node's key, votes and counters: two machines with one ledger are one node to the others, and park (identity-cloned)",
     ),
     row(

@@ -111,6 +111,7 @@ fn used_machine() -> tempfile::TempDir {
         "/var/lib/muster/ledger.json",
         "/var/lib/muster/ledger.json.of-another-machine",
         "/var/lib/muster/lock",
+        "/etc/systemd/system/muster.service.d/answer-checks.conf",
         "/var/lib/rancher/k3s/server/db/etcd/member/wal/0.wal",
         "/var/lib/rancher/k3s/server/tls/server-ca.key",
         "/var/lib/rancher/k3s/server/token",

@@ -1,9 +1,10 @@
-//! Lets systemd keep a site reachable when Muster has ended, whether it was stopped or killed.
+//! Lets the init system keep a site reachable when Muster has ended, whether it was stopped or killed.
 //!
-//! Each duty is a drop-in for Muster's unit. A machine gets it when it first needs it, and has it until it reboots.
+//! Each duty is a file that a machine gets when it first needs it: a drop-in for Muster's unit, or an address that
+//! OpenRC's script reads. The files for a balancer outlast a reboot, because Muster may end before the next check.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,10 @@ use crate::balance::Ready;
 use crate::engine::Real;
 use crate::engine::listen::any_address;
 
-const DIRECTORY: &str = "/run/systemd/system/muster.service.d";
+const ADDRESS_DROP_IN: &str = "/run/systemd/system/muster.service.d/keep-address.conf";
+const CHECKS_DROP_IN: &str = "/etc/systemd/system/muster.service.d/answer-checks.conf";
+const OPENRC_CHECKS_FILE: &str = "/var/lib/muster/answer-checks";
+const OPENRC_PID_FILE: &str = "/run/muster-checks.pid";
 const CHECKS_SERVICE: &str = "muster-checks";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,13 +36,6 @@ pub(crate) enum Duty {
 }
 
 impl Duty {
-    fn path(self) -> PathBuf {
-        Path::new(DIRECTORY).join(match self {
-            Self::KeepAddress => "keep-address.conf",
-            Self::AnswerChecks => "answer-checks.conf",
-        })
-    }
-
     fn render(self, muster: &Path, run_dir: &Path, own: SocketAddr) -> String {
         let (muster, run_dir) = (unit_path(muster), unit_path(run_dir));
         let lines = match self {
@@ -51,19 +48,26 @@ impl Duty {
                  systemctl stop {CHECKS_SERVICE}' {muster}\n"
             ),
         };
-        format!("# Written by muster, until the next boot.\n[Service]\n{lines}")
+        format!("# Written by muster.\n[Service]\n{lines}")
     }
 }
 
 impl Real {
     pub(super) fn arrange_fallback(&mut self, duty: Duty) {
-        if self.k3s.init.kind() != InitKind::Systemd || !self.fallback_duties.insert(duty) {
+        if !self.fallback_duties.insert(duty) {
             return;
         }
 
         let own = SocketAddr::new(self.node.address, self.settings.gossip_port);
-        let text = duty.render(&self.k3s.paths.muster, &self.settings.run_dir, own);
-        let file = WantedFile { path: duty.path(), content: Secret::new(text), mode: 0o644 };
+        let drop_in = duty.render(&self.k3s.paths.muster, &self.settings.run_dir, own);
+        let (path, text) = match (self.k3s.init.kind(), duty) {
+            (InitKind::Systemd, Duty::KeepAddress) => (ADDRESS_DROP_IN, drop_in),
+            (InitKind::Systemd, Duty::AnswerChecks) => (CHECKS_DROP_IN, drop_in),
+            (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{own}\n")),
+            // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
+            (InitKind::OpenRc, Duty::KeepAddress) => return,
+        };
+        let file = WantedFile { path: path.into(), content: Secret::new(text), mode: 0o644 };
         let init = Arc::clone(&self.k3s.init);
         spawn(async move {
             let failure = match place::put(&[file]) {
@@ -97,20 +101,24 @@ fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
 
 /// Frees the gossip port.
 pub(crate) async fn stop_checks() {
-    if !fs::known_there(&Duty::AnswerChecks.path()).is_absent() {
-        // It fails if the service does not run. A port that stays taken is reported.
+    // These fail if nothing runs. A port that stays taken is reported.
+    if !fs::known_there(Path::new(CHECKS_DROP_IN)).is_absent() {
         let _ = exec::run("systemctl", &["stop", CHECKS_SERVICE], STOP_TIMEOUT).await;
+    }
+    if !fs::known_there(Path::new(OPENRC_PID_FILE)).is_absent() {
+        let _ = exec::run("start-stop-daemon", &["--stop", "--pidfile", OPENRC_PID_FILE], STOP_TIMEOUT).await;
     }
 }
 
 /// Removes all that Muster has left for its absence. Muster must be stopped.
 pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
     stop_checks().await;
-    for duty in [Duty::KeepAddress, Duty::AnswerChecks] {
-        fs::remove(&duty.path())?;
+    fs::remove(Path::new(OPENRC_CHECKS_FILE))?;
+    for drop_in in [ADDRESS_DROP_IN, CHECKS_DROP_IN].map(Path::new) {
+        fs::remove(drop_in)?;
+        // The directory stays if it holds anything else.
+        let _ = fs::remove_directory(fs::directory_of(drop_in));
     }
-    // The directory stays if it holds anything else.
-    let _ = fs::remove_directory(Path::new(DIRECTORY));
 
     super::leftover::remove_unwanted(run_dir, None)
 }
@@ -132,6 +140,15 @@ mod tests {
             let parsed = crate::cli::command().try_get_matches_from(words).unwrap();
             assert_eq!(parsed.subcommand_name(), Some(command));
         }
+    }
+
+    #[test]
+    fn the_scripts_name_the_same_files() {
+        let openrc = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../images/openrc/muster"));
+        let package = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../images/packages/common.sh"));
+
+        assert!(openrc.contains(OPENRC_CHECKS_FILE) && openrc.contains(OPENRC_PID_FILE));
+        assert!(package.contains(CHECKS_DROP_IN));
     }
 
     #[tokio::test]

@@ -61,7 +61,7 @@ impl Real {
         }
 
         // On a balancer, the address is of no use without Muster.
-        if serves && self.settings.floating_address.is_some() {
+        if seen.record.is_member_server() && self.settings.floating_address.is_some() {
             self.arrange_fallback(Duty::KeepAddress);
         }
     }
