@@ -15,7 +15,7 @@ use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::token::TokenFile;
 use muster_core::k3s::{ConfigFile, K3sRole};
 use muster_core::types::{Datastore, Known, Secret, lock, server_url, try_known, try_yes};
-use muster_kube::{KubeApi, NodeInfo};
+use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::http::{Http, HttpError, HttpRequest};
 use muster_sys::edge::systemd::{Init, UnitState};
 use muster_sys::edge::{clock, fs};
@@ -238,7 +238,7 @@ impl Probe {
     ) -> EndpointFacts {
         let (datastore, supervisor) = (facts.datastore(), SupervisorApi::new(&self.http));
         let base = format!("https://{at}");
-        let api = KubeApi::local(&self.http, role, &self.paths, at);
+        let api = KubeReader::local(&self.http, role, &self.paths, at);
         let (ca, members, etcd_healthy, api_ready, node) = tokio::join!(
             supervisor.cacerts_hash(&base),
             async {
@@ -343,7 +343,7 @@ impl Probe {
 }
 
 /// The servers of a cluster in an external database. No etcd lists them, so their Nodes count.
-async fn servers(api: &KubeApi<'_>) -> Known<Vec<ListedMember>> {
+async fn servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
     match api.nodes(&format!("{}=true", muster_kube::CONTROL_PLANE)).await {
         Ok(nodes) => Known::Yes(nodes.iter().filter(|node| !node.deleting).map(server).collect()),
         Err(error) => Known::unknown("the servers of the cluster", error.to_string()),

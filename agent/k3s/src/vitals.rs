@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use muster_core::types::{Known, try_yes};
-use muster_kube::KubeApi;
+use muster_kube::KubeReader;
 use muster_kube::objects::{List, Object};
 use muster_sys::edge::http::{Http, HttpRequest};
 use serde::Deserialize;
@@ -165,7 +165,7 @@ pub async fn etcd_metrics(http: &Http, loopback: IpAddr) -> Known<EtcdMetrics> {
 }
 
 /// The workloads of `kube-system` that lack pods.
-pub async fn system(api: &KubeApi<'_>) -> Known<Vec<Lacking>> {
+pub async fn system(api: &KubeReader<'_>) -> Known<Vec<Lacking>> {
     let mut all = Vec::new();
     for (group, kind) in [("apps", "deployment"), ("apps", "daemonset"), ("batch", "job")] {
         let path = format!("/apis/{group}/v1/namespaces/kube-system/{kind}s?limit=500");

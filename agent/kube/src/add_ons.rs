@@ -15,7 +15,7 @@ use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use self::traefik::TraefikValues;
-use super::{KubeApi, KubeError};
+use super::{KubeApi, KubeError, KubeReader};
 
 /// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
 pub const MARK: &str = "muster.internal/spread-add-ons";
@@ -231,7 +231,7 @@ impl AddOnObjects {
     }
 }
 
-impl KubeApi<'_> {
+impl KubeReader<'_> {
     pub(super) async fn read_json(&self, path: &str) -> Result<Value, KubeError> {
         self.read(path, MOST_BYTES, path).await
     }
@@ -284,7 +284,9 @@ impl KubeApi<'_> {
         }
         Ok(found)
     }
+}
 
+impl KubeApi<'_> {
     pub async fn change_add_ons(&self, found: &AddOnObjects, step: &Step) -> Result<(), KubeError> {
         const WHAT: &str = "a change of an add-on";
         let coredns = format!("{DEPLOYMENTS}/coredns");

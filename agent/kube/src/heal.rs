@@ -10,7 +10,7 @@ use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{KubeApi, KubeError, NodeInfo, refused};
+use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
 
 /// Path of Leases in the namespace of the system.
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
@@ -42,12 +42,7 @@ struct LeaseSpec {
     lease_transitions: Option<u64>,
 }
 
-impl KubeApi<'_> {
-    pub async fn put(&self, write: WriteMode, path: &str, body: &Value, what: &str) -> Result<(), KubeError> {
-        let answer = self.write(write, path, body.to_string().into_bytes(), 1024 * 1024).await?;
-        if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
-    }
-
+impl KubeReader<'_> {
     /// Reads a Lease of Muster's. Absent only when the API reports that there is none.
     pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
         let what = format!("the Lease kube-system/{name}");
@@ -58,6 +53,63 @@ impl KubeApi<'_> {
             transitions: object.spec.lease_transitions.unwrap_or_default(),
             version: object.metadata.resource_version,
         })
+    }
+
+    /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
+    /// content is not read.
+    pub async fn node_password(&self, node: &str) -> Known<String> {
+        #[derive(Deserialize)]
+        struct Secret {
+            metadata: Metadata,
+        }
+        #[derive(Deserialize)]
+        struct Metadata {
+            uid: String,
+        }
+        let what = format!("the password of node {node}");
+        self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
+    }
+
+    /// The version of each kubelet's Lease, by the name of its Node.
+    pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
+        #[derive(Deserialize)]
+        struct List {
+            items: Vec<Item>,
+        }
+        #[derive(Deserialize)]
+        struct Item {
+            metadata: Identity,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Identity {
+            name: String,
+            resource_version: String,
+        }
+
+        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+        let list: List = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
+        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
+    }
+
+    /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
+    pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
+        node.volumes
+            || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
+    }
+
+    /// Storage that outlives a pod may need no attachment, as with NFS.
+    async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
+        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
+        let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
+        Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))
+    }
+}
+
+impl KubeApi<'_> {
+    pub async fn put(&self, write: WriteMode, path: &str, body: &Value, what: &str) -> Result<(), KubeError> {
+        let answer = self.write(write, path, body.to_string().into_bytes(), 1024 * 1024).await?;
+        if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
     }
 
     /// Creates the Lease, or overwrites the version that was read. `now` is the wall clock as Kubernetes
@@ -93,21 +145,6 @@ impl KubeApi<'_> {
         }
     }
 
-    /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
-    /// content is not read.
-    pub async fn node_password(&self, node: &str) -> Known<String> {
-        #[derive(Deserialize)]
-        struct Secret {
-            metadata: Metadata,
-        }
-        #[derive(Deserialize)]
-        struct Metadata {
-            uid: String,
-        }
-        let what = format!("the password of node {node}");
-        self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
-    }
-
     /// Deletes the Secret with a node's password, if it still is the one with this uid: the next machine of
     /// that name sets its own. True when it was there.
     ///
@@ -133,28 +170,6 @@ impl KubeApi<'_> {
         self.put(WriteMode::Merge, &format!("/api/v1/nodes/{name}"), &fields, &what).await
     }
 
-    /// The version of each kubelet's Lease, by the name of its Node.
-    pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
-        #[derive(Deserialize)]
-        struct List {
-            items: Vec<Item>,
-        }
-        #[derive(Deserialize)]
-        struct Item {
-            metadata: Identity,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Identity {
-            name: String,
-            resource_version: String,
-        }
-
-        let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        let list: List = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
-        Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
-    }
-
     /// Writes the condition that Kubernetes's node controller writes when a kubelet has been silent for too long.
     pub async fn mark_silent(&self, name: &str, uid: &str, now: &str) -> Result<(), KubeError> {
         let condition = json!({
@@ -174,19 +189,6 @@ impl KubeApi<'_> {
     /// too, so the write names the version that was read.
     pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
         self.edit_node(name, uid, |node| told_gone(node, gone)).await
-    }
-
-    /// Whether a volume is attached to a Node, or one of its pods uses one. True if the pods cannot be read.
-    pub async fn may_hold_volumes(&self, node: &NodeInfo) -> bool {
-        node.volumes
-            || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
-    }
-
-    /// Storage that outlives a pod may need no attachment, as with NFS.
-    async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
-        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
-        Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))
     }
 
     /// Takes Muster's order and Muster's cordon off a Node.

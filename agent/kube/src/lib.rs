@@ -7,6 +7,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
 pub mod add_ons;
+mod client;
 pub mod drain;
 pub mod former_server;
 pub mod heal;
@@ -22,23 +23,18 @@ pub mod test_pod;
 pub mod workloads;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::time::Duration;
 
-use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, NodeReady, brief, url_encoded};
-use muster_sys::edge::http::{ClientCertificate, Http, HttpError, HttpResponse, MutualTls, Trust, WriteMode};
+use muster_sys::edge::http::{HttpError, HttpResponse};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
+pub use self::client::{DataDirectory, KubeApi, KubeReader};
 use self::objects::{Condition, List, Object};
 
 /// The annotation with which a server names its keys for Secrets.
 pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
-/// The timeout of one call.
-const DEADLINE: Duration = Duration::from_secs(3);
 /// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// Nodes per request, to keep memory small.
@@ -207,74 +203,7 @@ impl From<NodeObject> for NodeInfo {
     }
 }
 
-/// Knows where k3s keeps its data on this host.
-pub trait DataDirectory {
-    fn data_dir(&self) -> &Path;
-}
-
-/// The API as this host may use it.
-pub struct KubeApi<'a> {
-    http: &'a Http,
-    base: String,
-    tls: MutualTls,
-}
-
-impl<'a> KubeApi<'a> {
-    /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not
-    /// written the certificates.
-    pub fn local(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, at: SocketAddr) -> Known<Self> {
-        let (directory, names) = match role {
-            K3sRole::Server => ("server/tls", ["server-ca.crt", "client-admin.crt", "client-admin.key"]),
-            K3sRole::Agent => ("agent", ["server-ca.crt", "client-kubelet.crt", "client-kubelet.key"]),
-        };
-        let files = names.map(|name| paths.data_dir().join(directory).join(name));
-        MutualTls::read(files).map(|tls| Self { http, base: format!("https://{at}"), tls })
-    }
-
-    /// As [`KubeApi::local`], at a URL such as that of a balancer.
-    pub fn through(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, url: &str) -> Known<Self> {
-        let nowhere = SocketAddr::new(std::net::Ipv4Addr::LOCALHOST.into(), 6443);
-        let base = url.trim_end_matches('/').to_owned();
-        Self::local(http, role, paths, nowhere).map(|api| Self { base, ..api })
-    }
-
-    /// The API at an address, with an authority (PEM) and a client certificate.
-    pub fn new(http: &'a Http, at: SocketAddr, ca: Vec<u8>, certificate: ClientCertificate) -> Self {
-        Self { http, base: format!("https://{at}"), tls: MutualTls { trust: Trust::Only(ca), certificate } }
-    }
-
-    /// The API of a kubeconfig.
-    pub fn at_url(http: &'a Http, url: &str, tls: MutualTls) -> Self {
-        Self { http, base: url.to_owned(), tls }
-    }
-
-    pub async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {
-        self.http.get(&self.tls.request(&format!("{}{path}", self.base), DEADLINE, most_bytes)).await
-    }
-
-    pub async fn write(
-        &self,
-        mode: WriteMode,
-        path: &str,
-        body: Vec<u8>,
-        most_bytes: usize,
-    ) -> Result<HttpResponse, HttpError> {
-        let url = format!("{}{path}", self.base);
-        self.http.write(mode, &self.tls.request(&url, DEADLINE, most_bytes), body).await
-    }
-
-    pub async fn send_delete(
-        &self,
-        path: &str,
-        options: &Value,
-        most_bytes: usize,
-    ) -> Result<HttpResponse, HttpError> {
-        let url = format!("{}{path}", self.base);
-        self.http
-            .delete(&self.tls.request(&url, DEADLINE, most_bytes), options.to_string().into_bytes())
-            .await
-    }
-
+impl KubeReader<'_> {
     /// Reads an object or a list that must exist.
     pub async fn read<T: DeserializeOwned>(
         &self,
@@ -378,7 +307,9 @@ impl<'a> KubeApi<'a> {
             message: format!("more than {MAX_PAGES} pages"),
         })
     }
+}
 
+impl KubeApi<'_> {
     /// Deletes the node of that name if it still is the one with this uid. On a server's node k3s then
     /// removes its etcd member and its password secret. True when it was there.
     ///

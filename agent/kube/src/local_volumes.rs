@@ -7,7 +7,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
-use super::{KubeApi, KubeError, NodeInfo};
+use super::{KubeApi, KubeError, KubeReader, NodeInfo};
 
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
@@ -30,7 +30,7 @@ pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
         .collect()
 }
 
-impl KubeApi<'_> {
+impl KubeReader<'_> {
     /// The claims, as `namespace/name`, whose volumes only this machine can use.
     pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
         let is_here = |volume: &&Value| list_pins(volume).any(|pin| pin.selects(node));
@@ -51,7 +51,9 @@ impl KubeApi<'_> {
             self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
         Ok(summarise(&volumes, &claims, &classes, &self.nodes("").await?))
     }
+}
 
+impl KubeApi<'_> {
     pub async fn name_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
         let text = claims.map(|claims| claims.join(" "));
         let label = text.as_ref().map(|_| "true");

@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 
 use muster_core::decide::pod_test::network::{Policies, Target};
-use muster_core::types::{Known, url_encoded};
-use muster_sys::edge::http::MutualTls;
+use muster_core::types::url_encoded;
 use serde_json::Value;
 
 use super::add_ons::{is_ready, list_items, text};
-use super::{DataDirectory, KubeApi, KubeError, test_pod};
+use super::{KubeError, KubeReader, test_pod};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies?resourceVersion=0";
@@ -55,15 +54,7 @@ fn read_policies(policies: &Value) -> Policies {
     Policies { ingress: restrict("Ingress"), egress: restrict("Egress") }
 }
 
-impl KubeApi<'_> {
-    /// The same API with the certificate of k3s's controller for network policies, which every machine has. A
-    /// kubelet may read neither policies nor the pods of other machines.
-    pub fn as_network_controller(&self, paths: &impl DataDirectory) -> Known<Self> {
-        let names = ["server-ca.crt", "client-k3s-controller.crt", "client-k3s-controller.key"];
-        let files = names.map(|name| paths.data_dir().join("agent").join(name));
-        MutualTls::read(files).map(|tls| Self { http: self.http, base: self.base.clone(), tls })
-    }
-
+impl KubeReader<'_> {
     async fn list_system_pods(&self, node: &str) -> Result<Value, KubeError> {
         let selector = url_encoded(&format!("spec.nodeName={node}"));
         self.read_json(&format!("{PODS}&fieldSelector={selector}")).await

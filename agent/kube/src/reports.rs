@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
-use super::{KubeApi, KubeError, refused, says_not_found};
+use super::{KubeApi, KubeError, KubeReader, refused, says_not_found};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// The content is compressed, because etcd keeps every version for some minutes.
@@ -42,6 +42,23 @@ pub struct PublishedReport {
     pub read_unix: Option<i64>,
 }
 
+impl KubeReader<'_> {
+    /// `None` if no server has published it.
+    pub async fn read_report(&self, kind: ReportKind) -> anyhow::Result<Option<PublishedReport>> {
+        let what = format!("the ConfigMap kube-system/{}", kind.name());
+        let path = format!("{CONFIG_MAPS}/{}", kind.name());
+        let response = self.get(&path, MAX_OBJECT_BYTES).await.map_err(KubeError::from)?;
+        match response.status {
+            200 => {}
+            404 if says_not_found(&response.body) => return Ok(None),
+            _ => return Err(refused(&format!("a request for {what}"), &response).into()),
+        }
+
+        let read_unix = response.header("date").and_then(parse_date);
+        parse_report(&response.body, read_unix).map(Some).with_context(|| format!("{what} cannot be read"))
+    }
+}
+
 impl KubeApi<'_> {
     pub async fn publish_report(&self, kind: ReportKind, server: &str, content: &[u8]) -> anyhow::Result<()> {
         let name = kind.name();
@@ -59,21 +76,6 @@ impl KubeApi<'_> {
             }
             result => Ok(result?),
         }
-    }
-
-    /// `None` if no server has published it.
-    pub async fn read_report(&self, kind: ReportKind) -> anyhow::Result<Option<PublishedReport>> {
-        let what = format!("the ConfigMap kube-system/{}", kind.name());
-        let path = format!("{CONFIG_MAPS}/{}", kind.name());
-        let response = self.get(&path, MAX_OBJECT_BYTES).await.map_err(KubeError::from)?;
-        match response.status {
-            200 => {}
-            404 if says_not_found(&response.body) => return Ok(None),
-            _ => return Err(refused(&format!("a request for {what}"), &response).into()),
-        }
-
-        let read_unix = response.header("date").and_then(parse_date);
-        parse_report(&response.body, read_unix).map(Some).with_context(|| format!("{what} cannot be read"))
     }
 }
 

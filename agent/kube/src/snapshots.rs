@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::objects::{List, Object};
-use super::{KubeApi, KubeError, PAGE_BYTES};
+use super::{KubeError, KubeReader, PAGE_BYTES};
 
 /// A snapshot that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ fn usable(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
     Ok(ready.filter_map(snapshot).collect())
 }
 
-impl KubeApi<'_> {
+impl KubeReader<'_> {
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, KubeError> {
         let path = "/apis/k3s.cattle.io/v1/etcdsnapshotfiles";
         self.read_with(path, 8 * PAGE_BYTES, "the list of snapshots", usable).await

@@ -256,10 +256,9 @@ impl TestPod<'_> {
             return Ok(Progress::Skipped("its pause image has an unusual name".to_owned()));
         }
 
-        let url = format!("{}{PODS}", self.api.base);
-        let request = self.api.tls.request(&url, CREATE_TIMEOUT, MOST_BYTES);
         let manifest = self.build_manifest(node).to_string().into_bytes();
-        let answer = self.api.http.write(WriteMode::Create, &request, manifest).await?;
+        let answer =
+            self.api.write_within(CREATE_TIMEOUT, WriteMode::Create, PODS, manifest, MOST_BYTES).await?;
 
         Ok(match answer.status {
             200..=202 | 409 => Progress::Waiting("the pod has not started"),

@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::objects::{self, Condition, Object};
 use super::test_pod::{self, ContainerStatus};
-use super::{KubeApi, KubeError};
+use super::{KubeError, KubeReader};
 
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
@@ -54,7 +54,7 @@ pub struct Workloads {
     pub stuck_pod: Option<String>,
 }
 
-pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
+pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::Result<Workloads> {
     let mut found = BTreeMap::new();
     if role == K3sRole::Server {
         read::<IgnoredAny>(api, NO_SECRETS, "Secrets").await?;
@@ -73,7 +73,7 @@ pub async fn check(api: &KubeApi<'_>, role: K3sRole, node: &str) -> anyhow::Resu
     Ok(Workloads { running: found, grace_seconds, stuck_pod })
 }
 
-async fn read_helm_jobs(api: &KubeApi<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
+async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
     let path =
         format!("/apis/batch/v1/namespaces/{SYSTEM}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart");
     let jobs: List = match api.read(&path, LIST_BYTES, "a list").await {
@@ -112,7 +112,7 @@ fn collect_grace_periods(pods: &List) -> BTreeMap<String, u64> {
     periods
 }
 
-async fn read<T: DeserializeOwned>(api: &KubeApi<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
+async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str) -> anyhow::Result<T> {
     let list = api.read(path, LIST_BYTES, "a list").await;
     list.with_context(|| format!("{kind} cannot be read through it"))
 }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use muster_core::config::Settings;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, Rule, SUPERVISOR_PORT, Secret};
-use muster_kube::KubeApi;
+use muster_kube::KubeReader;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::{Init, InitKind};
@@ -649,7 +649,7 @@ async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
     let http = Http::new();
     let until = clock::since_boot() + find_drill_timeout(sandbox);
     let api = loop {
-        let api = KubeApi::local(&http, K3sRole::Server, &paths, wanted.api);
+        let api = KubeReader::local(&http, K3sRole::Server, &paths, wanted.api);
         if let Known::Yes(api) = api
             && api.ready().await == Known::Yes(true)
         {

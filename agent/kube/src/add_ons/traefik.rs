@@ -10,7 +10,7 @@ use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use super::{is_from_k3s, list_items};
-use crate::{KubeApi, KubeError};
+use crate::{KubeApi, KubeError, KubeReader};
 
 const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/traefik";
 const CHART_CONFIGS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs";
@@ -109,7 +109,7 @@ impl TraefikValues {
     }
 }
 
-impl KubeApi<'_> {
+impl KubeReader<'_> {
     /// `None` unless k3s itself has deployed the chart.
     pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
         let chart = self.find_json(CHART).await?;
@@ -120,7 +120,9 @@ impl KubeApi<'_> {
         let config = self.find_json(&format!("{CHART_CONFIGS}/traefik")).await?;
         Ok(Some(TraefikValues { chart, config }))
     }
+}
 
+impl KubeApi<'_> {
     /// The old values go last, so Helm never runs without any.
     pub(super) async fn add_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
         match self.put(WriteMode::Create, SECRETS, &found.build_secret(), WHAT).await {

@@ -8,7 +8,7 @@ use muster_core::decide::heal::{Census, Held, NodeSeen, Order};
 use muster_core::types::KeyState;
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
 use muster_k3s::secrets::key_file;
-use muster_kube::{KubeApi, NodeInfo};
+use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::clock;
 
 /// The time for reading the pods of silent Nodes. The Lease is not renewed meanwhile.
@@ -17,7 +17,7 @@ const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn take_census(
-    api: &KubeApi<'_>,
+    api: &KubeReader<'_>,
     nodes: &[NodeInfo],
     forgets_agents: bool,
     pod_networks: &str,
@@ -39,7 +39,7 @@ pub(super) async fn take_census(
 }
 
 /// As [`node_seen`], and reads the pods of a silent Node.
-pub(super) async fn inspect_node(api: &KubeApi<'_>, node: &NodeInfo) -> NodeSeen {
+pub(super) async fn inspect_node(api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
     let mut seen = node_seen(node);
     if seen.is_left_behind() {
         seen.held.volumes = api.may_hold_volumes(node).await;
@@ -52,7 +52,7 @@ pub(super) async fn inspect_node(api: &KubeApi<'_>, node: &NodeInfo) -> NodeSeen
 pub(super) struct SilentServers(BTreeMap<String, (Duration, bool)>);
 
 impl SilentServers {
-    pub(super) async fn inspect(&mut self, api: &KubeApi<'_>, node: &NodeInfo) -> NodeSeen {
+    pub(super) async fn inspect(&mut self, api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
         let now = clock::since_boot();
         self.0.retain(|_, (read, _)| now < *read + POD_CHECK_INTERVAL);
 

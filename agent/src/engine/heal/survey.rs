@@ -17,8 +17,8 @@ use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED, Labelled};
 use muster_core::types::{Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
-use muster_kube::KubeApi;
 use muster_kube::drain::{holds_reboot, refused_evictions, stopping_pods};
+use muster_kube::{KubeApi, KubeReader};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTls, Trust};
 use tokio::sync::{Notify, watch};
@@ -325,6 +325,10 @@ pub(crate) struct Surveyor {
 }
 
 impl Surveyor {
+    pub(crate) fn reader(&self) -> Known<KubeReader<'_>> {
+        self.kube().map(KubeApi::into_reader)
+    }
+
     pub(crate) fn kube(&self) -> Known<KubeApi<'_>> {
         let port = match self.role {
             K3sRole::Server => 6443,
@@ -512,7 +516,7 @@ impl Surveyor {
             return;
         }
 
-        let Known::Yes(api) = self.kube() else { return };
+        let Known::Yes(api) = self.reader() else { return };
         let nodes = match api.nodes("").await {
             Ok(nodes) => nodes,
             Err(error) => return tracing::debug!(error = %chain(&error), "the Nodes were not listed"),
